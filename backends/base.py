@@ -233,11 +233,11 @@ class MetadataStore(ABC):
         """
         attempt = 1
         while True:
-            found: dict[str, dict[Any, Any]] = {table: {} for table in self.tables}
+            records: dict[str, dict[Any, Any]] = {table: {} for table in self.tables}
             try:
                 for table, key, record in self.scan():
-                    found[table][key] = record
-                return found
+                    records[table][key] = record
+                return records
             except ScanInterrupted:
                 if attempt == LOAD_TRIES:
                     raise

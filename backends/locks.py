@@ -30,21 +30,21 @@ class WriterLock:
         """Acquire the lock without waiting. Raises LockHeld or OSError."""
         self._path = path
         self._descriptor = -1
-        while not self.is_at_its_path():
-            self.let_go()
-            self.made = not path.exists()
+        while not self.is_still_at_path():
+            self.release()
+            self.created_file = not path.exists()
             """Whether this lock created the lock file."""
             self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, mode)
-            if not _flock(self._descriptor, fcntl.LOCK_EX):
+            if not _try_flock(self._descriptor, fcntl.LOCK_EX):
                 holder = os.pread(self._descriptor, 32, 0).decode("ascii", "replace").strip()
-                self.let_go()
+                self.release()
                 raise LockHeld(holder or "unknown")
         with suppress(OSError):  # the process ID is only for messages, and the disk may be full
             os.ftruncate(self._descriptor, 0)
             os.pwrite(self._descriptor, b"%d\n" % os.getpid(), 0)
         _locks.add(self)
 
-    def is_at_its_path(self) -> bool:
+    def is_still_at_path(self) -> bool:
         """Return whether the path still names the locked file.
 
         If the file was deleted or its folder replaced, other writers would lock a different file.
@@ -65,21 +65,21 @@ class WriterLock:
         except FileNotFoundError:
             return False
         try:
-            return not _flock(descriptor, fcntl.LOCK_SH)
+            return not _try_flock(descriptor, fcntl.LOCK_SH)
         finally:
             os.close(descriptor)
 
-    def forget(self) -> None:
+    def release_and_remove(self) -> None:
         """Release the lock, and delete the lock file if this lock created it.
 
         Used when the folder turns out not to belong to the caller.
         """
-        if self._descriptor >= 0 and self.made:
+        if self._descriptor >= 0 and self.created_file:
             with suppress(OSError):
                 self._path.unlink()
-        self.let_go()
+        self.release()
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Close this process's descriptor of the lock file. Idempotent.
 
         After a call in a forked child, the parent still holds the lock through its own descriptor.
@@ -89,17 +89,17 @@ class WriterLock:
             os.close(descriptor)
 
     def __del__(self) -> None:
-        self.let_go()
+        self.release()
 
 
-def _flock(descriptor: int, kind: int) -> bool:
+def _try_flock(descriptor: int, lock_mode: int) -> bool:
     """Try to lock the file, and return False after `LOCK_TRIES` attempts.
 
     The retries outlast a holder that is only probing the lock (`is_held`) or is just exiting.
     """
     for attempt in range(LOCK_TRIES):
         try:
-            fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, lock_mode | fcntl.LOCK_NB)
             return True
         except BlockingIOError:
             if attempt < LOCK_TRIES - 1:
@@ -116,7 +116,7 @@ def _after_fork_in_child() -> None:
     Otherwise a dead parent's folder would stay locked until the child exits.
     """
     for lock in _locks:
-        lock.let_go()
+        lock.release()
 
 
 os.register_at_fork(after_in_child=_after_fork_in_child)

@@ -16,7 +16,7 @@ import torch
 
 _cuda: Any = torch.cuda  # torch.cuda has no type annotations
 
-CALLER: Final[ContextVar[Streams | None]] = ContextVar("pinfold_streams", default=None)
+CALLER_STREAMS: Final[ContextVar[Streams | None]] = ContextVar("pinfold_streams", default=None)
 """The CUDA streams that were current when the application called an asyncio method."""
 
 
@@ -24,18 +24,20 @@ class Streams:
     """The caller's current stream on each CUDA device that holds one of `tensors`."""
 
     def __init__(self, tensors: Iterable[Any]) -> None:
-        caller = CALLER.get()
-        known = caller.by_device if caller is not None else {}
+        caller = CALLER_STREAMS.get()
+        caller_streams = caller.by_device if caller is not None else {}
         self.by_device: dict[Any, Any] = {}
         for device in {tensor.device for tensor in tensors if tensor.is_cuda}:
             # A tensor subclass can claim a device in a build without CUDA.
             with suppress(AssertionError):
                 self.by_device[device] = (
-                    known[device] if device in known else _cuda.current_stream(device)
+                    caller_streams[device]
+                    if device in caller_streams
+                    else _cuda.current_stream(device)
                 )
 
     @contextmanager
-    def copying(self) -> Iterator[None]:
+    def use_and_synchronize(self) -> Iterator[None]:
         """Make the caller's streams current, and synchronize them on exit."""
         with torch.inference_mode(), ExitStack() as stack:
             for stream in self.by_device.values():
@@ -43,7 +45,7 @@ class Streams:
                 stack.callback(stream.synchronize)
             yield
 
-    def staging(self, size: int) -> Any:
+    def allocate_staging(self, size: int) -> Any:
         """Allocate `size` bytes of host memory to stage copies.
 
         For CUDA tensors the memory is pinned, and torch's host allocator recycles it.
@@ -62,72 +64,76 @@ def is_dense(tensor: Any) -> bool:
     )
 
 
-def in_place(tensor: Any) -> memoryview | None:
+def zero_copy_view(tensor: Any) -> memoryview | None:
     """Return a zero-copy view of the tensor's bytes.
 
     Return None unless these bytes are the tensor's values, in C order and in host memory.
     """
     if not tensor.is_cpu or not tensor.is_contiguous() or tensor.is_conj() or tensor.is_neg():
         return None
-    return memoryview(_flat(tensor).numpy())
+    return memoryview(_view_as_bytes(tensor).numpy())
 
 
-def _flat(tensor: Any) -> Any:
+def _view_as_bytes(tensor: Any) -> Any:
     return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
-def _shaped(flat: Any, like: Any) -> Any:
+def _view_like(flat: Any, like: Any) -> Any:
     return flat.view(like.dtype).view(like.shape)
 
 
-def pack(flat: Any, tensor: Any) -> None:
+def pack_tensor(flat: Any, tensor: Any) -> None:
     """Start copying `tensor` into the byte tensor `flat`, in C order."""
-    _shaped(flat, tensor).copy_(tensor, non_blocking=tensor.is_cuda)
+    _view_like(flat, tensor).copy_(tensor, non_blocking=tensor.is_cuda)
 
 
-def unpack(flat: Any, tensor: Any) -> None:
+def unpack_tensor(flat: Any, tensor: Any) -> None:
     """Start copying the byte tensor `flat` into `tensor`.
 
     If `tensor` is larger, it must be contiguous, and its remaining bytes are left unchanged.
     """
     if flat.nbytes < tensor.nbytes:
-        tensor = _flat(tensor)[: flat.nbytes]
-    tensor.copy_(_shaped(flat, tensor), non_blocking=tensor.is_cuda)
+        tensor = _view_as_bytes(tensor)[: flat.nbytes]
+    tensor.copy_(_view_like(flat, tensor), non_blocking=tensor.is_cuda)
 
 
-def split(flat: Any, parts: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
+def split_by_parts(flat: Any, parts: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
     """Yield `(slice, part)` pairs that divide `flat` among `parts`, by size and in order."""
-    at = 0
+    offset = 0
     for part in parts:
-        yield flat[at : at + part.nbytes], part
-        at += part.nbytes
+        yield flat[offset : offset + part.nbytes], part
+        offset += part.nbytes
 
 
-def stage(streams: Streams, sizes: Sequence[int]) -> list[Any]:
+def make_staging_buffers(streams: Streams, sizes: Sequence[int]) -> list[Any]:
     """Allocate one staging buffer and split it into byte tensors that are aligned for any dtype."""
     padded = [-(-size // 16) * 16 for size in sizes]
     return [
-        room[:size]
-        for room, size in zip(streams.staging(sum(padded)).split(padded), sizes, strict=True)
+        region[:size]
+        for region, size in zip(
+            streams.allocate_staging(sum(padded)).split(padded), sizes, strict=True
+        )
     ]
 
 
-def download(blocks: Sequence[Sequence[Any]]) -> list[memoryview]:
+def download_blocks(blocks: Sequence[Sequence[Any]]) -> list[memoryview]:
     """Return a contiguous host copy of each block, which is given as a sequence of tensors.
 
     Synchronizes once for all copies.
     """
     streams = Streams(part for parts in blocks for part in parts)
-    with streams.copying():
-        staged = stage(streams, [sum(part.nbytes for part in parts) for parts in blocks])
+    with streams.use_and_synchronize():
+        staged = make_staging_buffers(
+            streams, [sum(part.nbytes for part in parts) for parts in blocks]
+        )
         for flat, parts in zip(staged, blocks, strict=True):
-            for room, part in split(flat, parts):
-                pack(room, part)
+            for region, part in split_by_parts(flat, parts):
+                pack_tensor(region, part)
     return [memoryview(flat.numpy()) for flat in staged]
 
 
-def scatter(sources: Iterable[Any], blocks: Iterable[Sequence[Any]]) -> None:
+def scatter_blocks(sources: Iterable[Any], blocks: Iterable[Sequence[Any]]) -> None:
     """Start copying each byte tensor into the parts of its block."""
     for flat, parts in zip(sources, blocks, strict=True):
-        for room, part in split(flat, parts):
-            unpack(room, part)
+        for region, part in split_by_parts(flat, parts):
+            unpack_tensor(region, part)

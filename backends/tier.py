@@ -226,10 +226,10 @@ class FolderTier(ByteTier, Protocol):
         ...
 
 
-def same_bytes(one: Spec, other: Spec) -> bool:
+def describes_same_bytes(spec: Spec, other: Spec) -> bool:
     """Return whether two specs describe the same bytes. Their advisory fields may differ."""
-    return one is other or (
-        one.group == other.group and one.sizes == other.sizes and one.checksum == other.checksum
+    return spec is other or (
+        spec.group == other.group and spec.sizes == other.sizes and spec.checksum == other.checksum
     )
 
 
@@ -256,7 +256,7 @@ def check_write(
         )
     views = []
     for block, buffer in zip(blocks, data, strict=True):
-        view = flat(buffer)
+        view = as_byte_view(buffer)
         if view.nbytes != spec.sizes[block]:
             raise TierRefused(
                 f"block {block} of {instance.copy} has {view.nbytes} bytes; its spec requires "
@@ -286,7 +286,7 @@ class DeviceBuffer:
             raise TierIo(f"cannot copy a block from the device: {error}") from None
 
 
-def flat(buffer: Any) -> memoryview:
+def as_byte_view(buffer: Any) -> memoryview:
     """Return a one-dimensional byte view of `buffer`, without copying host memory.
 
     Raises TierRefused if `buffer` is not a C-contiguous buffer.
@@ -304,20 +304,26 @@ def flat(buffer: Any) -> memoryview:
         ) from None
 
 
-def differing(
+def find_mismatched_blocks(
     blocks: Sequence[int], expected: Sequence[int | None], actual: Sequence[int]
 ) -> list[int]:
     """Return the blocks whose actual checksum differs from the expected one."""
-    return [block for block, want, got in zip(blocks, expected, actual, strict=True) if want != got]
+    return [
+        block
+        for block, wanted_sum, actual_sum in zip(blocks, expected, actual, strict=True)
+        if wanted_sum != actual_sum
+    ]
 
 
-def name_blocks(blocks: Sequence[int]) -> str:
+def format_blocks(blocks: Sequence[int]) -> str:
     """Format block indexes as `block 3` or `blocks 3, 4, 5`, truncating a long list."""
     shown = ", ".join(str(block) for block in blocks[:8]) + (", ..." if len(blocks) > 8 else "")
     return f"block{'' if len(blocks) == 1 else 's'} {shown}"
 
 
-def runs(sizes: Sequence[int], blocks: Sequence[int], bytes_max: int) -> Iterator[list[int]]:
+def split_into_runs(
+    sizes: Sequence[int], blocks: Sequence[int], bytes_max: int
+) -> Iterator[list[int]]:
     """Split `blocks` into runs of consecutive indexes, each of at most `bytes_max` bytes.
 
     A larger block forms a run of its own.
@@ -349,12 +355,12 @@ class SlotLedger:
         Raises InvariantViolation (USE-1) if a slot still belongs to another instance or is listed
         twice.
         """
-        for number, (first, count) in enumerate(instance.slots):
+        for index, (first, count) in enumerate(instance.slots):
             end = first + count
             self._used.extend(bytes(max(0, end - len(self._used))))
             if self._used.find(1, first, end) >= 0:
-                for other, many in instance.slots[:number]:
-                    self._used[other : other + many] = bytes(many)
+                for other_first, other_count in instance.slots[:index]:
+                    self._used[other_first : other_first + other_count] = bytes(other_count)
                 raise InvariantViolation(
                     "USE-1",
                     f"slots {instance.slots} are assigned to {instance.copy}, but one is already "

@@ -40,8 +40,8 @@ AS_THEY_CAME = "no checksums"
 class FarWire(ClientWire):
     """As of a client on another machine: it finds no socket of this one."""
 
-    def _go_near(self, link: Any, dealer: Any, name: str) -> None:
-        super()._go_near(link, dealer, " " + name.partition(" ")[2])
+    def _open_direct_socket(self, link: Any, dealer: Any, name: str) -> None:
+        super()._open_direct_socket(link, dealer, " " + name.partition(" ")[2])
 
 
 def serve_raw(pipe: Connection) -> None:

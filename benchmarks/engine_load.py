@@ -23,7 +23,7 @@ import pinfold
 from benchmarks import peers
 from benchmarks.bytes_rate import FarWire
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.transport.buffers import address_of, keep_frames_on_heap
+from pinfold.transport.buffers import buffer_address, keep_frames_on_heap
 
 REDIS, MOONCAKE = "Redis, TCP", "Mooncake Store, TCP"
 TCP, HOST, SHARED, SSD = (
@@ -123,7 +123,7 @@ class Mooncake:
 
     def __init__(self, system: str, port: int, memory: memoryview) -> None:
         self.client = peers.mooncake_store(port, 0)
-        assert not self.client.register_buffer(address_of(memory), len(memory))
+        assert not self.client.register_buffer(buffer_address(memory), len(memory))
 
     def find(self, names: list[str]) -> int:
         self.names, self.found = names, self.client.batch_is_exist(names)
@@ -131,7 +131,7 @@ class Mooncake:
 
     def load(self, rows: Rows) -> int:
         sizes = self.client.batch_get_into(
-            self.names[: len(rows)], list(map(address_of, rows)), list(map(len, rows))
+            self.names[: len(rows)], list(map(buffer_address, rows)), list(map(len, rows))
         )
         return [*(size > 0 for size in sizes), False].index(False)
 
@@ -140,7 +140,7 @@ class Mooncake:
         new, deadline = len(left), time.monotonic() + 10
         while left and time.monotonic() < deadline:
             codes = self.client.batch_put_from(
-                list(left), list(map(address_of, left.values())), list(map(len, left.values()))
+                list(left), list(map(buffer_address, left.values())), list(map(len, left.values()))
             )
             left = {name: left[name] for name, code in zip(left, codes, strict=True) if code}
             time.sleep(0.005 if left else 0)

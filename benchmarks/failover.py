@@ -161,10 +161,10 @@ def fail_member(cluster, load, fault, member):
 class FilledCluster(ChaosCluster):
     groups = 0
 
-    def _program(self, member):
+    def _base_command(self, member):
         share = self.groups // len(self.nodes)
         if member.name not in self.nodes:
-            return super()._program(member)
+            return super()._base_command(member)
         first = share * list(self.nodes).index(member.name)
         return [
             sys.executable,
@@ -180,7 +180,7 @@ class FilledCluster(ChaosCluster):
         self.wait_until(is_ready, self.options.start_ms)
 
     def _spawn(self, member):
-        if member.name == "directory" and not member.starts:
+        if member.name == "directory" and not member.start_count:
             command(
                 "--config", self.config_file, "restore", "--from-nodes", "--cluster", "bench"
             ).check_returncode()
@@ -204,7 +204,7 @@ def filled_node(first, share):
                 ).event(Tier.SSD)
             )
 
-    NodeLoop._recover = recover
+    NodeLoop._recover_disk = recover
     sys.exit(main())
 
 

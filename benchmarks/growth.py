@@ -137,7 +137,7 @@ class Growing(Bench):
         self.directory.config = evolve(
             self.directory.config, eviction=policy, high=high, low=high - 5
         )
-        ranking.rebuild(state, self.directory.config)
+        ranking.rebuild_ranks(state, self.directory.config)
         state.nodes[NODE].capacity = state.used[NODE] * 1000 // high + BATCH
         before = state.counters.get("evictions", 0)
         self.put_more(self.churn)

@@ -24,8 +24,8 @@ from benchmarks.wire_rate import (
 from pinfold.core.ids import Peer
 from pinfold.core.requests import NodeStat, Write
 from pinfold.transport import zmq
-from pinfold.transport.keys import KeyPair, identity_of
-from pinfold.transport.sockets import new_key
+from pinfold.transport.keys import KeyPair, make_client_identity
+from pinfold.transport.sockets import generate_key_pair
 
 
 class Asking:
@@ -35,10 +35,12 @@ class Asking:
         context = multiprocessing.get_context("spawn")
         self.pipe, theirs = context.Pipe()
         context.Process(
-            target=serve, args=(theirs, key and (new_key(), key.public), plain), daemon=True
+            target=serve,
+            args=(theirs, key and (generate_key_pair(), key.public), plain),
+            daemon=True,
         ).start()
         self.server, _ = self.pipe.recv()
-        self.name = Peer(identity_of("bench", key))
+        self.name = Peer(make_client_identity("bench", key))
         self.wire = stack.enter_context(zmq.ClientWire(self.name, key=key))
         stack.callback(self.pipe.send, "end")
         self.blocks = tuple([os.urandom(MIB) for _ in range(BLOCKS)])
@@ -60,9 +62,9 @@ def run(size: Size) -> Found:
     )
     with ExitStack() as stack:
         # No Unix socket: it is not encrypted.
-        stack.enter_context(patch("pinfold.transport.dialer.connect", return_value=None))
-        locked, without = Asking(stack, new_key()), Asking(stack, None)
-        trusting = Asking(stack, new_key(), plain=True)
+        stack.enter_context(patch("pinfold.transport.dialer.connect_unix", return_value=None))
+        locked, without = Asking(stack, generate_key_pair()), Asking(stack, None)
+        trusting = Asking(stack, generate_key_pair(), plain=True)
         messages = size.transfers * MESSAGES_A_TRANSFER
         for what, count, in_flight in (
             (f"small messages, {MESSAGES_IN_FLIGHT} under way", messages, MESSAGES_IN_FLIGHT),

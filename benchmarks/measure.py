@@ -17,7 +17,7 @@ from typing import Any
 
 from attrs import define, field
 
-from pinfold.workloads.report import Latency
+from pinfold.workloads.report import LatencyHistogram
 
 
 @define(frozen=True)
@@ -60,7 +60,7 @@ class Side:
     promise: str
     work: Callable[[], Slice]
     rates: list[float] = field(factory=list)
-    latency: Latency = field(factory=Latency)
+    latency: LatencyHistogram = field(factory=LatencyHistogram)
 
     def take(self) -> None:
         done = self.work()

@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 
 from attrs import define
 
-from pinfold.processes.probe import free_port
+from pinfold.processes.probe import find_free_port
 
 ROOT = Path(__file__).resolve().parent.parent
 START_S = 20.0
@@ -100,7 +100,7 @@ def redis_server(folder: Path, *flags: str, durable: bool) -> Iterator[Any]:
     """A redis-py client. `durable`: each answer waits for the disk; else nothing is kept."""
     redis = library("redis")
     library("hiredis")
-    port = free_port()
+    port = find_free_port()
     folder.mkdir()
     keep = ("--appendonly", "yes", "--appendfsync", "always") if durable else ()
     arguments = (
@@ -132,8 +132,8 @@ class Etcd:
 def etcd(folder: Path) -> Iterator[Etcd]:
     """One member."""
     aetcd = library("aetcd")
-    port = free_port()
-    own, others = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{free_port()}"
+    port = find_free_port()
+    own, others = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{find_free_port()}"
     arguments = (
         "--name",
         "one",
@@ -219,12 +219,12 @@ def mooncake_servers(room: int, *flags: str) -> Iterator[tuple[int, int, int]]:
             "Mooncake is missing: apt install libibverbs1 libnuma1, pip install "
             "mooncake-transfer-engine-non-cuda"
         )
-    port = free_port()
+    port = find_free_port()
     arguments = (
         "--port",
         str(port),
         "--metrics_port",
-        str(free_port()),
+        str(find_free_port()),
         "--rpc_address",
         "127.0.0.1",
         "--minloglevel",

@@ -106,12 +106,16 @@ def page(sections: Mapping[str, Found], raw: str) -> str:
         charts = _charts(found.lines) if found.lines else []
         parts += [
             f"<h2>{escape(name)}</h2><p>{escape(' '.join([found.about, *found.missing]))}</p>",
-            plot.charts(charts),
+            plot.render_chart_grid(charts),
         ]
         promises = [(line.name, *_promises(line)) for line in found.lines]
-        tables = [plot.table("Guarantees when a call returns", ("", "ours", "peer"), promises)]
+        tables = [
+            plot.render_table("Guarantees when a call returns", ("", "ours", "peer"), promises)
+        ]
         tables += [
-            plot.table(table.title, table.head, [tuple(map(_cell, row)) for row in table.rows])
+            plot.render_table(
+                table.title, table.head, [tuple(map(_cell, row)) for row in table.rows]
+            )
             for table in found.tables
         ]
         parts.append(f'<div class="tables">{"".join(tables)}</div>')
@@ -119,7 +123,7 @@ def page(sections: Mapping[str, Found], raw: str) -> str:
         "Timed comparisons are interleaved in one run. Absolute speeds depend on the host; hit "
         "rates do not."
     )
-    return plot.page("Benchmarks", about, parts, raw)
+    return plot.render_page("Benchmarks", about, parts, raw)
 
 
 def _charts(lines: list[Line]) -> Iterator[str]:
@@ -136,7 +140,7 @@ def _charts(lines: list[Line]) -> Iterator[str]:
         if side and side.latency.count
     ]
     if spans:
-        yield plot.span_chart("How long a call takes", spans)
+        yield plot.render_percentile_chart("How long a call takes", spans)
 
 
 def ratio_chart(lines: list[Line]) -> str:
@@ -145,25 +149,29 @@ def ratio_chart(lines: list[Line]) -> str:
     """
     every = [ratio for line in lines for ratio in (*line.ratios, line.bar or 1.0)]
     left = 24 + 7 * max(len(line.name) for line in lines)
-    axis = plot.log_axis(min(every), max(every), left, plot.WIDTH - 60)
+    axis = plot.make_log_axis(min(every), max(every), left, plot.WIDTH - 60)
     bottom = plot.TOP + ROW_HIGH * len(lines)
     parts = []
     for tick in axis.ticks:
-        x = axis.at(tick)
+        x = axis.position_of(tick)
         parts.append(
             f'<line x1="{x:.1f}" y1="{plot.TOP}" x2="{x:.1f}" y2="{bottom}" class="grid"/>'
         )
         parts.append(f'<text x="{x:.1f}" y="{bottom + 16}" text-anchor="middle">{tick:g}</text>')
     for row, line in enumerate(lines):
         y, ratios = plot.TOP + ROW_HIGH * row + ROW_HIGH / 2, line.ratios
-        low, middle, high = axis.at(ratios[0]), axis.at(median(ratios)), axis.at(ratios[-1])
+        low, middle, high = (
+            axis.position_of(ratios[0]),
+            axis.position_of(median(ratios)),
+            axis.position_of(ratios[-1]),
+        )
         parts.append(
             f'<text x="{left - 8}" y="{y + 4}" text-anchor="end">{escape(line.name)}</text>'
         )
         parts.append(f'<line x1="{low:.1f}" y1="{y}" x2="{high:.1f}" y2="{y}" class="span"/>')
         parts.append(f'<circle cx="{middle:.1f}" cy="{y}" r="5" class="dot s0"/>')
         if line.bar:
-            x, up, down = axis.at(line.bar), y - BAR_HIGH / 2, y + BAR_HIGH / 2
+            x, up, down = axis.position_of(line.bar), y - BAR_HIGH / 2, y + BAR_HIGH / 2
             style = 'class="line s1" style="stroke-dasharray: none"'
             parts.append(f'<line x1="{x:.1f}" y1="{up}" x2="{x:.1f}" y2="{down}" {style}/>')
         parts.append(
@@ -173,7 +181,7 @@ def ratio_chart(lines: list[Line]) -> str:
         f'<svg viewBox="0 0 {plot.WIDTH} {bottom + 24}" role="img" '
         f'aria-label="ratios">{"".join(parts)}</svg>'
     )
-    return plot.figure(
+    return plot.render_figure(
         "Ours as a share of the peer's rate",
         svg,
         "from min to max, dot: median, upright line: the bar",

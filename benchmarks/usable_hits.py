@@ -10,7 +10,7 @@ from benchmarks import peers, workloads
 from benchmarks.measure import Found, Size, Table, say
 from pinfold.core.client.calls import Do
 from pinfold.core.commands import Drain
-from pinfold.workloads.cache_model import exact_lru, group_ids, usable_hits
+from pinfold.workloads.cache_model import make_group_ids, model_exact_lru, model_usable_hits
 from pinfold.workloads.hit_rate import ENGINE, EngineCluster
 
 CAPACITIES = (1_000, 2_000, 5_000, 10_000, 20_000, 50_000)
@@ -26,7 +26,7 @@ def cluster_of(capacity: int, shares: Sequence[int]) -> EngineCluster:
 
 def hit_rate(chains: workloads.Chains, capacity: int, shares: Sequence[int] = (1,)) -> float:
     cluster = cluster_of(capacity, shares)
-    rate = sum(map(cluster.serve, chains)) / sum(map(len, chains))
+    rate = sum(map(cluster.serve_request, chains)) / sum(map(len, chains))
     assert cluster.failed_stores == 0
     say(f"  {capacity} blocks in shares {shares}: {rate:.2%}")
     return rate
@@ -38,15 +38,21 @@ def under_faults(chains: workloads.Chains) -> tuple[float, float]:
     """
     cluster = cluster_of(5_000, (1, 1, 1, 1))
     for chain in chains:
-        cluster.serve(chain)
+        cluster.serve_request(chain)
 
     def usable(some: workloads.Chains, lost: str = "") -> int:
-        return len({block for chain in some for block in chain[: cluster.usable(chain, lost)]})
+        return len(
+            {
+                block
+                for chain in some
+                for block in chain[: cluster.usable_prefix_length(chain, lost)]
+            }
+        )
 
     left = sum(usable(chains, lost) for lost in cluster.capacities) / 4 / usable(chains)
-    hot = [chain for chain in chains if cluster.usable(chain) == len(chain)][::5]
+    hot = [chain for chain in chains if cluster.usable_prefix_length(chain) == len(chain)][::5]
     for chain in hot * 3:
-        cluster.serve(chain)
+        cluster.serve_request(chain)
     before = usable(hot)
     cluster.call(ENGINE, Do(Drain("n0")))
     cluster.advance(10_000)
@@ -56,10 +62,13 @@ def under_faults(chains: workloads.Chains) -> tuple[float, float]:
 
 
 def against_lru(name: str, chains: workloads.Chains) -> tuple[str, ...]:
-    ids = list(map(group_ids, chains))
+    ids = list(map(make_group_ids, chains))
     return (
         name,
-        *(f"{sum(usable_hits(ids, size)) / sum(exact_lru(ids, size)):.2f}" for size in CAPACITIES),
+        *(
+            f"{sum(model_usable_hits(ids, size)) / sum(model_exact_lru(ids, size)):.2f}"
+            for size in CAPACITIES
+        ),
     )
 
 

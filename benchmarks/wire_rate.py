@@ -21,8 +21,8 @@ from typing import Any
 from benchmarks.measure import Found, Side, Size, Slice, compare
 from pinfold.core.ids import CopyId, NodeName, Peer
 from pinfold.core.requests import LetGo, NodeStat, Write, Written
-from pinfold.transport.buffers import keep_frames_on_heap, land
-from pinfold.transport.keys import Guests, KeyPair
+from pinfold.transport.buffers import copy_blocks, keep_frames_on_heap
+from pinfold.transport.keys import Allowlist, KeyPair
 from pinfold.transport.zmq import ClientWire, ServerWire
 
 MIB = 1 << 20
@@ -66,16 +66,16 @@ def serve(pipe: Connection, keys: tuple[KeyPair, str] | None = None, plain: bool
     keep_frames_on_heap()
     target = touched(BLOCKS * MIB)
     own, guest = keys or (None, "")
-    guests = Guests(lambda: {guest: "client:bench"})
+    guests = Allowlist(lambda: {guest: "client:bench"})
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
-        ServerWire(key=own, guests=guests, plain=plain) as wire,
+        ServerWire(key=own, allowlist=guests, plain=plain) as wire,
     ):
         pipe.send((wire.address, listener.getsockname()))
         while True:
             for source, message in wire.poll(1_000, fds=[pipe.fileno()]):
                 if isinstance(message, Write):
-                    land(message.data, target)
+                    copy_blocks(message.data, target)
                     wire.send(source, Written(NodeName("n"), message.token, COPY, message.blocks))
                 else:
                     wire.send(source, LetGo(NodeName("n"), message.token, 0))

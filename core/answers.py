@@ -27,7 +27,7 @@ from pinfold.core.ids import (
     Tier,
 )
 from pinfold.core.limits import TenantLimits
-from pinfold.core.plain import added
+from pinfold.core.plain import added_field
 from pinfold.core.reports import Symptom, TierFill
 
 
@@ -58,7 +58,7 @@ class Route:
     blocks: int
     size_bytes: int
     moving: bool = False
-    replicas: tuple[Replica, ...] = added(())
+    replicas: tuple[Replica, ...] = added_field(())
     """Other copies that can serve the read."""
 
     @property
@@ -184,7 +184,7 @@ class ReplicaAccepted:
     group: GroupId
     copy: CopyId
     revision: int
-    enough: bool = added(False)
+    enough: bool = added_field(False)
     """True if the requested number of copies is already readable, so no replica was started."""
 
 
@@ -372,7 +372,7 @@ class Awaited:
     state: int
     epoch: int
     reason: Reason
-    waiting_for: str = added("")
+    waiting_for: str = added_field("")
     """If waiting for a purge timed out, a description of what still blocks the purge."""
 
 
@@ -439,7 +439,7 @@ class GroupLine:
     tenant: str
     model: str
     prefix: str
-    model_revision: str = added("")
+    model_revision: str = added_field("")
 
 
 @define
@@ -471,7 +471,7 @@ class NodeLine:
     copies: int
     tiers: tuple[TierFill, ...]
     stuck: tuple[str, ...]
-    symptoms: tuple[Symptom, ...] = added(())
+    symptoms: tuple[Symptom, ...] = added_field(())
     """Partial failures that the node reports."""
 
 
@@ -521,9 +521,9 @@ class StatusReport:
     """The metadata backend, or "" if unknown."""
     holders: tuple[Holder, ...] = ()
     """The owners of the oldest holds, oldest first."""
-    limits: tuple[TenantLimits, ...] = added(())
+    limits: tuple[TenantLimits, ...] = added_field(())
     """The tenant limits that were set at run time."""
-    hottest: tuple[HotChain, ...] = added(())
+    hottest: tuple[HotChain, ...] = added_field(())
     """Up to ten chains with the most read traffic in the last few seconds."""
 
 

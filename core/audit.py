@@ -12,8 +12,8 @@ from typing import Protocol
 from attrs import define
 
 from pinfold.core.directory import invariants
-from pinfold.core.directory.records.holds import each
-from pinfold.core.directory.records.ledger import NO_COPIES, copy_in
+from pinfold.core.directory.records.holds import iter_holds
+from pinfold.core.directory.records.ledger import NO_COPIES, find_copy
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState
 from pinfold.core.ids import (
     AUTHORITATIVE,
@@ -42,7 +42,7 @@ class Finding:
     what: str
 
 
-class Holding(Protocol):
+class StoredCopy(Protocol):
     """A copy as its node or store reports it: a node's own record, or an inventory entry."""
 
     @property
@@ -52,11 +52,11 @@ class Holding(Protocol):
     def manifest(self) -> bytes: ...
 
 
-def lacking(
+def audit_recorded_copies(
     state: DirectoryState,
-    place: NodeName,
-    held: Mapping[CopyId, Holding],
-    spared: Collection[CopyId] = (),
+    location: NodeName,
+    stored: Mapping[CopyId, StoredCopy],
+    damaged: Collection[CopyId] = (),
 ) -> Iterator[Finding]:
     """Yield the recorded copies that `location` lacks, has not verified or holds with wrong data.
 
@@ -64,37 +64,39 @@ def lacking(
     verified against the recorded manifest. Copies in `damaged` were corrupted deliberately and are
     skipped.
     """
-    for copy_id, group_id in state.copies_at.get(place, {}).items():
-        copy = copy_in(state.copies.get(group_id, NO_COPIES), copy_id)
+    for copy_id, group_id in state.copies_at.get(location, {}).items():
+        copy = find_copy(state.copies.get(group_id, NO_COPIES), copy_id)
         if (
             copy is None
             or copy.absent
             or copy.role is INCOMING
             or copy.role is FREEING
-            or copy_id in spared
+            or copy_id in damaged
         ):
             continue
-        found = held.get(copy_id)
-        if found is None:
-            broken = "MOVE-2" if copy.role is RETIRING else "COPY-2"
+        entry = stored.get(copy_id)
+        if entry is None:
+            invariant = "MOVE-2" if copy.role is RETIRING else "COPY-2"
             yield Finding(
-                "missing_copy", broken, f"{place} lacks {copy_id}, which is {copy.role.name}"
+                "missing_copy", invariant, f"{location} lacks {copy_id}, which is {copy.role.name}"
             )
-        elif found.condition is not Condition.VERIFIED:
+        elif entry.condition is not Condition.VERIFIED:
             yield Finding(
                 "violation",
                 "COPY-2",
-                f"{copy_id} is {copy.role.name} at {place}, which has it {found.condition.name}",
+                f"{copy_id} is {copy.role.name} at {location}, which has it {entry.condition.name}",
             )
-        elif copy.role is not RETIRING and found.manifest != state.groups[group_id].manifest:
+        elif copy.role is not RETIRING and entry.manifest != state.groups[group_id].manifest:
             yield Finding(
-                "violation", "COPY-1", f"{copy_id} at {place} does not match the recorded manifest"
+                "violation",
+                "COPY-1",
+                f"{copy_id} at {location} does not match the recorded manifest",
             )
 
 
-def unrest(state: DirectoryState) -> Iterator[Finding]:
+def find_unsettled(state: DirectoryState) -> Iterator[Finding]:
     """Yield the remaining holds, the unsettled groups, and the transient or absent copies."""
-    for hold in each(state):
+    for hold in iter_holds(state):
         yield Finding("leaked_hold", "HOLD-2", f"{hold.id} was not released")
     for group in state.groups.values():
         if (group.state is not LOCAL and group.state is not REMOTE) or group.leaving:
@@ -108,7 +110,7 @@ def unrest(state: DirectoryState) -> Iterator[Finding]:
                 )
 
 
-def audit(
+def audit_cluster(
     state: DirectoryState,
     nodes: Mapping[NodeName, Iterable[InventoryEntry]],
     config: DirectoryConfig,
@@ -122,28 +124,35 @@ def audit(
     is invalid.
     """
     invariants.check_all(state, config)
-    found: list[Finding] = []
+    findings: list[Finding] = []
     for name, entries in nodes.items():
-        held = {entry.copy: entry for entry in entries}
-        found += [*lacking(state, name, held), *_more(state, name, held)]
-    kinds = {"passing", "leaked_hold"} if holds_expected else {"passing"}
-    return found + [finding for finding in unrest(state) if finding.kind not in kinds]
+        stored = {entry.copy: entry for entry in entries}
+        findings += [
+            *audit_recorded_copies(state, name, stored),
+            *_audit_stored_copies(state, name, stored),
+        ]
+    ignored_kinds = {"passing", "leaked_hold"} if holds_expected else {"passing"}
+    return findings + [
+        finding for finding in find_unsettled(state) if finding.kind not in ignored_kinds
+    ]
 
 
-def _more(
-    state: DirectoryState, place: NodeName, held: Mapping[CopyId, InventoryEntry]
+def _audit_stored_copies(
+    state: DirectoryState, location: NodeName, stored: Mapping[CopyId, InventoryEntry]
 ) -> Iterator[Finding]:
     """Yield the copies at `location` that are unrecorded, or differ in size from their record."""
-    listed = state.copies_at.get(place, {})
-    for copy_id, entry in held.items():
-        if copy_id not in listed:
-            what = f"{place} has {copy_id} ({entry.condition.name}), which is not recorded there"
-            yield Finding("orphan_copy", "CAP-1", what)
+    recorded = state.copies_at.get(location, {})
+    for copy_id, entry in stored.items():
+        if copy_id not in recorded:
+            detail = (
+                f"{location} has {copy_id} ({entry.condition.name}), which is not recorded there"
+            )
+            yield Finding("orphan_copy", "CAP-1", detail)
             continue
-        copy = copy_in(state.copies[listed[copy_id]], copy_id)
+        copy = find_copy(state.copies[recorded[copy_id]], copy_id)
         if copy is not None and copy.slots != entry.slots and entry.condition is Condition.VERIFIED:
             yield Finding(
                 "violation",
                 "CAP-1",
-                f"{copy_id} has {entry.slots} slots at {place}, {copy.slots} in the record",
+                f"{copy_id} has {entry.slots} slots at {location}, {copy.slots} in the record",
             )

@@ -25,7 +25,7 @@ from pinfold.core.ids import (
     Tier,
     slots_of,
 )
-from pinfold.core.plain import added
+from pinfold.core.plain import added_field
 
 
 @define
@@ -81,15 +81,15 @@ class Create:
     pin: bool = True
     promise: str = ""
     avoid: NodeName = NodeName("")
-    wait: bool = added(False)
+    wait: bool = added_field(False)
     """If true, the directory may evict to fit this group and delay its response until the space is
     free, instead of refusing with `NoSpace`.
     """
-    host: str = added("")
+    host: str = added_field("")
     """The writer's host label. Placement prefers nodes on the same host."""
-    beside: GroupId | None = added(None)
+    beside: GroupId | None = added_field(None)
     """If the spec has no parent, placement prefers the node that holds this group."""
-    unreachable: tuple[NodeName, ...] = added(())
+    unreachable: tuple[NodeName, ...] = added_field(())
     """Nodes that the writer cannot reach, or only slowly. They are chosen only if no other has
     space.
     """
@@ -122,7 +122,7 @@ class PinPrefix:
     request: str = ""
     near: NodeName = NodeName("")
     prefix: bool = True
-    chain: bool = added(False)
+    chain: bool = added_field(False)
     """True if the groups are one request's prefix chain (see `Locate.chain`)."""
 
 
@@ -189,7 +189,7 @@ class Replicate:
     group: GroupId
     target: NodeName
     deadline_ms: int = 0
-    copies: int = added(0)
+    copies: int = added_field(0)
     """If nonzero, add a replica only if fewer copies are readable and none is being created."""
 
 
@@ -239,7 +239,7 @@ class Purge:
 
     tenant: str
     model: str = ""
-    revision: str = added("")
+    revision: str = added_field("")
     """If set, purge only this `Key.model_revision`. NAME also matches `NAME#VARIANT`."""
 
 
@@ -361,11 +361,11 @@ class Locate:
     prefix: bool = True
     touch: bool = True
     near: NodeName = NodeName("")
-    chain: bool = added(False)
+    chain: bool = added_field(False)
     """True if the groups are one request's prefix chain. The eviction policy and the usable hit
     rate then treat them as a chain.
     """
-    prefetch: bool = added(False)
+    prefetch: bool = added_field(False)
     """If true, start loading every group found into memory. A `chain` lookup always prefetches its
     usable prefix.
     """
@@ -414,7 +414,7 @@ class ListGroups:
     node: NodeName = NodeName("")
     request: str = ""
     block: str = ""
-    revision: str = added("")
+    revision: str = added_field("")
     """If set, list only this `Key.model_revision`. NAME also matches `NAME#VARIANT`."""
 
 

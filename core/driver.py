@@ -101,9 +101,9 @@ class Driver:
         self.alarm: int | None = None
         self._store = store
         self._wire = wire
-        self._bytework = bytework
+        self._storage_io = bytework
         self._replies = replies
-        self._held: list[Ready] = []
+        self._buffered: list[Ready] = []
 
     def handle(self, event: Any, now: int) -> Ready:
         """Step the state machine and buffer its outputs until `flush`.
@@ -118,23 +118,23 @@ class Driver:
         """Buffer a `Ready` that was produced outside `step`, such as at startup."""
         self.alarm = ready.alarm
         if ready.persist or ready.send or ready.transfer or ready.reply:
-            self._held.append(ready)
+            self._buffered.append(ready)
 
     @property
     def holding(self) -> int:
         """The number of steps whose outputs are buffered until `flush`."""
-        return len(self._held)
+        return len(self._buffered)
 
     def flush(self) -> None:
         """Commit all buffered writes, then emit the outputs in step order. Raises `TermEnded`."""
-        held, self._held = self._held, []
-        if not held:
+        buffered, self._buffered = self._buffered, []
+        if not buffered:
             return
-        self._commit([write for ready in held for write in ready.persist])
-        for ready in held:
-            self._run(ready.send, ready.transfer, ready.reply)
+        self._commit_writes([write for ready in buffered for write in ready.persist])
+        for ready in buffered:
+            self._emit_outputs(ready.send, ready.transfer, ready.reply)
 
-    def _commit(self, writes: list[Write]) -> None:
+    def _commit_writes(self, writes: list[Write]) -> None:
         if not writes:
             return
         if self._store is None:
@@ -152,17 +152,17 @@ class Driver:
             definite=definite,
         )
 
-    def _run(
+    def _emit_outputs(
         self, send: Iterable[Send], transfer: Iterable[Transfer], reply: Iterable[Reply]
     ) -> None:
         for message in send:
             self._wire.send(message.target, message.message)
-        for work in transfer:
-            if self._bytework is None:
+        for operation in transfer:
+            if self._storage_io is None:
                 raise WorldError("this state machine requests storage I/O but was given no tiers")
-            self._bytework.submit(work)
-        for answer in reply:
+            self._storage_io.submit(operation)
+        for response in reply:
             if self._replies is None:
-                self._wire.send(answer.target, answer.message)
+                self._wire.send(response.target, response.message)
             else:
-                self._replies.reply(answer.target, answer.message)
+                self._replies.reply(response.target, response.message)

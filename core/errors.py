@@ -43,88 +43,96 @@ class ReasonInfo:
     meaning: str
 
 
-_N, _S, _A = Retry.NEVER, Retry.SAME_ID, Retry.AFTER
+_NEVER, _SAME_ID, _AFTER = Retry.NEVER, Retry.SAME_ID, Retry.AFTER
 
 REFUSALS: Final[dict[str, ReasonInfo]] = {
     # Request admission and validation. Those in `DOOR` leave the sequence number unused.
     "Early": ReasonInfo(
-        True, _S, 1, "an earlier sequence number of this session has not been applied yet"
+        True, _SAME_ID, 1, "an earlier sequence number of this session has not been applied yet"
     ),
-    "WindowFull": ReasonInfo(True, _S, 1, "the session has too many unacknowledged commands"),
-    "Overloaded": ReasonInfo(True, _S, 1, "a configured load limit was reached; retry later"),
+    "WindowFull": ReasonInfo(True, _SAME_ID, 1, "the session has too many unacknowledged commands"),
+    "Overloaded": ReasonInfo(True, _SAME_ID, 1, "a configured load limit was reached; retry later"),
     "SessionEnded": ReasonInfo(
-        False, _N, 5, "the session is closed or has expired; its holds were released"
+        False, _NEVER, 5, "the session is closed or has expired; its holds were released"
     ),
     "SequenceConflict": ReasonInfo(
-        True, _N, 5, "this sequence number was already used for another command"
+        True, _NEVER, 5, "this sequence number was already used for another command"
     ),
-    "TooLarge": ReasonInfo(True, _N, 2, "the request exceeds a size limit"),
-    "WrongShard": ReasonInfo(True, _N, 5, "the group or session belongs to another shard"),
-    "BadRequest": ReasonInfo(True, _N, 2, "the request is invalid"),
-    "Forbidden": ReasonInfo(True, _N, 1, "the caller's access key does not permit this"),
+    "TooLarge": ReasonInfo(True, _NEVER, 2, "the request exceeds a size limit"),
+    "WrongShard": ReasonInfo(True, _NEVER, 5, "the group or session belongs to another shard"),
+    "BadRequest": ReasonInfo(True, _NEVER, 2, "the request is invalid"),
+    "Forbidden": ReasonInfo(True, _NEVER, 1, "the caller's access key does not permit this"),
     # Pins and refs
-    "AlreadyDone": ReasonInfo(True, _N, 1, "this hold was already released"),
-    "UnknownHold": ReasonInfo(True, _N, 6, "no such hold"),
-    "HoldLost": ReasonInfo(True, _N, 1, "the hold ended because the data was lost"),
-    "Leaving": ReasonInfo(True, _A, 1, "an eviction is pending, so new holds are refused"),
-    "Pinned": ReasonInfo(True, _A, 1, "a copy is pinned"),
-    "Referenced": ReasonInfo(True, _A, 1, "the group is referenced"),
-    "LastReadable": ReasonInfo(True, _N, 1, "this is the last readable copy of a referenced group"),
-    "TooManyHolds": ReasonInfo(True, _A, 1, "the session has reached its limit of holds"),
+    "AlreadyDone": ReasonInfo(True, _NEVER, 1, "this hold was already released"),
+    "UnknownHold": ReasonInfo(True, _NEVER, 6, "no such hold"),
+    "HoldLost": ReasonInfo(True, _NEVER, 1, "the hold ended because the data was lost"),
+    "Leaving": ReasonInfo(True, _AFTER, 1, "an eviction is pending, so new holds are refused"),
+    "Pinned": ReasonInfo(True, _AFTER, 1, "a copy is pinned"),
+    "Referenced": ReasonInfo(True, _AFTER, 1, "the group is referenced"),
+    "LastReadable": ReasonInfo(
+        True, _NEVER, 1, "this is the last readable copy of a referenced group"
+    ),
+    "TooManyHolds": ReasonInfo(True, _AFTER, 1, "the session has reached its limit of holds"),
     "TooManyRecords": ReasonInfo(
-        True, _A, 1, "the directory has reached its limit of groups or purges"
+        True, _AFTER, 1, "the directory has reached its limit of groups or purges"
     ),
     # Groups and copies
-    "UnknownGroup": ReasonInfo(True, _N, 6, "no such group"),
-    "NotSealed": ReasonInfo(True, _A, 1, "the group is still being written"),
-    "Unreadable": ReasonInfo(True, _A, 6, "no copy of the group can be read now"),
-    "StaleCopy": ReasonInfo(True, _A, 5, "that copy is no longer valid; look the group up again"),
-    "StaleEpoch": ReasonInfo(True, _N, 5, "the group has changed since the expected epoch"),
-    "StaleReport": ReasonInfo(True, _N, 5, "the report refers to an outdated copy or decision"),
-    "StaleMove": ReasonInfo(True, _N, 5, "that migration has already ended"),
-    "MoveInProgress": ReasonInfo(True, _A, 1, "the group is migrating"),
-    "MoveTooSoon": ReasonInfo(True, _A, 1, "the group is in backoff after a failed migration"),
-    "AlreadyThere": ReasonInfo(True, _N, 6, "the target already has a copy"),
-    "AlreadyEvicting": ReasonInfo(True, _N, 6, "the group is being evicted"),
+    "UnknownGroup": ReasonInfo(True, _NEVER, 6, "no such group"),
+    "NotSealed": ReasonInfo(True, _AFTER, 1, "the group is still being written"),
+    "Unreadable": ReasonInfo(True, _AFTER, 6, "no copy of the group can be read now"),
+    "StaleCopy": ReasonInfo(
+        True, _AFTER, 5, "that copy is no longer valid; look the group up again"
+    ),
+    "StaleEpoch": ReasonInfo(True, _NEVER, 5, "the group has changed since the expected epoch"),
+    "StaleReport": ReasonInfo(True, _NEVER, 5, "the report refers to an outdated copy or decision"),
+    "StaleMove": ReasonInfo(True, _NEVER, 5, "that migration has already ended"),
+    "MoveInProgress": ReasonInfo(True, _AFTER, 1, "the group is migrating"),
+    "MoveTooSoon": ReasonInfo(True, _AFTER, 1, "the group is in backoff after a failed migration"),
+    "AlreadyThere": ReasonInfo(True, _NEVER, 6, "the target already has a copy"),
+    "AlreadyEvicting": ReasonInfo(True, _NEVER, 6, "the group is being evicted"),
     "Recompute": ReasonInfo(
-        True, _N, 1, "the group is migrating and the caller prefers to recompute"
+        True, _NEVER, 1, "the group is migrating and the caller prefers to recompute"
     ),
     "LayoutMismatch": ReasonInfo(
-        True, _N, 2, "the group exists with a different key, block sizes or checksum algorithm"
+        True, _NEVER, 2, "the group exists with a different key, block sizes or checksum algorithm"
     ),
-    "ManifestMismatch": ReasonInfo(True, _N, 1, "the data does not match the manifest"),
+    "ManifestMismatch": ReasonInfo(True, _NEVER, 1, "the data does not match the manifest"),
     # Capacity, node availability and the metadata store
-    "NoSpace": ReasonInfo(True, _A, 1, "no free capacity; eviction has started"),
-    "UnknownNode": ReasonInfo(True, _N, 6, "no such node or store is registered"),
+    "NoSpace": ReasonInfo(True, _AFTER, 1, "no free capacity; eviction has started"),
+    "UnknownNode": ReasonInfo(True, _NEVER, 6, "no such node or store is registered"),
     "NodeNotReady": ReasonInfo(
-        True, _A, 1, "the node is unreachable, is draining or has not sent its inventory yet"
+        True, _AFTER, 1, "the node is unreachable, is draining or has not sent its inventory yet"
     ),
     "Fenced": ReasonInfo(
-        True, _N, 5, "a later registration, term or sequence number has superseded the sender"
+        True, _NEVER, 5, "a later registration, term or sequence number has superseded the sender"
     ),
     "StoreRegressed": ReasonInfo(
-        True, _N, 5, "the metadata store is out of date: a node has a newer copy"
+        True, _NEVER, 5, "the metadata store is out of date: a node has a newer copy"
     ),
-    "NotStored": ReasonInfo(True, _A, 1, "the metadata store is not writable; nothing was changed"),
+    "NotStored": ReasonInfo(
+        True, _AFTER, 1, "the metadata store is not writable; nothing was changed"
+    ),
     # Refusals by a node
-    "Incomplete": ReasonInfo(True, _N, 1, "not all blocks have been written"),
-    "NotVerified": ReasonInfo(True, _A, 1, "the copy is not verified yet"),
-    "Freeing": ReasonInfo(True, _A, 5, "the copy is being freed, so new guards are refused"),
-    "UnknownGuard": ReasonInfo(True, _N, 6, "no such guard"),
-    "TierFailed": ReasonInfo(False, _A, 1, "the tier failed"),
-    "Corrupt": ReasonInfo(True, _N, 1, "the data does not match its checksums"),
+    "Incomplete": ReasonInfo(True, _NEVER, 1, "not all blocks have been written"),
+    "NotVerified": ReasonInfo(True, _AFTER, 1, "the copy is not verified yet"),
+    "Freeing": ReasonInfo(True, _AFTER, 5, "the copy is being freed, so new guards are refused"),
+    "UnknownGuard": ReasonInfo(True, _NEVER, 6, "no such guard"),
+    "TierFailed": ReasonInfo(False, _AFTER, 1, "the tier failed"),
+    "Corrupt": ReasonInfo(True, _NEVER, 1, "the data does not match its checksums"),
     # Failures generated by the client
-    "DeadlineReached": ReasonInfo(False, _N, 3, "the call timed out; the outcome may be unknown"),
-    "Unreachable": ReasonInfo(True, _A, 4, "the peer did not respond; the call had no effect"),
+    "DeadlineReached": ReasonInfo(
+        False, _NEVER, 3, "the call timed out; the outcome may be unknown"
+    ),
+    "Unreachable": ReasonInfo(True, _AFTER, 4, "the peer did not respond; the call had no effect"),
     "BreakerOpen": ReasonInfo(
-        True, _A, 4, "the circuit breaker is open after repeated failures of the peer"
+        True, _AFTER, 4, "the circuit breaker is open after repeated failures of the peer"
     ),
     "RateLimited": ReasonInfo(
-        True, _A, 1, "a rate limit of the client or of the tenant was reached"
+        True, _AFTER, 1, "a rate limit of the client or of the tenant was reached"
     ),
-    "AttemptsUsed": ReasonInfo(True, _A, 1, "the retry limit was reached"),
-    "Degraded": ReasonInfo(True, _N, 1, "refused by the configured degradation mode"),
-    "Cancelled": ReasonInfo(True, _N, 1, "the caller cancelled the call; it had no effect"),
+    "AttemptsUsed": ReasonInfo(True, _AFTER, 1, "the retry limit was reached"),
+    "Degraded": ReasonInfo(True, _NEVER, 1, "refused by the configured degradation mode"),
+    "Cancelled": ReasonInfo(True, _NEVER, 1, "the caller cancelled the call; it had no effect"),
 }
 
 DOOR: Final = frozenset({"Early", "WindowFull", "Overloaded"})
@@ -132,7 +140,7 @@ DOOR: Final = frozenset({"Early", "WindowFull", "Overloaded"})
 one.
 """
 
-FOREIGN: Final = ReasonInfo(False, _N, 1, "a reason that this version does not know")
+FOREIGN: Final = ReasonInfo(False, _NEVER, 1, "a reason that this version does not know")
 
 
 @define

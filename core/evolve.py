@@ -22,22 +22,22 @@ else:
         kind = type(record)
         plan = _plans.get(kind)
         if plan is None:
-            plan = _plans[kind] = _plan(kind)
-        read, places = plan
-        values = list(read(record))
+            plan = _plans[kind] = _make_field_plan(kind)
+        read_fields, positions = plan
+        values = list(read_fields(record))
         try:
             for name, value in changes.items():
-                values[places[name]] = value
+                values[positions[name]] = value
         except KeyError as unknown:
             raise TypeError(f"{kind.__name__} has no field {unknown}") from None
         return kind(*values)
 
 
-def _plan(kind: type) -> tuple[Any, dict[str, int]]:
+def _make_field_plan(kind: type) -> tuple[Any, dict[str, int]]:
     """Return a getter for all fields of a class, and each field's position in its constructor."""
     names = [field.name for field in attrs.fields(kind)]
     if len(names) < 2:
         return (lambda record: [getattr(record, name) for name in names]), {
-            name: at for at, name in enumerate(names)
+            name: position for position, name in enumerate(names)
         }
-    return attrgetter(*names), {name: at for at, name in enumerate(names)}
+    return attrgetter(*names), {name: position for position, name in enumerate(names)}

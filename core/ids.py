@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, NewType, TypeVar, cast
 from attrs import define, field
 
 from pinfold.core.errors import InvariantViolation
-from pinfold.core.plain import added
+from pinfold.core.plain import added_field
 
 NodeName = NewType("NodeName", str)
 """The configured name of a node or shared store."""
@@ -48,7 +48,7 @@ class CopyId(NamedTuple):
     @property
     def cell(self) -> str:
         """The cell that issued the ID, or "" if the connection has no cell list."""
-        return _cell_of(self.shard)
+        return _decode_cell_name(self.shard)
 
     def __str__(self) -> str:
         if self.shard >> CELL_SHIFT > 0:
@@ -69,7 +69,7 @@ class HoldId(NamedTuple):
     @property
     def cell(self) -> str:
         """The cell that issued the ID, or "" if the connection has no cell list."""
-        return _cell_of(self.session)
+        return _decode_cell_name(self.session)
 
     def __str__(self) -> str:
         if self.session >> CELL_SHIFT > 0:
@@ -94,7 +94,7 @@ def in_cell(value: Id, cell: str) -> Id:
     )
 
 
-def _cell_of(number: int) -> str:
+def _decode_cell_name(number: int) -> str:
     label = max(0, number >> CELL_SHIFT)
     return label.to_bytes((label.bit_length() + 7) // 8, "big").decode(errors="replace")
 
@@ -230,14 +230,14 @@ INCOMING, AUTHORITATIVE, REPLICA, RETIRING, FREEING = Role
 # error.
 
 
-def _text(value: str) -> str:
+def _normalize_str(value: str) -> str:
     if type(value) is str:
         return value
     plain: Any = value.value if isinstance(value, Enum) else value
     return str.__str__(plain) if isinstance(plain, str) else value
 
 
-def _integer(value: int) -> int:
+def _normalize_int(value: int) -> int:
     if type(value) is int:
         return value
     plain: Any = value.value if isinstance(value, Enum) else value
@@ -247,19 +247,19 @@ def _integer(value: int) -> int:
     return value
 
 
-def _range(value: Iterable[int]) -> tuple[int, int]:
+def _normalize_range(value: Iterable[int]) -> tuple[int, int]:
     if type(value) is tuple and len(value) == 2 and type(value[0]) is type(value[1]) is int:
         return value
-    return cast("tuple[int, int]", _shape(value) if hasattr(value, "__iter__") else value)
+    return cast("tuple[int, int]", _normalize_shape(value) if hasattr(value, "__iter__") else value)
 
 
-def _name_of_dtype(dtype: object) -> str:
+def _normalize_dtype(dtype: object) -> str:
     """Normalize a dtype: `torch.float16`, `numpy.float16` and "float16" all give "float16"."""
-    return str(_text(cast(str, getattr(dtype, "__name__", dtype)))).removeprefix("torch.")
+    return str(_normalize_str(cast(str, getattr(dtype, "__name__", dtype)))).removeprefix("torch.")
 
 
-def _shape(shape: Iterable[int]) -> tuple[int, ...]:
-    return tuple(map(_integer, shape))
+def _normalize_shape(shape: Iterable[int]) -> tuple[int, ...]:
+    return tuple(map(_normalize_int, shape))
 
 
 @define(unsafe_hash=True)
@@ -269,12 +269,12 @@ class Layout:
     It is part of the cache key: a different layout is a different group.
     """
 
-    dtype: str = field(default="uint8", converter=_name_of_dtype)
-    shape: tuple[int, ...] = field(default=(), converter=_shape)
-    order: str = field(default="C", converter=_text)
-    block_bytes: int = added(4096)
+    dtype: str = field(default="uint8", converter=_normalize_dtype)
+    shape: tuple[int, ...] = field(default=(), converter=_normalize_shape)
+    order: str = field(default="C", converter=_normalize_str)
+    block_bytes: int = added_field(4096)
     """Deprecated, as is `checksum`. A non-default value only changes the group ID."""
-    checksum: str = added("crc32")
+    checksum: str = added_field("crc32")
 
 
 @define(unsafe_hash=True)
@@ -288,18 +288,18 @@ class Key:
     integers, strings and tuples.
     """
 
-    tenant: str = field(converter=_text)
-    model: str = field(converter=_text)
-    model_revision: str = field(converter=_text)
+    tenant: str = field(converter=_normalize_str)
+    model: str = field(converter=_normalize_str)
+    model_revision: str = field(converter=_normalize_str)
     layout: Layout = field()
-    prefix: str = field(converter=_text)
+    prefix: str = field(converter=_normalize_str)
     """Identifies all tokens up to the end of this group, usually as a hash."""
-    blocks: int = field(converter=_integer)
+    blocks: int = field(converter=_normalize_int)
     """Number of blocks in the group."""
-    layers: tuple[int, int] = field(default=(0, 0), converter=_range)
-    heads: tuple[int, int] = field(default=(0, 0), converter=_range)
-    tokens: tuple[int, int] = field(default=(0, 0), converter=_range)
-    root: str = field(default="", converter=_text)
+    layers: tuple[int, int] = field(default=(0, 0), converter=_normalize_range)
+    heads: tuple[int, int] = field(default=(0, 0), converter=_normalize_range)
+    tokens: tuple[int, int] = field(default=(0, 0), converter=_normalize_range)
+    root: str = field(default="", converter=_normalize_str)
 
     def __attrs_post_init__(self) -> None:
         if self.root == self.prefix:
@@ -314,7 +314,7 @@ def group_id(key: Key) -> GroupId:
     chain are hashed once.
     """
     layout = key.layout
-    family = _family(
+    shared_hash = _hash_shared_fields(
         key.tenant,
         key.model,
         key.model_revision,
@@ -325,32 +325,36 @@ def group_id(key: Key) -> GroupId:
         layout.order,
     )
     if layout.block_bytes != 4096 or layout.checksum != "crc32":
-        family = family.copy()
-        family.update(ascii((_integer(layout.block_bytes), _text(layout.checksum))).encode("ascii"))
-    return _member(family, key.prefix, key.blocks, key.tokens, key.root)
+        shared_hash = shared_hash.copy()
+        shared_hash.update(
+            ascii((_normalize_int(layout.block_bytes), _normalize_str(layout.checksum))).encode(
+                "ascii"
+            )
+        )
+    return _hash_group_fields(shared_hash, key.prefix, key.blocks, key.tokens, key.root)
 
 
 @lru_cache(maxsize=1_024)
-def _member(
-    family: blake2b, prefix: str, blocks: int, tokens: tuple[int, int], root: str
+def _hash_group_fields(
+    shared_hash: blake2b, prefix: str, blocks: int, tokens: tuple[int, int], root: str
 ) -> GroupId:
     """Complete a group ID from the hash of the chain's shared fields and the group's own fields.
 
     Cached, because a request needs each group's ID several times: to look it up, to store it, and
     as a parent.
     """
-    digest = family.copy()
+    digest = shared_hash.copy()
     digest.update(ascii((prefix, blocks, tokens, root)).encode("ascii"))
-    return GroupId(_chain(root or prefix) + digest.digest())
+    return GroupId(_hash_chain_root(root or prefix) + digest.digest())
 
 
 @lru_cache(maxsize=1_024)
-def _family(*common: object) -> blake2b:
+def _hash_shared_fields(*common: object) -> blake2b:
     return blake2b(ascii(common).encode("ascii"), digest_size=14, person=b"pinfold-group-2")
 
 
 @lru_cache(maxsize=1_024)
-def _chain(root: str) -> bytes:
+def _hash_chain_root(root: str) -> bytes:
     return blake2b(ascii(root).encode("ascii"), digest_size=2, person=b"pinfold-chain-1").digest()
 
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from attrs import define
 
-from pinfold.core.directory import invariants as d
+from pinfold.core.directory import invariants as directory
 from pinfold.core.directory.invariants import check_all as check_all
 from pinfold.core.node.invariants import NODE_INVARIANTS
 
@@ -25,16 +25,16 @@ class Invariant:
     where: str
 
 
-def _listed() -> dict[str, Invariant]:
+def _build_invariants() -> dict[str, Invariant]:
     return {
         "OWN-1": Invariant(
             "at most one accepted owner per (group, epoch)",
-            (d.one_owner, d.check_progress),
+            (directory.check_single_owner, directory.check_progress),
             "every step; two states",
         ),
         "EPOCH-1": Invariant(
             "epoch, version, revision, term and incarnation never decrease",
-            (d.numbers_rise, d.check_progress),
+            (directory.check_epoch_and_version, directory.check_progress),
             "every step; two states",
         ),
         "FENCE-1": Invariant(
@@ -49,17 +49,17 @@ def _listed() -> dict[str, Invariant]:
         ),
         "COPY-1": Invariant(
             "readable only after verification",
-            (d.readable_is_sealed, *NODE_INVARIANTS.get("COPY-1", ())),
+            (directory.check_readable_is_sealed, *NODE_INVARIANTS.get("COPY-1", ())),
             "every step",
         ),
         "COPY-2": Invariant(
             "exactly one authoritative copy, verified at its node",
-            (d.one_authority, *NODE_INVARIANTS.get("COPY-2", ())),
+            (directory.check_single_authority, *NODE_INVARIANTS.get("COPY-2", ())),
             "every step; quiescence",
         ),
         "COPY-3": Invariant(
             "a copy ID is never reused",
-            (d.ids_are_unique, d.check_progress),
+            (directory.check_unique_copy_ids, directory.check_progress),
             "every step; two states",
         ),
         "BYTES-1": Invariant(
@@ -69,22 +69,22 @@ def _listed() -> dict[str, Invariant]:
         ),
         "USE-1": Invariant(
             "bytes under a guard are not freed, reused or overwritten",
-            (d.held_is_not_freed, *NODE_INVARIANTS.get("USE-1", ())),
+            (directory.check_pinned_not_freed, *NODE_INVARIANTS.get("USE-1", ())),
             "every step",
         ),
         "HOLD-1": Invariant(
             "counts equal live hold records; each ends exactly once",
-            (d.leaving_is_there, d.holds_add_up),
+            (directory.check_deferred_eviction, directory.check_hold_counts),
             "every step; whole state",
         ),
         "HOLD-2": Invariant(
             "every hold has a live session, its own or one of its name",
-            (d.holds_add_up,),
+            (directory.check_hold_counts,),
             "whole state",
         ),
         "ONCE-1": Invariant(
             "a repeated command gets the same response and has no second effect",
-            (d.answers_add_up,),
+            (directory.check_stored_responses,),
             "whole state; tests",
         ),
         "REFUSE-1": Invariant(
@@ -93,22 +93,24 @@ def _listed() -> dict[str, Invariant]:
             "product of states and events; tests",
         ),
         "MOVE-1": Invariant(
-            "a move is all or nothing", (d.live_move, d.check_progress), "every step; two states"
+            "a move is all or nothing",
+            (directory.check_move_roles, directory.check_progress),
+            "every step; two states",
         ),
         "MOVE-2": Invariant(
             "source bytes are freed only after commit, durable FREEING, and release of holds and "
             "guards",
-            (d.held_is_not_freed, d.check_progress),
+            (directory.check_pinned_not_freed, directory.check_progress),
             "every step; two states; Hypothesis cluster model",
         ),
         "DUR-1": Invariant(
             "no output is sent before the state that it depends on is durable",
-            (d.indexes_agree, d.leases_end_as_fixed, d.check_progress),
+            (directory.check_indexes, directory.check_lease_tracking, directory.check_progress),
             "whole state; two states; store crash points",
         ),
         "CAP-1": Invariant(
             "space is accounted for",
-            (d.space_adds_up, *NODE_INVARIANTS.get("CAP-1", ())),
+            (directory.check_space_accounting, *NODE_INVARIANTS.get("CAP-1", ())),
             "whole state; every node step",
         ),
         "LEASE-1": Invariant(
@@ -143,5 +145,5 @@ def _listed() -> dict[str, Invariant]:
     }
 
 
-INVARIANTS: Final[dict[str, Invariant]] = _listed()
+INVARIANTS: Final[dict[str, Invariant]] = _build_invariants()
 """All invariants, by ID."""

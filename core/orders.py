@@ -12,7 +12,7 @@ from attrs import define
 from pinfold.core.commands import Spec
 from pinfold.core.ids import CopyId, NodeName, Peer, Tier
 from pinfold.core.limits import TenantLimits
-from pinfold.core.plain import added
+from pinfold.core.plain import added_field
 from pinfold.core.reports import Lasting
 
 
@@ -89,11 +89,11 @@ class Scan:
 
     store: NodeName
     sought: tuple[CopyId, ...] = ()
-    adopting: bool = added(False)
+    adopting: bool = added_field(False)
     """True if the directory may adopt the listed objects. The node must then first fence off the
     `FreeObject` orders of earlier terms.
     """
-    page: int = added(0)
+    page: int = added_field(0)
     """The page to list. 1 starts a paged listing, and later orders repeat a page or request the
     next. 0 requests all objects.
     """
@@ -104,7 +104,7 @@ class Identify:
     """Send an inventory with the specs of these copies, which the directory has no record of."""
 
     copies: tuple[CopyId, ...]
-    page: bool = added(False)
+    page: bool = added_field(False)
     """If true, the inventory lists only `copies`."""
 
 
@@ -193,8 +193,8 @@ class HeartbeatSeen:
     incarnation: int
     inventory: bool
     heard: tuple[Lasting, ...] = ()
-    limits: tuple[TenantLimits, ...] = added(())
-    shares: tuple[tuple[str, int], ...] = added(())
+    limits: tuple[TenantLimits, ...] = added_field(())
+    shares: tuple[tuple[str, int], ...] = added_field(())
     """The node's share of each tenant's read limit, in millionths. `*` applies to unlisted
     tenants.
     """

@@ -41,14 +41,14 @@ class UnknownClass(PlainError):
     """A union member has an unknown type tag."""
 
 
-_ATOMS: Final = frozenset((str, bytes, bool, float, type(None)))
+_SCALAR_TYPES: Final = frozenset((str, bytes, bool, float, type(None)))
 _packers: dict[Any, Convert] = {}
 _unpackers: dict[Any, Convert] = {}
 
 
 def pack(value: Any) -> Plain:
     """Convert an instance of an attrs class to its plain form: the tuple of its fields."""
-    return packer(type(value))(value)
+    return get_packer(type(value))(value)
 
 
 def unpack(kind: type[T], plain: Plain) -> T:
@@ -56,31 +56,31 @@ def unpack(kind: type[T], plain: Plain) -> T:
 
     Raises `PlainError` for invalid data.
     """
-    return typing.cast(T, unpacker(kind)(plain))
+    return typing.cast(T, get_unpacker(kind)(plain))
 
 
-def packer(kind: Any) -> Convert:
+def get_packer(kind: Any) -> Convert:
     """Return the cached function that packs values of an attrs class or field type."""
-    found = _packers.get(kind)
-    if found is None:
-        found = _packers[kind] = _make_packer(kind)
-    return found
+    convert = _packers.get(kind)
+    if convert is None:
+        convert = _packers[kind] = _make_packer(kind)
+    return convert
 
 
-def unpacker(kind: Any) -> Convert:
+def get_unpacker(kind: Any) -> Convert:
     """Return the cached function that validates and unpacks an attrs class or field type."""
-    found = _unpackers.get(kind)
-    if found is None:
-        found = _unpackers[kind] = _make_unpacker(kind)
-    return found
+    convert = _unpackers.get(kind)
+    if convert is None:
+        convert = _unpackers[kind] = _make_unpacker(kind)
+    return convert
 
 
-def fields_of(kind: type) -> list[tuple[str, Any]]:
+def serialized_fields(kind: type) -> list[tuple[str, Any]]:
     """Return `(name, type)` of the serialized fields in order: all except `Any` payloads."""
-    return [(name, hint) for name, hint in _hints_of(kind) if not _is_payload(hint)]
+    return [(name, hint) for name, hint in _field_types(kind) if not _is_payload(hint)]
 
 
-def added(default: T) -> T:
+def added_field(default: T) -> T:
     """Declare a field that was added to a message or record after its release.
 
     Write `depth: int = added_field(0)` after all other fields. Data without the field decodes to
@@ -89,17 +89,19 @@ def added(default: T) -> T:
     return attrs.field(default=default, metadata={"added": True})
 
 
-def added_fields(kind: type) -> dict[str, Any]:
+def added_field_defaults(kind: type) -> dict[str, Any]:
     """Return the default of each field declared with `added_field`, in order."""
-    found = {
+    defaults = {
         field.name: field.default for field in attrs.fields(kind) if field.metadata.get("added")
     }
-    if found and list(found) != [name for name, _ in fields_of(kind)[-len(found) :]]:
+    if defaults and list(defaults) != [
+        name for name, _ in serialized_fields(kind)[-len(defaults) :]
+    ]:
         raise TypeError(f"the added fields of {kind.__name__} must come last")
-    return found
+    return defaults
 
 
-def trimmed(packed: tuple[Any, ...], defaults: tuple[Any, ...]) -> tuple[Any, ...]:
+def trim_defaults(packed: tuple[Any, ...], defaults: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return `packed` without the trailing items that equal their defaults."""
     end = len(packed)
     for default in reversed(defaults):
@@ -111,17 +113,19 @@ def trimmed(packed: tuple[Any, ...], defaults: tuple[Any, ...]) -> tuple[Any, ..
 
 def packed_defaults(kind: type) -> tuple[Any, ...]:
     """Return the plain form of the defaults of the fields declared with `added_field`."""
-    hints = dict(fields_of(kind))
-    return tuple([packer(hints[name])(default) for name, default in added_fields(kind).items()])
+    hints = dict(serialized_fields(kind))
+    return tuple(
+        [get_packer(hints[name])(default) for name, default in added_field_defaults(kind).items()]
+    )
 
 
 def payload_fields(kind: type) -> list[str]:
     """Return the names of the buffer fields, which are sent separately from the plain form."""
-    return [name for name, hint in _hints_of(kind) if _is_payload(hint)]
+    return [name for name, hint in _field_types(kind) if _is_payload(hint)]
 
 
 @cache
-def _hints_of(kind: type) -> tuple[tuple[str, Any], ...]:
+def _field_types(kind: type) -> tuple[tuple[str, Any], ...]:
     hints = get_type_hints(kind)
     return tuple([(field.name, hints[field.name]) for field in attrs.fields(kind)])
 
@@ -130,19 +134,19 @@ def _is_payload(hint: Any) -> bool:
     return hint is Any or (get_origin(hint) is tuple and Any in get_args(hint))
 
 
-def base_of(hint: Any) -> Any:
+def unwrap_newtype(hint: Any) -> Any:
     """Return the underlying type of a `NewType`. Other types are returned unchanged."""
     while hasattr(hint, "__supertype__"):
         hint = hint.__supertype__
     return hint
 
 
-def members_of(hint: Any) -> list[Any] | None:
+def union_members(hint: Any) -> list[Any] | None:
     """Return the flattened members of a union type, or None if `hint` is not a union."""
     if get_origin(hint) in (Union, types.UnionType):
         flat: list[Any] = []
         for arg in get_args(hint):
-            flat.extend(members_of(arg) or [arg])
+            flat.extend(union_members(arg) or [arg])
         return flat
     return None
 
@@ -151,65 +155,70 @@ def is_named_tuple(hint: Any) -> bool:
     return isinstance(hint, type) and issubclass(hint, tuple) and hasattr(hint, "_fields")
 
 
-def _same(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
 def _make_packer(hint: Any) -> Convert:
-    hint = base_of(hint)
-    members = members_of(hint)
+    hint = unwrap_newtype(hint)
+    members = union_members(hint)
     if members is not None:
-        return _pack_union(members)
+        return _make_union_packer(members)
     if hint in (int, str, bytes, bool, float, type(None)):
-        return _same
+        return _identity
     if isinstance(hint, type) and issubclass(hint, IntEnum):
         return int
     if is_named_tuple(hint):
         return tuple
     if hint is tuple:
-        return _pack_plain
+        return _pack_untyped_tuple
     if get_origin(hint) is tuple:
-        return _pack_tuple(get_args(hint))
+        return _make_tuple_packer(get_args(hint))
     if attrs.has(hint):
-        return _pack_class(hint)
+        return _make_class_packer(hint)
     raise TypeError(f"plain form has no rule for {hint!r}")
 
 
-def _pack_union(members: list[Any]) -> Convert:
+def _make_union_packer(members: list[Any]) -> Convert:
     kinds = [m for m in members if m is not type(None)]
     if len(kinds) == 1:
-        inner = packer(kinds[0])
+        inner = get_packer(kinds[0])
         return lambda value: None if value is None else inner(value)
 
-    def pack_tagged(value: Any) -> Any:
+    def pack_tagged_union(value: Any) -> Any:
         if value is None:
             return None
-        return (type(value).__name__, packer(type(value))(value))
+        return (type(value).__name__, get_packer(type(value))(value))
 
-    return pack_tagged
+    return pack_tagged_union
 
 
-def _pack_tuple(args: tuple[Any, ...]) -> Convert:
+def _make_tuple_packer(args: tuple[Any, ...]) -> Convert:
     if len(args) == 2 and args[1] is Ellipsis:
-        inner = packer(args[0])
-        if inner in (_same, int):
+        inner = get_packer(args[0])
+        if inner in (_identity, int):
             return tuple
         return lambda value: tuple([inner(item) for item in value])
-    inners = [packer(arg) for arg in args]
+    converters = [get_packer(arg) for arg in args]
     return lambda value: tuple(
-        [pack_one(item) for pack_one, item in zip(inners, value, strict=True)]
+        [pack_one(item) for pack_one, item in zip(converters, value, strict=True)]
     )
 
 
-def _pack_plain(value: Any) -> Any:
+def _pack_untyped_tuple(value: Any) -> Any:
     if type(value) is not tuple:  # a named tuple would lose its field names
-        raise PlainError(f"expected a tuple of plain values, got {_show(value)}")
-    return tuple([_pack_plain(item) if isinstance(item, tuple) else _atom(item) for item in value])
+        raise PlainError(f"expected a tuple of plain values, got {_format_value(value)}")
+    return tuple(
+        [
+            _pack_untyped_tuple(item) if isinstance(item, tuple) else _check_scalar(item)
+            for item in value
+        ]
+    )
 
 
-def _pack_class(kind: Any) -> Convert:
-    plan = [(name, packer(hint)) for name, hint in fields_of(kind)]
-    names = [(name, None if convert is _same else convert) for name, convert in plan]
+def _make_class_packer(kind: Any) -> Convert:
+    plan = [(name, get_packer(hint)) for name, hint in serialized_fields(kind)]
+    names = [(name, None if convert is _identity else convert) for name, convert in plan]
 
     def pack_fields(value: Any) -> Any:
         return tuple(
@@ -220,101 +229,101 @@ def _pack_class(kind: Any) -> Convert:
         )
 
     defaults = packed_defaults(kind)
-    return (lambda value: trimmed(pack_fields(value), defaults)) if defaults else pack_fields
+    return (lambda value: trim_defaults(pack_fields(value), defaults)) if defaults else pack_fields
 
 
 def _make_unpacker(hint: Any) -> Convert:
-    hint = base_of(hint)
-    members = members_of(hint)
+    hint = unwrap_newtype(hint)
+    members = union_members(hint)
     if members is not None:
-        return _unpack_union(members)
+        return _make_union_unpacker(members)
     if hint is int:
         return _unpack_int
     if hint in (str, bytes, bool, float, type(None)):
-        return _unpack_exact(hint)
+        return _make_scalar_unpacker(hint)
     if isinstance(hint, type) and issubclass(hint, IntEnum):
-        return _unpack_enum(hint)
+        return _make_enum_unpacker(hint)
     if is_named_tuple(hint):
-        return _unpack_named_tuple(hint)
+        return _make_named_tuple_unpacker(hint)
     if hint is tuple:
-        return _unpack_plain
+        return _unpack_untyped_tuple
     if get_origin(hint) is tuple:
-        return _unpack_tuple(get_args(hint))
+        return _make_tuple_unpacker(get_args(hint))
     if attrs.has(hint):
-        return _unpack_class(hint)
+        return _make_class_unpacker(hint)
     raise TypeError(f"plain form has no rule for {hint!r}")
 
 
 def _unpack_int(plain: Any) -> int:
     if type(plain) is not int or not -INT_MAX <= plain <= INT_MAX:
-        raise PlainError(f"expected an integer of at most 63 bits, got {_show(plain)}")
+        raise PlainError(f"expected an integer of at most 63 bits, got {_format_value(plain)}")
     return plain
 
 
-def _unpack_exact(kind: type) -> Convert:
-    def unpack_exact(plain: Any) -> Any:
+def _make_scalar_unpacker(kind: type) -> Convert:
+    def unpack_scalar(plain: Any) -> Any:
         if type(plain) is not kind:
-            raise PlainError(f"expected {kind.__name__}, got {_show(plain)}")
+            raise PlainError(f"expected {kind.__name__}, got {_format_value(plain)}")
         return plain
 
-    return unpack_exact
+    return unpack_scalar
 
 
-def _unpack_enum(kind: type[IntEnum]) -> Convert:
+def _make_enum_unpacker(kind: type[IntEnum]) -> Convert:
     by_value = {int(member): member for member in kind}
 
     def unpack_enum(plain: Any) -> Any:
         member = by_value.get(plain) if type(plain) is int else None
         if member is None:
-            raise PlainError(f"expected a {kind.__name__}, got {_show(plain)}")
+            raise PlainError(f"expected a {kind.__name__}, got {_format_value(plain)}")
         return member
 
     return unpack_enum
 
 
-def _unpack_named_tuple(kind: Any) -> Convert:
+def _make_named_tuple_unpacker(kind: Any) -> Convert:
     hints = get_type_hints(kind)
-    inner = _unpack_tuple(tuple(hints[name] for name in kind._fields))
+    inner = _make_tuple_unpacker(tuple(hints[name] for name in kind._fields))
     return lambda plain: kind(*inner(plain))
 
 
-def _sequence(plain: Any) -> Any:
+def _check_sequence(plain: Any) -> Any:
     if type(plain) not in (list, tuple):
-        raise PlainError(f"expected a sequence, got {_show(plain)}")
+        raise PlainError(f"expected a sequence, got {_format_value(plain)}")
     return plain
 
 
-def _unpack_tuple(args: tuple[Any, ...]) -> Convert:
+def _make_tuple_unpacker(args: tuple[Any, ...]) -> Convert:
     if len(args) == 2 and args[1] is Ellipsis:
-        inner = unpacker(args[0])
-        return lambda plain: tuple([inner(item) for item in _sequence(plain)])
-    inners = [unpacker(arg) for arg in args]
+        inner = get_unpacker(args[0])
+        return lambda plain: tuple([inner(item) for item in _check_sequence(plain)])
+    converters = [get_unpacker(arg) for arg in args]
 
-    def unpack_fixed(plain: Any) -> Any:
-        if len(_sequence(plain)) != len(inners):
-            raise PlainError(f"expected {len(inners)} items, got {len(plain)}")
-        return tuple([convert(item) for convert, item in zip(inners, plain, strict=True)])
+    def unpack_fixed_tuple(plain: Any) -> Any:
+        if len(_check_sequence(plain)) != len(converters):
+            raise PlainError(f"expected {len(converters)} items, got {len(plain)}")
+        return tuple([convert(item) for convert, item in zip(converters, plain, strict=True)])
 
-    return unpack_fixed
+    return unpack_fixed_tuple
 
 
-def _unpack_plain(plain: Any) -> Any:
+def _unpack_untyped_tuple(plain: Any) -> Any:
     return tuple(
         [
-            _unpack_plain(item) if type(item) in (list, tuple) else _atom(item)
-            for item in _sequence(plain)
+            _unpack_untyped_tuple(item) if type(item) in (list, tuple) else _check_scalar(item)
+            for item in _check_sequence(plain)
         ]
     )
 
 
-def _atom(item: Any) -> Any:
-    return item if type(item) in _ATOMS else _unpack_int(item)
+def _check_scalar(item: Any) -> Any:
+    return item if type(item) in _SCALAR_TYPES else _unpack_int(item)
 
 
-def _unpack_union(members: list[Any]) -> Convert:
+def _make_union_unpacker(members: list[Any]) -> Convert:
     optional = type(None) in members
     kinds = [m for m in members if m is not type(None)]
-    single = unpacker(kinds[0]) if len(kinds) == 1 else None
+    single = get_unpacker(kinds[0]) if len(kinds) == 1 else None
     by_name = {kind.__name__: kind for kind in kinds} if single is None else {}
 
     def unpack_union(plain: Any) -> Any:
@@ -322,22 +331,22 @@ def _unpack_union(members: list[Any]) -> Convert:
             return None
         if single is not None:
             return single(plain)
-        tagged = _sequence(plain)
+        tagged = _check_sequence(plain)
         if len(tagged) != 2 or type(tagged[0]) is not str:
-            raise PlainError(f"expected a type tag and a value, got {_show(plain)}")
+            raise PlainError(f"expected a type tag and a value, got {_format_value(plain)}")
         if tagged[0] not in by_name:
-            raise UnknownClass(f"unknown type tag {_show(tagged[0])}")
-        return unpacker(by_name[tagged[0]])(tagged[1])
+            raise UnknownClass(f"unknown type tag {_format_value(tagged[0])}")
+        return get_unpacker(by_name[tagged[0]])(tagged[1])
 
     return unpack_union
 
 
-def _unpack_class(kind: Any) -> Convert:
-    plan = [(name, unpacker(hint)) for name, hint in fields_of(kind)]
-    required = len(plan) - len(added_fields(kind))
+def _make_class_unpacker(kind: Any) -> Convert:
+    plan = [(name, get_unpacker(hint)) for name, hint in serialized_fields(kind)]
+    required = len(plan) - len(added_field_defaults(kind))
 
     def unpack_class(plain: Any) -> Any:
-        if not required <= len(_sequence(plain)) <= len(plan):
+        if not required <= len(_check_sequence(plain)) <= len(plan):
             raise PlainError(f"{kind.__name__}: expected {len(plan)} fields, got {len(plain)}")
         values = {}  # keyword arguments, because an omitted payload field may be at any position
         for (name, convert), item in zip(plan, plain, strict=False):
@@ -350,6 +359,6 @@ def _unpack_class(kind: Any) -> Convert:
     return unpack_class
 
 
-def _show(plain: Any) -> str:
+def _format_value(plain: Any) -> str:
     text = repr(plain)
     return text if len(text) <= 60 else text[:57] + "..."

@@ -23,7 +23,7 @@ def splitmix64(number: int) -> int:
     return z ^ (z >> 31)
 
 
-def below(seed: int, limit: int) -> tuple[int, int]:
+def random_below(seed: int, limit: int) -> tuple[int, int]:
     """Return the next seed and a pseudorandom integer in [0, limit).
 
     Scaling by multiplication introduces a bias of less than limit / 2**64.

@@ -16,7 +16,7 @@ from attrs import define
 
 from pinfold.core.commands import Spec
 from pinfold.core.ids import CopyId, NodeName, Peer, Reason, Tier
-from pinfold.core.plain import added
+from pinfold.core.plain import added_field
 
 
 @define
@@ -32,7 +32,7 @@ class TierFill:
     used: int = 0
     quarantined: int = 0
     short: int = 0
-    overhead: int = added(0)
+    overhead: int = added_field(0)
     """Slots occupied by file headers, in addition to `used`."""
 
 
@@ -59,9 +59,9 @@ class Register:
     """The incarnation to replace, as learned from `NameTaken`, or 0."""
     cluster: str = ""
     """The cluster ID in the node's ownership markers, or "" until `OtherCluster` supplies it."""
-    copies_max: int = added(0)
+    copies_max: int = added_field(0)
     """Maximum number of copies on the node, or 0 for no limit."""
-    host: str = added("")
+    host: str = added_field("")
 
 
 class Part(IntEnum):
@@ -113,14 +113,14 @@ class Heartbeat:
     """Earlier reports that no `HeartbeatSeen` has acknowledged."""
     reads: tuple[tuple[CopyId, int], ...] = ()
     """Read counts per copy since the last heartbeat, in order of last use. A hint for eviction."""
-    symptoms: tuple[Symptom, ...] = added(())
-    listing: tuple[NodeName, ...] = added(())
+    symptoms: tuple[Symptom, ...] = added_field(())
+    listing: tuple[NodeName, ...] = added_field(())
     """Shared stores whose scan is still running."""
-    demands: tuple[tuple[str, int, int], ...] = added(())
+    demands: tuple[tuple[str, int, int], ...] = added_field(())
     """Per tenant, since the last heartbeat: the share of its read limit that it could use on this
     node, in millionths, and its number of throttled reads.
     """
-    shared: tuple[int, ...] = added(())
+    shared: tuple[int, ...] = added_field(())
     """For each entry of `reads`, how many of the reads used shared memory. Empty if none did."""
 
 
@@ -164,7 +164,7 @@ class Inventory:
     part: int
     parts: int
     entries: tuple[InventoryEntry, ...]
-    page: bool = added(False)
+    page: bool = added_field(False)
     """True if only the copies named by an `Identify` are listed. Other copies may still exist."""
 
 
@@ -231,11 +231,11 @@ class StoreScanned:
     part: int = 0
     parts: int = 1
     """Number of reports that the scan is split into, to bound message size."""
-    page: int = added(0)
+    page: int = added_field(0)
     """The page that `objects` covers: the requested one, 1 if the steward had to restart the
     listing, or 0 for the whole store.
     """
-    more: bool = added(False)
+    more: bool = added_field(False)
     """True if further pages follow."""
 
 

@@ -13,7 +13,7 @@ groups that operators can still select by path.
 """
 
 
-def models_of(spec: Spec) -> tuple[str, ...]:
+def matching_models(spec: Spec) -> tuple[str, ...]:
     """Return the model filters that match a group. The empty filter matches every group."""
     labels = (
         (spec.request.removeprefix(MODEL_LABEL),) if spec.request.startswith(MODEL_LABEL) else ()
@@ -21,13 +21,13 @@ def models_of(spec: Spec) -> tuple[str, ...]:
     return "", spec.key.model, *labels
 
 
-def revisions_of(spec: Spec) -> tuple[str, ...]:
+def matching_revisions(spec: Spec) -> tuple[str, ...]:
     """Return the revision filters that match a group. `NAME#VARIANT` also matches NAME."""
     return "", spec.key.model_revision, spec.key.model_revision.rpartition("#")[0]
 
 
-def matches(spec: Spec, model: str, revision: str) -> bool:
+def matches_filters(spec: Spec, model: str, revision: str) -> bool:
     """Return whether a group passes the model and revision filters. An empty filter passes all."""
-    return (not model or model in models_of(spec)) and (
-        not revision or revision in revisions_of(spec)
+    return (not model or model in matching_models(spec)) and (
+        not revision or revision in matching_revisions(spec)
     )

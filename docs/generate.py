@@ -21,11 +21,18 @@ from pinfold.cli import exit_codes
 from pinfold.cli.root import root
 from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.ids import SLOT_BYTES
-from pinfold.metrics import SUBJECTS
-from pinfold.settings import FILLED_IN, KEYS, MANY, STORE_KEYS, Key, Kind
+from pinfold.metrics import METRICS_BY_SECTION
+from pinfold.settings import (
+    COUNT_MAX,
+    PROCESS_FIELDS,
+    SCHEMA,
+    STORE_SCHEMA,
+    SettingKind,
+    SettingSpec,
+)
 from pinfold.settings.docstrings import field_docs
-from pinfold.settings.sources import show
-from pinfold.settings.units import show_duration, show_size
+from pinfold.settings.sources import format_setting
+from pinfold.settings.units import format_duration, format_size
 from pinfold.transport.base import Limits
 
 FOLDER = Path(__file__).resolve().parent / "reference"
@@ -147,7 +154,7 @@ def entry(name: str, value: Any) -> Blocks:
         own = [
             each
             for each in attrs.fields(value)
-            if each.name in FILLED_IN and isinstance(each.default, str | int)
+            if each.name in PROCESS_FIELDS and isinstance(each.default, str | int)
         ]
         rows = [
             (code(each.name), code(repr(each.default)), field_docs(value)[each.name])
@@ -274,7 +281,7 @@ def cli() -> Blocks:
     yield "## Global options"
     yield "Except for `--version`, these can be given before or after the command."
     yield table(("Option", "Description"), options(context))
-    for title, commands in root.sections(context).items():
+    for title, commands in root.commands_by_heading(context).items():
         yield f"## {title} commands"
         for each in commands:
             yield from command(each, context)
@@ -282,8 +289,8 @@ def cli() -> Blocks:
 
 # ---- settings, limits and metrics
 
-SETTINGS = {key.path: key for section in KEYS.values() for key in section.values()}
-SETTINGS |= {f"stores.NAME.{name}": key for name, key in STORE_KEYS.items()}
+SETTINGS = {key.path: key for section in SCHEMA.values() for key in section.values()}
+SETTINGS |= {f"stores.NAME.{name}": key for name, key in STORE_SCHEMA.items()}
 ESSENTIAL = (
     "client.endpoints",
     "directory.bind",
@@ -317,7 +324,7 @@ SIZE_LIMITS = (
     "node.links_max",
     "client.links_max",
 )
-TYPES = {Kind.TEXT: "string", Kind.COUNT: "integer", Kind.FLAG: "boolean"}
+TYPES = {SettingKind.TEXT: "string", SettingKind.COUNT: "integer", SettingKind.FLAG: "boolean"}
 
 CONFIGURATION = """\
 # Configuration settings
@@ -351,15 +358,15 @@ capacity = "500GiB"
 ```"""
 
 
-def allowed(key: Key) -> str:
-    if key.kind is Kind.CHOICE:
+def allowed(key: SettingSpec) -> str:
+    if key.kind is SettingKind.CHOICE:
         return code(*key.choices)
     kind = TYPES.get(key.kind, key.kind.name.lower())
-    if key.kind not in (Kind.COUNT, Kind.SIZE, Kind.DURATION):
+    if key.kind not in (SettingKind.COUNT, SettingKind.SIZE, SettingKind.DURATION):
         return kind
     return (
-        f"{kind}, {show(key, key.low)} to "
-        f"{'2⁴⁰' if (key.kind, key.high) == (Kind.COUNT, MANY) else show(key, key.high)}"
+        f"{kind}, {format_setting(key, key.low)} to "
+        f"{'2⁴⁰' if (key.kind, key.high) == (SettingKind.COUNT, COUNT_MAX) else format_setting(key, key.high)}"
     )
 
 
@@ -372,7 +379,11 @@ def settings(paths: Iterable[str]) -> str:
             if key.section == "client" and key.field != key.name
             else ""
         )
-        default = "required" if key.default == Path() else code(show(key, key.default)) or "unset"
+        default = (
+            "required"
+            if key.default == Path()
+            else code(format_setting(key, key.default)) or "unset"
+        )
         rows.append(
             (code(path), allowed(key), default, f"{key.help[:1].upper()}{key.help[1:]}.{argument}")
         )
@@ -381,7 +392,7 @@ def settings(paths: Iterable[str]) -> str:
 
 def configuration() -> Blocks:
     yield from (CONFIGURATION, "## Essential settings", settings(ESSENTIAL))
-    for section in [*KEYS, "stores"]:
+    for section in [*SCHEMA, "stores"]:
         yield f"## {section.capitalize()}"
         if section == "client":
             yield (
@@ -396,7 +407,9 @@ def constants(kind: type[attrs.AttrsInstance]) -> str:
     for each in attrs.fields(kind):
         if f"node.{each.name}" in SIZE_LIMITS:
             continue
-        unit = show_duration if "_ms" in each.name else show_size if "bytes" in each.name else str
+        unit = (
+            format_duration if "_ms" in each.name else format_size if "bytes" in each.name else str
+        )
         rows.append((code(each.name), unit(each.default), field_docs(kind).get(each.name, "")))
     return table(("Limit", "Value", "Description"), rows)
 
@@ -406,7 +419,7 @@ def limits() -> Blocks:
     yield (
         "Queues, tables and batches are bounded: a request beyond a limit is "
         "[refused](errors.md#refusals). Capacity is\n"
-        f"allocated in slots of {show_size(SLOT_BYTES)}, and each block occupies a whole number "
+        f"allocated in slots of {format_size(SLOT_BYTES)}, and each block occupies a whole number "
         "of slots."
     )
     yield "## Configurable limits"
@@ -431,9 +444,9 @@ def metrics() -> Blocks:
         "responded to the scrape.\n"
         "See [monitoring](../operations/monitoring.md) for how to enable the endpoint."
     )
-    for title, listed in SUBJECTS.items():
+    for title, listed in METRICS_BY_SECTION.items():
         rows = [
-            (code(each.name), each.kind, code(*each.labels), ", ".join(each.of), each.help)
+            (code(each.name), each.kind, code(*each.labels), ", ".join(each.roles), each.help)
             for each in listed
         ]
         yield from (
@@ -443,7 +456,7 @@ def metrics() -> Blocks:
 
 
 def errors() -> Blocks:
-    yield exit_codes.page().rstrip()
+    yield exit_codes.format_errors_page().rstrip()
 
 
 PAGES: tuple[Callable[[], Blocks], ...] = (

@@ -172,4 +172,4 @@ __all__ = [
     "shared_buffer",
 ]
 
-__version__ = "0.1.0.dev0"
+__version__ = "0.4.0"

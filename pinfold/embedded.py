@@ -18,8 +18,8 @@ from typing import Any
 from attrs import define, field
 
 from pinfold.backends.metadata.memory import MemoryStore
-from pinfold.backends.tiers.executor import InlineByteWork
-from pinfold.core.audit import Finding, audit
+from pinfold.backends.tiers.executor import InlineExecutor
+from pinfold.core.audit import Finding, audit_cluster
 from pinfold.core.client import Client, calls
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.directory import Directory, invariants
@@ -32,7 +32,7 @@ from pinfold.core.ids import NodeName, Peer, Tier
 from pinfold.core.node import Node
 from pinfold.core.node.invariants import check_node
 from pinfold.core.node.state import NodeConfig, TierRoom
-from pinfold.transport.inproc import PERFECT, Faults, InprocWire, Port
+from pinfold.transport.inproc import NO_FAULTS, Faults, InprocWire, Port
 from pinfold.transport.virtual_time import VirtualTime
 
 DIRECTORY = Peer("directory/0")
@@ -47,7 +47,7 @@ class EmbeddedConfig:
     group_slots: int = 8
     directory: DirectoryConfig = DirectoryConfig()
     seed: int = 0
-    faults: Faults = PERFECT
+    faults: Faults = NO_FAULTS
     through_codec: bool = False
     heartbeat_ms: int = 500
     inventory_ms: int = 2_000
@@ -62,11 +62,11 @@ class Member:
     driver: Driver
     port: Port
     machine: Any
-    bytework: InlineByteWork | None = None
+    bytework: InlineExecutor | None = None
     replies: list[tuple[Any, Any]] = field(factory=list)
 
 
-class _Replies:
+class _ReplyCollector:
     """Collects a client state machine's replies to its caller."""
 
     def __init__(self, sink: list[tuple[Any, Any]]) -> None:
@@ -103,7 +103,7 @@ class EmbeddedCluster(VirtualTime):
         self.members: dict[str, Member] = {}
         self.boots: dict[str, int] = {}
         self._tiers_of = tiers_of
-        self._shared = dict(stores) if stores is not None else None
+        self._shared_stores = dict(stores) if stores is not None else None
         self.start_directory()
         for name in config.nodes:
             self.start_node(name)
@@ -134,46 +134,48 @@ class EmbeddedCluster(VirtualTime):
         """Start a node with empty volatile tiers."""
         boot = self.boots[name] = self.boots.get(name, 0) + 1
         node = Node(self.node_config(name), f"{name}-{boot}")
-        bytework = self._bytework(name)
+        bytework = self._make_storage_executor(name)
         port = self.wire.port(f"node/{name}")
         self.members[f"node/{name}"] = member = Member(
             Driver(node, wire=port, bytework=bytework), port, node, bytework
         )
-        self._step(member, Tick())
+        self._step_member(member, Tick())
 
     def node_config(self, name: str) -> NodeConfig:
         """Return the configuration with which a node starts. Override this for nodes that
         differ.
         """
-        rooms = tuple(TierRoom(tier, slots) for tier, slots in self.config.tiers)
+        tiers = tuple(TierRoom(tier, slots) for tier, slots in self.config.tiers)
         stores = tuple(spec.name for spec in self.config.directory.stores)
         return NodeConfig(
             NodeName(name),
             Peer(f"node/{name}"),
             (DIRECTORY,),
-            rooms,
+            tiers,
             stores,
             group_slots=self.config.group_slots,
             heartbeat_ms=self.config.heartbeat_ms,
             inventory_ms=self.config.inventory_ms,
         )
 
-    def _bytework(self, name: str) -> InlineByteWork:
+    def _make_storage_executor(self, name: str) -> InlineExecutor:
         """Build a node's storage I/O executor, and the shared stores on first use."""
-        if self._shared is None:
+        if self._shared_stores is None:
             from pinfold.backends.tiers.memory_tier import MemoryTier, PhantomTier
 
             tier = MemoryTier if self.config.with_bytes else PhantomTier
-            self._shared = {spec.name: tier() for spec in self.config.directory.stores}
+            self._shared_stores = {spec.name: tier() for spec in self.config.directory.stores}
         if self._tiers_of is not None:
-            return InlineByteWork(self._tiers_of(name), self._shared)
+            return InlineExecutor(self._tiers_of(name), self._shared_stores)
         if not self.config.with_bytes:
-            return InlineByteWork.without_bytes(
-                (tier for tier, _ in self.config.tiers), self._shared
+            return InlineExecutor.without_payloads(
+                (tier for tier, _ in self.config.tiers), self._shared_stores
             )
         from pinfold.backends.tiers.memory_tier import MemoryTier
 
-        return InlineByteWork({tier: MemoryTier() for tier, _ in self.config.tiers}, self._shared)
+        return InlineExecutor(
+            {tier: MemoryTier() for tier, _ in self.config.tiers}, self._shared_stores
+        )
 
     def crash_node(self, name: str) -> None:
         self.wire.remove(f"node/{name}")
@@ -188,7 +190,7 @@ class EmbeddedCluster(VirtualTime):
         client = Client(config)
         port = self.wire.port(config.client)
         member = Member(Driver(client, wire=port), port, client)
-        member.driver = Driver(client, wire=port, replies=_Replies(member.replies))
+        member.driver = Driver(client, wire=port, replies=_ReplyCollector(member.replies))
         self.members[config.client] = member
 
     def remove_client(self, client: str) -> None:
@@ -196,29 +198,29 @@ class EmbeddedCluster(VirtualTime):
         self.wire.remove(client)
         del self.members[client]
 
-    def _round(self) -> bool:
+    def _run_due_events(self) -> bool:
         busy = False
         while (delivery := self.wire.deliver_next(self.now)) is not None:
             busy = True
             member = self.members.get(delivery.target)
             if member is not None:
-                self._step(member, delivery.message)
+                self._step_member(member, delivery.message)
         for member in list(self.members.values()):
             if member.bytework is not None:
                 for completion in member.bytework.poll():
                     busy = True
-                    self._step(member, completion)
+                    self._step_member(member, completion)
             for unreachable in member.port.unreachable():
                 if member.port.name != DIRECTORY:
-                    self._step(member, unreachable)
+                    self._step_member(member, unreachable)
             alarm = member.driver.alarm
             if alarm is not None and alarm <= self.now:
-                busy |= self._tick(member)
+                busy |= self._fire_alarm(member)
         return busy
 
-    def _tick(self, member: Member) -> bool:
+    def _fire_alarm(self, member: Member) -> bool:
         """Deliver a `Tick` to a member whose alarm is due. Return whether it made progress."""
-        self._step(member, Tick())
+        self._step_member(member, Tick())
         alarm = member.driver.alarm
         return (
             alarm is None
@@ -227,7 +229,7 @@ class EmbeddedCluster(VirtualTime):
             or self.wire.in_flight > 0
         )
 
-    def _step(self, member: Member, event: Any) -> None:
+    def _step_member(self, member: Member, event: Any) -> None:
         self.count_step()
         ready = member.driver.handle(event, self.now)
         member.driver.flush()
@@ -235,35 +237,35 @@ class EmbeddedCluster(VirtualTime):
             check_node(member.machine.state, member.machine.config)
         del ready
 
-    def _instants(self) -> Iterator[int]:
-        if self.wire.next_ms is not None:
-            yield self.wire.next_ms
+    def _scheduled_times(self) -> Iterator[int]:
+        if self.wire.next_arrival_ms is not None:
+            yield self.wire.next_arrival_ms
         for member in self.members.values():
             if member.driver.alarm is not None:
                 yield member.driver.alarm
 
     def tell(self, client: str, event: Any) -> None:
         """Deliver an event (`Call`, `CancelCall`) to a client."""
-        self._step(self.members[client], event)
+        self._step_member(self.members[client], event)
 
     def call(self, client: str, op: Any, timeout_ms: int = 10_000) -> calls.Done | calls.Failed:
         """Run one call to completion, advancing virtual time only as needed."""
         member = self.members[client]
-        number = self.steps
-        self._step(member, calls.Call(number, op, timeout_ms))
+        call_id = self.steps
+        self._step_member(member, calls.Call(call_id, op, timeout_ms))
         while True:
             self.settle()
-            for at, (target, message) in enumerate(member.replies):
-                if target == number:
-                    del member.replies[at]
+            for index, (target, message) in enumerate(member.replies):
+                if target == call_id:
+                    del member.replies[index]
                     assert isinstance(message, calls.Done | calls.Failed)
                     return message
-            later = self.next_ms()
-            if later is None:
+            next_ms = self.next_ms()
+            if next_ms is None:
                 raise WorldError(
-                    f"deadlock: call {number} has no response and no events are pending"
+                    f"deadlock: call {call_id} has no response and no events are pending"
                 )
-            self.now = later
+            self.now = next_ms
 
     @property
     def directory(self) -> Directory:
@@ -288,9 +290,9 @@ class EmbeddedCluster(VirtualTime):
         for member in self.members.values():
             if isinstance(member.machine, Node):
                 check_node(member.machine.state, member.machine.config)
-        again = Directory.load(self.store.load())
+        reloaded = Directory.load(self.store.load())
         for table in DURABLE:
-            if getattr(again, table) != getattr(self.state, table):
+            if getattr(reloaded, table) != getattr(self.state, table):
                 raise InvariantViolation(
                     "DUR-1", f"{table} in the store differ from those in memory"
                 )
@@ -302,4 +304,4 @@ class EmbeddedCluster(VirtualTime):
             for member in self.members.values()
             if isinstance(member.machine, Node)
         }
-        return audit(self.state, nodes, self.config.directory)
+        return audit_cluster(self.state, nodes, self.config.directory)

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from pinfold.backends.base import StoreIdentity, StoreVersion
-from pinfold.backends.checksums import best, checksum
+from pinfold.backends.checksums import fastest_checksum_name, get_checksum_function
 from pinfold.backends.locks import WriterLock
 from pinfold.backends.metadata import lmdb_folder
 from pinfold.backends.metadata.lmdb import LmdbStore
@@ -96,11 +96,11 @@ def migrate(data: Path) -> tuple[int, int]:
             shutil.rmtree(folder, ignore_errors=True)
             cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
         try:
-            files, stores = _stage(paths)
+            files, stores = _stage_conversions(paths)
         except OSError as error:
             raise CannotMigrate(f"cannot convert {data}: {error}. Nothing was changed") from error
         for path in (*files, *stores):
-            _staged(path).replace(path)
+            _staging_path(path).replace(path)
         for folder in {path.parent for path in paths}:
             descriptor = os.open(folder, os.O_RDONLY)
             cleanup.callback(os.close, descriptor)
@@ -108,38 +108,44 @@ def migrate(data: Path) -> tuple[int, int]:
     return len(files), len(stores)
 
 
-def _staged(path: Path) -> Path:
+def _staging_path(path: Path) -> Path:
     return path.parent / STAGING / path.name
 
 
-def _stage(paths: list[Path]) -> tuple[list[Path], list[Path]]:
+def _stage_conversions(paths: list[Path]) -> tuple[list[Path], list[Path]]:
     headers = {
-        path: header for path in paths if path.suffix == ".blocks" and (header := _header(path))
+        path: header
+        for path in paths
+        if path.suffix == ".blocks" and (header := _read_old_header(path))
     }
     stores = {
-        path: found for path in paths if path.suffix == ".mdb" and (found := _records(path.parent))
+        path: found
+        for path in paths
+        if path.suffix == ".mdb" and (found := _read_old_records(path.parent))
     }
     specs = [header["spec"] for header in headers.values()]
     specs += [
         record[0][1] for _, tables in stores.values() for record in tables[effects.GROUPS].values()
     ]
-    ids = _new_ids([_spec(spec) for spec in specs])
+    ids = _map_group_ids([_convert_spec(spec) for spec in specs])
     converted = dict([_convert_file(path, header, ids) for path, header in headers.items()])
     for path, (identity, tables) in stores.items():
         _convert_store(path, identity, tables, converted)
     for path in (*headers, *stores):
-        shutil.copymode(path, _staged(path))
+        shutil.copymode(path, _staging_path(path))
         if os.geteuid() == 0:
-            os.chown(_staged(path), path.stat().st_uid, path.stat().st_gid)
+            os.chown(_staging_path(path), path.stat().st_uid, path.stat().st_gid)
     return list(headers), list(stores)
 
 
-def _spec(old: Any) -> Spec:
-    """Convert an old spec, adding the key's `root` and the `checksum` of the current format."""
-    return unpack(Spec, [old[0], [*old[1], ""], *old[2:], best()])
+def _convert_spec(old: Any) -> Spec:
+    """Convert an old spec, adding the key's `root` and the `get_checksum_function` of the current
+    format.
+    """
+    return unpack(Spec, [old[0], [*old[1], ""], *old[2:], fastest_checksum_name()])
 
 
-def _new_ids(specs: list[Spec]) -> dict[GroupId | None, GroupId]:
+def _map_group_ids(specs: list[Spec]) -> dict[GroupId | None, GroupId]:
     old: dict[GroupId, GroupId] = {}
     for spec in specs:
         if old.setdefault(group_id(spec.key), spec.group) != spec.group:
@@ -150,13 +156,13 @@ def _new_ids(specs: list[Spec]) -> dict[GroupId | None, GroupId]:
     return {before: after for after, before in old.items()}
 
 
-def _damaged(path: Path) -> CannotMigrate:
+def _make_corruption_error(path: Path) -> CannotMigrate:
     return CannotMigrate(
         f"{path} is corrupt: delete it and run the command again. Nothing was changed"
     )
 
 
-def _header(path: Path) -> dict[str, Any] | None:
+def _read_old_header(path: Path) -> dict[str, Any] | None:
     """Read the header of a block file of format 1. Return None for another format."""
     with path.open("rb") as file:
         magic, version, _, offset, length, expected, size = PREAMBLE.unpack(
@@ -164,11 +170,14 @@ def _header(path: Path) -> dict[str, Any] | None:
         )
         if magic != blockfile.MAGIC or version != 1:
             return None
-        rest = file.read(max(0, min(offset, blockfile.HEADER_BYTES_MAX) - PREAMBLE.size))
-    if zlib.crc32(PREAMBLE.pack(magic, version, 0, offset, length, 0, size) + rest) != expected:
-        raise _damaged(path)
+        header_bytes = file.read(max(0, min(offset, blockfile.HEADER_BYTES_MAX) - PREAMBLE.size))
+    if (
+        zlib.crc32(PREAMBLE.pack(magic, version, 0, offset, length, 0, size) + header_bytes)
+        != expected
+    ):
+        raise _make_corruption_error(path)
     header = json.loads(
-        rest[:length],
+        header_bytes[:length],
         object_hook=lambda value: bytes.fromhex(value["hex"]) if "hex" in value else value,
     )
     return {**header, "offset": offset}
@@ -182,28 +191,28 @@ def _convert_file(
     The checksums are recomputed as a put now computes them, so that putting the same data again
     succeeds.
     """
-    copy, old = CopyId(*header["copy"]), _spec(header["spec"])
+    copy, old = CopyId(*header["copy"]), _convert_spec(header["spec"])
     spec = evolve(old, group=ids[old.group], parent=ids.get(old.parent))
-    _staged(path).parent.mkdir(mode=0o700, exist_ok=True)
-    with path.open("rb") as source, _staged(path).open("wb") as target:
+    _staging_path(path).parent.mkdir(mode=0o700, exist_ok=True)
+    with path.open("rb") as source, _staging_path(path).open("wb") as target:
         source.seek(header["offset"])
-        target.seek(blockfile.geometry(copy, spec).data_offset)
+        target.seek(blockfile.compute_file_layout(copy, spec).data_offset)
         sums = []
         for size, expected in zip(spec.sizes, header["checksums"], strict=True):
             block = source.read(size)
-            if checksum(spec.key.layout.checksum)(block) != expected:
-                raise _damaged(path)
-            sums.append(checksum(spec.checksum)(block))
+            if get_checksum_function(spec.key.layout.checksum)(block) != expected:
+                raise _make_corruption_error(path)
+            sums.append(get_checksum_function(spec.checksum)(block))
             target.write(block)
         manifest = manifest_hash(spec.checksum, spec.sizes, tuple(sums))
         target.seek(0)
-        target.write(blockfile.encode(copy, spec, sums, manifest))
+        target.write(blockfile.encode_header(copy, spec, sums, manifest))
         target.flush()
         os.fsync(target.fileno())
     return copy, (spec, manifest)
 
 
-def _records(folder: Path) -> tuple[StoreIdentity, Tables] | None:
+def _read_old_records(folder: Path) -> tuple[StoreIdentity, Tables] | None:
     """Read the undecoded records of a metadata store of format 2. Return None for another
     format.
     """
@@ -234,8 +243,10 @@ def _convert_store(
         effects.NODES: nodes,
     }
     groups = tables[effects.GROUPS] = {}
-    for (old_id, old_spec, *rest), copies in old[effects.GROUPS].values():
-        record = unpack(GroupRecord, [[old_id, pack(_spec(old_spec)), *rest], copies])
+    for (old_id, old_spec, *other_fields), copies in old[effects.GROUPS].values():
+        record = unpack(
+            GroupRecord, [[old_id, pack(_convert_spec(old_spec)), *other_fields], copies]
+        )
         for copy in [
             copy
             for copy in record.copies
@@ -249,7 +260,7 @@ def _convert_store(
     writes = directory.restore(
         0, restoration.beyond(int(time.time())), cluster=identity.store_id
     ).persist
-    folder = _staged(path).parent
+    folder = _staging_path(path).parent
     with LmdbStore(
         folder,
         RECORD_TYPES,

@@ -12,11 +12,19 @@ import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
-from pinfold.core.directory.records.table import ANSWERS, ROWS, TABLE, Check, On, Row, word_of
+from pinfold.core.directory.records.table import (
+    CREATE_RESPONSES,
+    TABLE,
+    TRANSITIONS,
+    On,
+    Precondition,
+    Transition,
+    refusal_reason_for,
+)
 from pinfold.core.errors import REFUSALS
 from pinfold.core.ids import Role, State
 
-MEANINGS: Final[dict[State, tuple[str, str]]] = {
+STATE_DESCRIPTIONS: Final[dict[State, tuple[str, str]]] = {
     State.WRITING: (
         "space is reserved at the owner, and blocks are arriving but not yet verified",
         "nowhere",
@@ -47,7 +55,7 @@ MEANINGS: Final[dict[State, tuple[str, str]]] = {
     State.EVICTED: ("no copies remain, and the record may be deleted", "nowhere"),
 }
 
-EVENTS: Final[dict[On, str]] = {
+EVENT_DESCRIPTIONS: Final[dict[On, str]] = {
     On.CREATE: "a client requests to write the group",
     On.SEALED: "the writer's node has verified the data",
     On.PIN: "a client pins one copy in place",
@@ -68,7 +76,7 @@ EVENTS: Final[dict[On, str]] = {
     On.FOUND: "after a restore, a node or shared store reports a complete, unrecorded copy",
 }
 
-EFFECTS: Final[dict[str, str]] = {
+EFFECT_DESCRIPTIONS: Final[dict[str, str]] = {
     "Reserve": "order the node to allocate slots for the writer",
     "Fetch": "order the target to copy from the source",
     "Spill": "order the owner to write an object to the shared store",
@@ -78,34 +86,34 @@ EFFECTS: Final[dict[str, str]] = {
     "forget": "delete the record",
 }
 
-OTHERS: Final[dict[str, str]] = {
-    "create_others": (
+OTHER_COPY_DESCRIPTIONS: Final[dict[str, str]] = {
+    "supersede_others": (
         "incoming copies become FREEING; readable ones become RETIRING and are never promoted"
     ),
-    "move_ended_others": "unchanged; if the source was lost, the same as `create_others`",
-    "authority_retires": "the authoritative copy becomes RETIRING for its grace period",
+    "promote_after_abort": "unchanged; if the source was lost, the same as `supersede_others`",
+    "retire_authority": "the authoritative copy becomes RETIRING for its grace period",
     "evict_others": (
         "held copies become RETIRING, absent ones are dropped, and the rest become FREEING"
     ),
-    "authority_gone_others": (
+    "promote_after_loss": (
         "a promoted replica becomes AUTHORITATIVE and a move's target FREEING; otherwise the "
-        "same as `create_others`"
+        "same as `supersede_others`"
     ),
 }
 
-ROLES: Final = """\
+TRANSITIONS_INTRO: Final = """\
 ## Transitions
 
 The role is that of the affected copy. For `COPY_DONE` and `ENDED`, `REPLICA` means an incomplete
 replica: an INCOMING copy that is not the record's `target`.
 """
 
-OTHER_ROLES: Final = """\
+REFUSALS_INTRO: Final = """\
 An event without a transition is refused with the reason below and the check `legal`. If a
 transition exists only for other roles, the reason is `StaleReport`.
 """
 
-HEAD: Final = """\
+PAGE_INTRO: Final = """\
 # Group lifecycle
 
 Generated from `core/directory/records/table.py` by `python -m pinfold.lifecycle`. See also the
@@ -117,97 +125,118 @@ A transition maps a state, an event and a copy's role to the possible next state
 """
 
 
-def text() -> str:
+def format_page() -> str:
     """Return the whole page as Markdown."""
-    parts = [HEAD, _states(), _events(), _diagram(), _rows(), _checks(), _effects(), _refusals()]
+    parts = [
+        PAGE_INTRO,
+        _format_states(),
+        _format_events(),
+        _format_diagram(),
+        _format_transitions(),
+        _format_preconditions(),
+        _format_effects(),
+        _format_refusals(),
+    ]
     return "\n".join(parts)
 
 
-def table(head: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
+def format_table(head: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
     """Format a Markdown table, escaping pipes in its cells."""
-    made = ["| " + " | ".join(head) + " |", "|" + "---|" * len(head)]
-    made += ["| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines]
-    return "\n".join(made) + "\n"
+    formatted = ["| " + " | ".join(head) + " |", "|" + "---|" * len(head)]
+    formatted += [
+        "| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines
+    ]
+    return "\n".join(formatted) + "\n"
 
 
-def _states() -> str:
-    lines = [(f"`{state.name}`", *MEANINGS[state]) for state in State]
-    return "## States\n\n" + table(("state", "meaning", "readable from"), lines)
+def _format_states() -> str:
+    lines = [(f"`{state.name}`", *STATE_DESCRIPTIONS[state]) for state in State]
+    return "## States\n\n" + format_table(("state", "meaning", "readable from"), lines)
 
 
-def _events() -> str:
-    return "## Events\n\n" + table(
-        ("event", "meaning"), [(f"`{on.name}`", EVENTS[on]) for on in On]
+def _format_events() -> str:
+    return "## Events\n\n" + format_table(
+        ("event", "meaning"), [(f"`{on.name}`", EVENT_DESCRIPTIONS[on]) for on in On]
     )
 
 
-def edges() -> dict[tuple[State, State], tuple[On, ...]]:
+def state_edges() -> dict[tuple[State, State], tuple[On, ...]]:
     """Map each `(from, to)` pair of states to the events that cause it, in the order of `On`.
 
     Transitions that stay in their state are omitted.
     """
-    found: dict[tuple[State, State], dict[On, None]] = {}
-    for row in sorted(ROWS, key=lambda row: (row.state, row.on)):
-        for target in row.to:
-            if target is not row.state:
-                found.setdefault((row.state, target), {})[row.on] = None
-    return {pair: tuple(events) for pair, events in sorted(found.items())}
+    edge_events: dict[tuple[State, State], dict[On, None]] = {}
+    for transition in sorted(
+        TRANSITIONS, key=lambda transition: (transition.state, transition.event)
+    ):
+        for target in transition.next_states:
+            if target is not transition.state:
+                edge_events.setdefault((transition.state, target), {})[transition.event] = None
+    return {pair: tuple(events) for pair, events in sorted(edge_events.items())}
 
 
-def diagram() -> str:
+def format_mermaid() -> str:
     """Return the Mermaid diagram of all state changes, without self-transitions."""
     lines = ["stateDiagram-v2", "    [*] --> WRITING: CREATE"]
-    for (source, target), events in edges().items():
+    for (source, target), events in state_edges().items():
         lines.append(f"    {source.name} --> {target.name}: {', '.join(on.name for on in events)}")
     lines.append("    EVICTED --> [*]: DELETE")
     return "\n".join(lines) + "\n"
 
 
-def _diagram() -> str:
-    return f"## Diagram\n\n```mermaid\n{diagram()}```\n"
+def _format_diagram() -> str:
+    return f"## Diagram\n\n```mermaid\n{format_mermaid()}```\n"
 
 
-def _rows() -> str:
+def _format_transitions() -> str:
     """Format one table of transitions per state.
 
     For COPY_DONE and ENDED, the role REPLICA means an INCOMING copy that is not the record's
     target.
     """
-    parts = [ROLES]
+    parts = [TRANSITIONS_INTRO]
     head = ("event", "role", "next state", "checks, in order", "other copies", "effects")
     for state in State:
-        lines = [_row_line(row) for row in sorted(ROWS, key=_order) if row.state is state]
-        parts.append(f"### {state.name}\n\n" + table(head, lines))
-    lines = [(f"`{name}`", said) for name, said in OTHERS.items()]
-    parts.append("### Changes to other copies\n\n" + table(("function", "meaning"), lines))
+        lines = [
+            _format_transition(transition)
+            for transition in sorted(TRANSITIONS, key=_transition_sort_key)
+            if transition.state is state
+        ]
+        parts.append(f"### {state.name}\n\n" + format_table(head, lines))
+    lines = [(f"`{name}`", description) for name, description in OTHER_COPY_DESCRIPTIONS.items()]
+    parts.append("### Changes to other copies\n\n" + format_table(("function", "meaning"), lines))
     return "\n".join(parts)
 
 
-def _order(row: Row) -> tuple[int, int]:
-    return (row.on, -1 if row.role is None else row.role)
+def _transition_sort_key(transition: Transition) -> tuple[int, int]:
+    return (transition.event, -1 if transition.role is None else transition.role)
 
 
-def _row_line(row: Row) -> tuple[str, ...]:
-    checks = ", ".join(f"`{check.name}`" for check in row.checks) or "-"
-    role = "any" if row.role is None else row.role.name
-    rest = "unchanged" if row.others is None else f"`{row.others.__name__}`"
+def _format_transition(transition: Transition) -> tuple[str, ...]:
+    checks = ", ".join(f"`{check.name}`" for check in transition.checks) or "-"
+    role = "any" if transition.role is None else transition.role.name
+    other_copies = "unchanged" if transition.others is None else f"`{transition.others.__name__}`"
     return (
-        f"`{row.on.name}`",
+        f"`{transition.event.name}`",
         role,
-        ", ".join(state.name for state in row.to),
+        ", ".join(state.name for state in transition.next_states),
         checks,
-        rest,
-        ", ".join(row.effects) or "-",
+        other_copies,
+        ", ".join(transition.effects) or "-",
     )
 
 
-def checks() -> list[Check]:
+def list_preconditions() -> list[Precondition]:
     """Return the distinct preconditions of all transitions, sorted by name."""
-    found = {(check.name, check.refusal): check for row in ROWS for check in row.checks}
+    found = {
+        (check.name, check.refusal): check
+        for transition in TRANSITIONS
+        for check in transition.checks
+    }
     return [found[key] for key in sorted(found)]
 
 
-def condition(function: Callable[..., Any]) -> str:
+def format_condition(function: Callable[..., Any]) -> str:
     """Return the source code of the expression that a precondition function returns."""
     tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
     for node in ast.walk(tree):
@@ -216,29 +245,34 @@ def condition(function: Callable[..., Any]) -> str:
     raise ValueError(f"precondition {function.__name__} has no return expression")
 
 
-def meaning(word: str) -> str:
-    return ANSWERS[word] if word in ANSWERS else REFUSALS[word].meaning
+def describe_refusal(reason: str) -> str:
+    return CREATE_RESPONSES[reason] if reason in CREATE_RESPONSES else REFUSALS[reason].meaning
 
 
-def _checks() -> str:
+def _format_preconditions() -> str:
     lines = [
-        (f"`{g.name}`", f"`{condition(g.says)}`", f"`{g.refusal}`", meaning(g.refusal))
-        for g in checks()
+        (
+            f"`{check.name}`",
+            f"`{format_condition(check.predicate)}`",
+            f"`{check.refusal}`",
+            describe_refusal(check.refusal),
+        )
+        for check in list_preconditions()
     ]
     return (
         "## Checks\n\n`group` is the group's record and `copy` the affected copy. `facts` are "
         "values derived from the group's copies and holds (`Facts` in "
         "`core/directory/records/transitions.py`).\n\n"
-        + table(("check", "condition", "refusal", "meaning"), lines)
+        + format_table(("check", "condition", "refusal", "meaning"), lines)
     )
 
 
-def _effects() -> str:
-    lines = [(f"`{name}`", said) for name, said in EFFECTS.items()]
-    return "## Effects\n\n" + table(("effect", "meaning"), lines)
+def _format_effects() -> str:
+    lines = [(f"`{name}`", description) for name, description in EFFECT_DESCRIPTIONS.items()]
+    return "## Effects\n\n" + format_table(("effect", "meaning"), lines)
 
 
-def without_row() -> Iterator[tuple[On, State]]:
+def find_illegal_events() -> Iterator[tuple[On, State]]:
     """Yield the `(event, state)` pairs that have no transition for any role."""
     for on in On:
         for state in State:
@@ -246,18 +280,19 @@ def without_row() -> Iterator[tuple[On, State]]:
                 yield on, state
 
 
-def _refusals() -> str:
-    missing = set(without_row())
+def _format_refusals() -> str:
+    missing = set(find_illegal_events())
     lines = []
     for on in On:
-        words = [
-            f"`{word_of(state, on)}`" if (on, state) in missing else "legal" for state in State
+        cells = [
+            f"`{refusal_reason_for(state, on)}`" if (on, state) in missing else "legal"
+            for state in State
         ]
-        lines.append((f"`{on.name}`", *words))
-    return f"## Refusals\n\n{OTHER_ROLES}\n" + table(
+        lines.append((f"`{on.name}`", *cells))
+    return f"## Refusals\n\n{REFUSALS_INTRO}\n" + format_table(
         ("event", *(state.name for state in State)), lines
     )
 
 
 if __name__ == "__main__":
-    sys.stdout.write(text())
+    sys.stdout.write(format_page())

@@ -26,10 +26,10 @@ from pinfold.backends.base import StoreBusy
 from pinfold.backends.metadata.ceiling import CeilingStore
 from pinfold.backends.metadata.memory import MemoryStore
 from pinfold.backends.tier import DeviceBuffer
-from pinfold.backends.tiers.executor import ThreadedByteWork
+from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.memory_tier import MemoryTier
-from pinfold.backends.tiers.ssd import disk_of_a_node
-from pinfold.client import Connection, start
+from pinfold.backends.tiers.ssd import open_node_disk
+from pinfold.client import Connection, start_client_loop
 from pinfold.client.device import LocalDevice
 from pinfold.core.directory.recovery.restoration import floor_at
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
@@ -40,13 +40,13 @@ from pinfold.core.ids import SLOT_BYTES, GroupId, NodeName, Peer, Tier
 from pinfold.core.node import Node
 from pinfold.core.plain import pack, unpack
 from pinfold.core.requests import Write
-from pinfold.loops.directory import DirectoryLoop, Identity
+from pinfold.loops.directory import DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import Log, make_log
 from pinfold.loops.node import NodeLoop
-from pinfold.metrics.traces import tracer
+from pinfold.metrics.traces import make_tracer
 from pinfold.settings.sources import load
-from pinfold.transport.base import Counters, MisuseError, Problem, Shared, WireClosed
-from pinfold.transport.envelope import FROM_CALLERS
+from pinfold.transport.base import Counters, MisuseError, Problem, SharedMappings, WireClosed
+from pinfold.transport.envelope import USER_INPUT_TYPES
 
 if TYPE_CHECKING:
     from pinfold.backends.base import MetadataStore
@@ -86,17 +86,17 @@ class LocalCache(Connection):
         hbm: str | int = 0,
         device: str = "cuda",
         settings: Mapping[str, str] | None = None,
-        open_disk: Callable[[Path], FolderTier] = disk_of_a_node,
+        open_disk: Callable[[Path], FolderTier] = open_node_disk,
         **config: Any,
     ) -> None:
         if bool(ssd) != (path is not None):
             raise ValueError("a disk tier needs both `ssd` (its capacity) and `path` (its folder)")
         values = {
             "node.name": "local",
-            "node.hbm": _size(hbm),
+            "node.hbm": _format_size(hbm),
             "node.device": device,
-            "node.dram": _size(dram),
-            "node.ssd": _size(ssd),
+            "node.dram": _format_size(dram),
+            "node.ssd": _format_size(ssd),
             "directory.grace": "100ms",
         }
         loaded = load({**values, **(settings or {})}).settings
@@ -108,9 +108,9 @@ class LocalCache(Connection):
 
             slab = HbmTier(loaded.node.hbm_bytes // SLOT_BYTES, loaded.node.device)
         super().__init__(
-            start(
+            start_client_loop(
                 DIRECTORY,
-                lambda identity: _Wire(Peer(identity), loaded, folder, open_disk, slab),
+                lambda identity: _LocalWire(Peer(identity), loaded, folder, open_disk, slab),
                 config,
             )
         )
@@ -120,7 +120,7 @@ class LocalCache(Connection):
         super().close(timeout_ms=timeout_ms)
 
 
-def _size(given: str | int) -> str:
+def _format_size(given: str | int) -> str:
     return f"{given}B" if isinstance(given, int) else given
 
 
@@ -130,7 +130,7 @@ class _Host:
     fds = ()
 
     def __init__(self) -> None:
-        self.reason = ""
+        self.stop_reason = ""
 
     def clock_us(self) -> int:
         return time.monotonic_ns() // 1_000
@@ -138,7 +138,7 @@ class _Host:
     def pause(self, ms: int) -> None:
         time.sleep(ms / 1_000)
 
-    def look(self, ready: tuple[int, ...]) -> None:
+    def on_readable(self, ready: tuple[int, ...]) -> None:
         pass
 
 
@@ -157,13 +157,13 @@ class _Port:
         self._name = name
         self._ports = ports
         self._copies = copies
-        self._lost: dict[Peer, None] = {}
+        self._unreachable_peers: dict[Peer, None] = {}
         ports[name] = self
 
     def send(self, target: str, message: Any) -> None:
         port = self._ports.get(target)
         if port is None:
-            self._lost[Peer(target)] = None
+            self._unreachable_peers[Peer(target)] = None
             return
         if self._copies and type(message) is Write:
             message.data = tuple(
@@ -172,19 +172,19 @@ class _Port:
         port.inbox.append((self._name, message))
 
     def poll(self, _timeout_ms: int, _fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
-        found = list(self.inbox)
+        messages = list(self.inbox)
         self.inbox.clear()
-        return found
+        return messages
 
     def unreachable(self) -> list[PeerUnreachable]:
-        lost, self._lost = self._lost, {}
+        lost, self._unreachable_peers = self._unreachable_peers, {}
         return [PeerUnreachable(peer) for peer in lost]
 
     def take_problems(self) -> list[Problem]:
         return []
 
 
-class _Wire(_Port):
+class _LocalWire(_Port):
     """The client's transport, which runs the directory and node loops while it polls."""
 
     def __init__(
@@ -197,7 +197,7 @@ class _Wire(_Port):
     ) -> None:
         ports: dict[str, _Port] = {}
         super().__init__(identity, ports, copies=path is not None or settings.node.hbm_bytes > 0)
-        self.shared = Shared()
+        self.shared = SharedMappings()
         self.device = (
             None
             if hbm is None
@@ -205,20 +205,20 @@ class _Wire(_Port):
         )
         self._open_disk = open_disk
         self._lock = Lock()  # guards the wakeup descriptor
-        self._bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         # Use poll(2): a server may have thousands of descriptors, and `select.select` rejects any
         # above 1023.
-        self._bells = select.poll()
-        self._bells.register(self._bell, select.POLLIN)
+        self._poller = select.poll()
+        self._poller.register(self._wakeup_fd, select.POLLIN)
         self._host = _Host()
         log = make_log("local", level="error" if path is None else "warning")
         with ExitStack() as stack:
-            stack.callback(self._end_bell)
+            stack.callback(self._close_wakeup_fd)
             self._directory = self._make_directory(settings, path, ports, log)
-            self._directory.figures.tracer = tracer()
+            self._directory.stats.tracer = make_tracer()
             stack.callback(self._close_store)
             self._node = self._make_node(settings, path, ports, log, stack)
-            self._node.figures.tracer = tracer()
+            self._node.stats.tracer = make_tracer()
             self._await_node()
             self._stack = stack.pop_all()
 
@@ -230,29 +230,29 @@ class _Wire(_Port):
 
             The records are rebuilt from the disk tier.
             """
-            kept = (
+            backing_store = (
                 MemoryStore(RECORD_TYPES, check=False)
                 if path is None
-                else _numbers(path / "directory")
+                else _open_ceiling_store(path / "directory")
             )
             return CeilingStore(
-                kept,
-                tell=lambda reason: log.sparse(
+                backing_store,
+                on_error=lambda reason: log.warn_rate_limited(
                     "ceiling", "failed to persist the next revision range", reason=reason
                 ),
             )
 
-        made: Any = _Port(DIRECTORY, ports)
+        port: Any = _Port(DIRECTORY, ports)
         store = open_store()
         # Skip revisions ahead by the clock: the folder may be a copy whose disk tier is newer than
         # its metadata.
         floor = floor_at(time.time_ns()) if store.term else 0
-        whose = Identity(cluster=store.identity.store_id, floor=lambda: floor)
+        identity = ShardIdentity(cluster=store.identity.store_id, floor=lambda: floor)
         loop = DirectoryLoop(
-            settings.directory_config(), self._host, made, open_store, log, identity=whose
+            settings.directory_config(), self._host, port, open_store, log, identity=identity
         )
         try:
-            loop.begin(store)
+            loop.start(store)
         except BaseException:
             store.close()
             raise
@@ -268,38 +268,40 @@ class _Wire(_Port):
     ) -> NodeLoop:
         config = settings.node_config(NODE)
         # In the caller's process, HBM is the fastest tier.
-        rooms = tuple(sorted(config.tiers, key=lambda room: room.tier))
-        config = evolve(config, directories=(DIRECTORY,), tiers=rooms)
+        sorted_tiers = tuple(sorted(config.tiers, key=lambda capacity: capacity.tier))
+        config = evolve(config, directories=(DIRECTORY,), tiers=sorted_tiers)
         tiers: dict[Tier, ByteTier] = {}
         folders: dict[NodeName, FolderTier] = {}
-        for room in config.tiers:
-            if room.tier is Tier.HBM:
+        for capacity in config.tiers:
+            if capacity.tier is Tier.HBM:
                 assert self.device is not None
                 tiers[Tier.HBM] = self.device.tier
-            elif room.tier is Tier.DRAM:
-                tiers[Tier.DRAM] = self._memory(room.slots)
+            elif capacity.tier is Tier.DRAM:
+                tiers[Tier.DRAM] = self._make_dram_tier(capacity.slots)
             else:
                 assert path is not None
                 tiers[Tier.SSD] = folders[config.name] = self._open_disk(path / "ssd")
-            stack.callback(tiers[room.tier].close)
-        work = ThreadedByteWork(tiers, workers=settings.node.workers, limit=settings.node.work_max)
-        stack.callback(work.close)
-        self._work = work
-        self._bells.register(work.fileno(), select.POLLIN)
+            stack.callback(tiers[capacity.tier].close)
+        executor = ThreadedExecutor(
+            tiers, workers=settings.node.workers, limit=settings.node.work_max
+        )
+        stack.callback(executor.close)
+        self._storage_executor = executor
+        self._poller.register(executor.fileno(), select.POLLIN)
         boot = f"local-{time.time_ns():x}-{os.urandom(8).hex()}"
-        made: Any = _Port(NODE, ports)
+        port: Any = _Port(NODE, ports)
         loop = NodeLoop(
             Node(config, boot),
             self._host,
-            made,
-            work,
+            port,
+            executor,
             log,
             folders=folders,
             found=deque(),
-            read_again=lambda _: None,
+            retry_unreadable=lambda _: None,
             limits=settings.node_loop(),
         )
-        loop.begin()
+        loop.start()
         return loop
 
     def _checksum_of(self, group: GroupId) -> str:
@@ -307,7 +309,7 @@ class _Wire(_Port):
         record = self._directory.machine.state.groups.get(group)
         return "" if record is None else record.spec.checksum
 
-    def _memory(self, slots: int) -> ByteTier:
+    def _make_dram_tier(self, slots: int) -> ByteTier:
         """Build the DRAM tier. If numpy is installed, it is a slab that callers can read
         directly.
         """
@@ -316,7 +318,7 @@ class _Wire(_Port):
         except ImportError:
             return MemoryTier(capacity_bytes=slots * SLOT_BYTES)
         tier = DramTier(slots, NODE.rpartition("/")[2])
-        self.shared = Shared({NODE: mmap(tier.shared, 0, access=ACCESS_READ)})
+        self.shared = SharedMappings({NODE: mmap(tier.shared_fd, 0, access=ACCESS_READ)})
         return tier
 
     def _await_node(self) -> None:
@@ -325,12 +327,12 @@ class _Wire(_Port):
         while not any(link.ready for link in links.values()):
             if time.monotonic() > until:
                 raise WorldError("timed out waiting for the cache's node to start")
-            self._turns()
-            self._wait(10)
+            self._run_until_idle()
+            self._wait_for_event(10)
 
     def send(self, target: str, message: Any) -> None:
         kind = type(message)
-        if kind in FROM_CALLERS:
+        if kind in USER_INPUT_TYPES:
             try:
                 message = unpack(kind, pack(message))
             except (PeerError, TypeError, ValueError, AttributeError) as error:
@@ -340,59 +342,68 @@ class _Wire(_Port):
     def poll(self, timeout_ms: int, _fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
         until_ms = self._now_ms() + timeout_ms
         while True:
-            self._turns()
+            self._run_until_idle()
             left_ms = until_ms - self._now_ms()
-            if self.inbox or left_ms <= 0 or self._lost or self._wait(left_ms):
+            if (
+                self.inbox
+                or left_ms <= 0
+                or self._unreachable_peers
+                or self._wait_for_event(left_ms)
+            ):
                 return super().poll(0)
 
-    def _turns(self) -> None:
+    def _run_until_idle(self) -> None:
         """Run the directory and node loops until neither has work to do."""
         for _ in range(ROUNDS_MAX):
             busy = False
             if (
                 self.device is not None
                 and self.device.tier.is_lost
-                and not self._node.machine.state.withdrawn
+                and not self._node.machine.state.lost_tiers
             ):
                 self._node.log.error("device lost: continuing without the HBM tier")
                 self._node.step(TierWithdrawn(Tier.HBM))
-                self._turn(self._node.turn)
+                self._run_iteration(self._node.run_once)
             for loop, port in ((self._directory, DIRECTORY), (self._node, NODE)):
-                due = loop.due_ms
+                due = loop.next_wakeup_ms
                 is_due = due is not None and due <= self._now_ms()
                 if (
                     is_due
                     or self._ports[port].inbox
-                    or (port is NODE and self._work.fileno() in self._ringing(0))
+                    or (port is NODE and self._storage_executor.fileno() in self._poll_ready_fds(0))
                 ):
                     busy = True
-                    self._turn(loop.turn)
+                    self._run_iteration(loop.run_once)
             if not busy:
                 return
 
-    def _turn(self, turn: Callable[[], int | None]) -> None:
+    def _run_iteration(self, run_once: Callable[[], int | None]) -> None:
         try:
-            code = turn()
+            code = run_once()
         except TermEnded as error:
             raise WorldError(f"the cache has stopped: {error}") from error
-        if code is not None and not self._host.reason:
+        if code is not None and not self._host.stop_reason:
             raise WorldError(f"the cache has stopped with exit code {code}")
 
-    def _wait(self, most_ms: int) -> bool:
+    def _wait_for_event(self, timeout_ms: int) -> bool:
         """Wait for a wakeup from a caller, a storage I/O completion or a due timer.
 
         Return whether a caller woke the loop.
         """
-        dues = [due for due in (self._directory.due_ms, self._node.due_ms) if due is not None]
-        wait_ms = max(0, min([most_ms, *[due - self._now_ms() for due in dues]]))
-        if self._bell not in self._ringing(wait_ms):
+        due_times = [
+            due
+            for due in (self._directory.next_wakeup_ms, self._node.next_wakeup_ms)
+            if due is not None
+        ]
+        wait_ms = max(0, min([timeout_ms, *[due - self._now_ms() for due in due_times]]))
+        if self._wakeup_fd not in self._poll_ready_fds(wait_ms):
             return False
         with suppress(BlockingIOError):
-            os.eventfd_read(self._bell)
+            os.eventfd_read(self._wakeup_fd)
         return True
 
-    def _ringing(self, wait_ms: int) -> list[int]:
-        return [fd for fd, _ in self._bells.poll(wait_ms)]
+    def _poll_ready_fds(self, wait_ms: int) -> list[int]:
+        return [fd for fd, _ in self._poller.poll(wait_ms)]
 
     def _close_store(self) -> None:
         self._directory.store.close()  # the loop may have reopened its store
@@ -405,27 +416,27 @@ class _Wire(_Port):
         reused.
         """
         with self._lock:
-            if self._bell >= 0:
-                os.eventfd_write(self._bell, 1)
+            if self._wakeup_fd >= 0:
+                os.eventfd_write(self._wakeup_fd, 1)
 
-    def _end_bell(self) -> None:
+    def _close_wakeup_fd(self) -> None:
         with self._lock:
-            os.close(self._bell)
-            self._bell = -1
+            os.close(self._wakeup_fd)
+            self._wakeup_fd = -1
 
     def close(self) -> None:
         """Shut the node down, flushing memory-only groups to its disk tier if it has one."""
-        if self._host.reason:
+        if self._host.stop_reason:
             return
-        self.shared, self.device = Shared(), None
-        self._host.reason = "closed"
+        self.shared, self.device = SharedMappings(), None
+        self._host.stop_reason = "closed"
         with self._stack, suppress(WorldError, WireClosed):
-            while self._node.turn() is None:
-                self._directory.turn()
-                self._wait(10)
+            while self._node.run_once() is None:
+                self._directory.run_once()
+                self._wait_for_event(10)
 
 
-def _numbers(path: Path) -> MetadataStore:
+def _open_ceiling_store(path: Path) -> MetadataStore:
     from pinfold.backends.metadata.lmdb import LmdbStore
 
     try:

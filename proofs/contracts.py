@@ -12,36 +12,39 @@ from typing import Final
 
 from proofs.canaries import BY_NAME as BY_NAME
 from proofs.canaries import CANARIES as CANARIES
-from proofs.given import given as given
-from proofs.obligations import Contract, contracts
-from proofs.properties import check as check
-from proofs.properties import holds as holds
-from proofs.view import After as After
+from proofs.given import precondition as precondition
+from proofs.obligations import Contract, all_contracts
+from proofs.properties import invariant_holds as invariant_holds
+from proofs.properties import postcondition as postcondition
 from proofs.view import Any as Any
 from proofs.view import Named as Named
-from proofs.view import allowed as allowed
-from proofs.view import step as step
+from proofs.view import RecordAfter as RecordAfter
+from proofs.view import apply_transition as apply_transition
+from proofs.view import is_allowed as is_allowed
 
 NAME: Final = f"<{__name__}>"
 
 
-def source(contract: Contract) -> str:
+def contract_source(contract: Contract) -> str:
     """Return the source of a contract's function: preconditions, postcondition and transition."""
-    row, post = f'BY_NAME["{contract.row}"]', "holds("
+    transition, post = f'BY_NAME["{contract.transition}"]', "postcondition("
     if contract.breaks:
-        row, post = f"CANARIES[{contract.canary}].row", f'check("{contract.breaks}", '
+        transition, post = (
+            f"CANARIES[{contract.canary}].transition",
+            f'invariant_holds("{contract.breaks}", ',
+        )
     return f'''
-def {contract.function}(v: {contract.view}) -> After:
+def {contract.function}(v: {contract.view}) -> RecordAfter:
     """
-    pre: allowed({row}, v)
-    pre: given({row}, v)
-    post: {post}{row}, v, __return__)
+    pre: is_allowed({transition}, v)
+    pre: precondition({transition}, v)
+    post: {post}{transition}, v, __return__)
     """
-    return step({row}, v)
+    return apply_transition({transition}, v)
 '''
 
 
-SOURCE: Final = "\n".join(map(source, contracts()))
+SOURCE: Final = "\n".join(map(contract_source, all_contracts()))
 
 linecache.cache[NAME] = (len(SOURCE), None, SOURCE.splitlines(keepends=True), NAME)
 exec(compile(SOURCE, NAME, "exec"))  # noqa: S102  # source generated from pinfold's own table

@@ -8,9 +8,9 @@ the invariants allow. `tests/verify/test_proofs_view.py` checks this against rea
 
 from __future__ import annotations
 
-from pinfold.core.directory.records.table import READABLE, On, Row
+from pinfold.core.directory.records.table import READABLE, On, Transition
 from pinfold.core.ids import State
-from proofs.logic import every, implies, no, some
+from proofs.logic import all_of, any_of, implies, negate
 from proofs.view import (
     AUTHORITATIVE,
     FREEING,
@@ -19,228 +19,289 @@ from proofs.view import (
     REPLICA,
     RETIRING,
     Any,
-    Base,
+    BaseView,
+    CopyBefore,
     Named,
-    Seen,
     View,
-    is_listed,
-    is_making,
+    has_target,
+    is_copy_listed,
     is_moving,
-    names,
-    role_before,
+    named_copies_exist,
+    role_before_transition,
 )
 
 
-def in_store(state: State) -> bool:
+def is_authority_in_store(state: State) -> bool:
     """Return whether, in this state, the authoritative copy is in a shared store."""
     return state in (State.REMOTE, State.MIGRATING_IN)
 
 
-def can_be_read(role: int, absent: bool) -> bool:
-    return every(some(role == AUTHORITATIVE, role == REPLICA), no(absent))
+def is_readable_copy(role: int, absent: bool) -> bool:
+    return all_of(any_of(role == AUTHORITATIVE, role == REPLICA), negate(absent))
 
 
-def is_spare(state: State, v: Base, s: Seen, role: int) -> bool:
+def is_promotable_retiring(state: State, view: BaseView, copy: CopyBefore, role: int) -> bool:
     """Return whether a copy is RETIRING and could still be promoted to authoritative."""
-    return every(role == RETIRING, no(s.absent), s.n >= v.created, state in READABLE)
+    return all_of(role == RETIRING, negate(copy.absent), copy.id >= view.created, state in READABLE)
 
 
-def stays(s: Seen) -> bool:
+def survives_eviction(copy: CopyBefore) -> bool:
     """Return whether a copy stays in the record after an eviction."""
-    return some(no(s.absent), s.pins > 0)
+    return any_of(negate(copy.absent), copy.pins > 0)
 
 
-def given(row: Row, v: View) -> bool:
+def precondition(transition: Transition, view: View) -> bool:
     """Return all assumptions before a transition, except its own preconditions."""
-    common = every(group_is_sound(row.state, v), asked(row, v), facts_are_sound(row, v))
-    if is_listed(row):
-        common = every(common, copy_is_sound(row.state, v, v.c, role_before(row, v.c)))
-    if isinstance(v, Any):
-        return every(common, implies(v.others >= 1, other_is_sound(row, v)))
-    return every(common, named_are_sound(row, v))
+    common = all_of(
+        is_group_valid(transition.state, view),
+        caller_guarantees(transition, view),
+        are_facts_consistent(transition, view),
+    )
+    if is_copy_listed(transition):
+        common = all_of(
+            common,
+            is_copy_valid(
+                transition.state, view, view.copy, role_before_transition(transition, view.copy)
+            ),
+        )
+    if isinstance(view, Any):
+        return all_of(common, implies(view.others >= 1, is_other_copy_valid(transition, view)))
+    return all_of(common, are_named_copies_valid(transition, view))
 
 
-def group_is_sound(state: State, v: Base) -> bool:
+def is_group_valid(state: State, view: BaseView) -> bool:
     """Return whether the group's own fields satisfy the invariants.
 
     During a move, the source is the authoritative copy, or both are lost.
     """
     move = is_moving(state)
-    return every(
-        v.epoch >= 0,
-        v.epoch < v.revision,
-        v.version >= (0 if state is State.EVICTED else 1),
-        v.created >= 0,
-        v.created <= v.epoch,
-        v.target >= 0 if is_making(state) else v.target == NONE,
-        v.source == (v.authority if move else NONE),
-        v.authority >= NONE
+    return all_of(
+        view.epoch >= 0,
+        view.epoch < view.revision,
+        view.version >= (0 if state is State.EVICTED else 1),
+        view.created >= 0,
+        view.created <= view.epoch,
+        view.target >= 0 if has_target(state) else view.target == NONE,
+        view.source == (view.authority if move else NONE),
+        view.authority >= NONE
         if move
-        else v.authority >= 0
+        else view.authority >= 0
         if state in READABLE
-        else v.authority == NONE,
-        v.manifest != 0 if state in READABLE else True,
-        no(v.leaving) if state in (State.EVICTING, State.EVICTED) else True,
-        v.others == 0 if state is State.EVICTED else v.others >= 0,
+        else view.authority == NONE,
+        view.manifest != 0 if state in READABLE else True,
+        negate(view.leaving) if state in (State.EVICTING, State.EVICTED) else True,
+        view.others == 0 if state is State.EVICTED else view.others >= 0,
     )
 
 
-def copy_is_sound(state: State, v: Base, s: Seen, role: int) -> bool:
+def is_copy_valid(state: State, view: BaseView, copy: CopyBefore, role: int) -> bool:
     """Return whether a listed copy satisfies the per-copy invariants and agrees with `Facts`."""
-    making = role == INCOMING
+    incoming = role == INCOMING
     authority = role == AUTHORITATIVE
     parts = [
-        s.n >= 0,
-        s.n < v.revision,
-        s.pins >= 0,
-        implies(role == FREEING, s.pins == 0),
-        implies(s.absent, every(role != INCOMING, role != FREEING, no(s.store))),
-        implies(role <= REPLICA, s.n >= v.created),
+        copy.id >= 0,
+        copy.id < view.revision,
+        copy.pins >= 0,
+        implies(role == FREEING, copy.pins == 0),
+        implies(copy.absent, all_of(role != INCOMING, role != FREEING, negate(copy.store))),
+        implies(role <= REPLICA, copy.id >= view.created),
     ]
     if state in READABLE:
         parts += [
-            authority == (s.n == v.authority),
-            implies(authority, every(s.absent == v.authority_absent, s.store == in_store(state))),
-            implies(making, s.pins == 0),
-            implies(s.n == v.target, making) if is_moving(state) else True,
+            authority == (copy.id == view.authority),
+            implies(
+                authority,
+                all_of(
+                    copy.absent == view.authority_absent, copy.store == is_authority_in_store(state)
+                ),
+            ),
+            implies(incoming, copy.pins == 0),
+            implies(copy.id == view.target, incoming) if is_moving(state) else True,
         ]
     elif state is State.WRITING:
         parts += [
-            making == (s.n == v.target),
-            implies(making, no(s.store)),
+            incoming == (copy.id == view.target),
+            implies(incoming, negate(copy.store)),
             role != AUTHORITATIVE,
             role != REPLICA,
         ]
     else:
         parts += [role >= RETIRING]
-    return every(*parts)
+    return all_of(*parts)
 
 
-def facts_are_sound(row: Row, v: Base) -> bool:
+def are_facts_consistent(transition: Transition, view: BaseView) -> bool:
     """Return whether the facts about a list of copies are consistent, whatever else it contains."""
-    listed = is_listed(row)
-    readable_c = can_be_read(role_before(row, v.c), v.c.absent) if listed else False
-    authority, promote, target = names(row, v)
-    readable_a = every(authority, no(v.authority_absent))
-    seen = readable_c + readable_a
-    unseen = v.others - authority - target
-    return every(
-        v.stay >= 0,
-        v.stay <= v.others,
-        v.refs >= 0,
-        v.now >= 0,
-        v.others >= authority + promote + target,
-        implies(v.authority == NONE, no(v.authority_absent)),
-        v.authority < v.revision,
-        v.target < v.revision,
-        implies(no(promote), every(v.promote == NONE, no(v.promote_store), no(v.spare))),
-        implies(some(no(promote), v.spare), v.readable == seen),
+    listed = is_copy_listed(transition)
+    copy_readable = (
+        is_readable_copy(role_before_transition(transition, view.copy), view.copy.absent)
+        if listed
+        else False
+    )
+    authority, promote, target = named_copies_exist(transition, view)
+    authority_readable = all_of(authority, negate(view.authority_absent))
+    known_readable = copy_readable + authority_readable
+    unnamed = view.others - authority - target
+    return all_of(
+        view.stay >= 0,
+        view.stay <= view.others,
+        view.refs >= 0,
+        view.now >= 0,
+        view.others >= authority + promote + target,
+        implies(view.authority == NONE, negate(view.authority_absent)),
+        view.authority < view.revision,
+        view.target < view.revision,
+        implies(
+            negate(promote),
+            all_of(view.promote == NONE, negate(view.promote_store), negate(view.spare)),
+        ),
+        implies(any_of(negate(promote), view.spare), view.readable == known_readable),
         implies(
             promote,
-            every(
-                v.promote < v.revision,
-                v.promote >= v.created,
-                v.promote != v.authority,
-                v.promote != v.target,
-                v.promote != v.c.n if listed else True,
-                implies(no(v.spare), every(v.readable > seen, v.readable <= seen + unseen)),
+            all_of(
+                view.promote < view.revision,
+                view.promote >= view.created,
+                view.promote != view.authority,
+                view.promote != view.target,
+                view.promote != view.copy.id if listed else True,
+                implies(
+                    negate(view.spare),
+                    all_of(
+                        view.readable > known_readable, view.readable <= known_readable + unnamed
+                    ),
+                ),
             ),
         ),
-        True if row.state in READABLE else v.promote == NONE,
-        v.readable_pins >= 0,
-        implies(readable_c, v.readable_pins >= v.c.pins),
-        implies(v.readable == readable_c, v.readable_pins == v.c.pins * readable_c),
-        some(listed, v.others >= 1) if row.state is State.EVICTING else True,
+        True if transition.state in READABLE else view.promote == NONE,
+        view.readable_pins >= 0,
+        implies(copy_readable, view.readable_pins >= view.copy.pins),
+        implies(
+            view.readable == copy_readable, view.readable_pins == view.copy.pins * copy_readable
+        ),
+        any_of(listed, view.others >= 1) if transition.state is State.EVICTING else True,
     )
 
 
-def other_is_sound(row: Row, v: Any) -> bool:
+def is_other_copy_valid(transition: Transition, view: Any) -> bool:
     """Return whether the arbitrary other copy satisfies the invariants and agrees with `Facts`."""
-    o = v.o
-    listed = is_listed(row)
-    authority, promote, target = names(row, v)
-    readable_c = can_be_read(role_before(row, v.c), v.c.absent) if listed else False
-    readable_o = can_be_read(o.role, o.absent)
-    replica = every(o.role == REPLICA, no(o.absent))
-    spare = is_spare(row.state, v, o, o.role)
-    another_a = every(authority, o.n != v.authority)
-    another_p = every(promote, o.n != v.promote)
-    another_t = every(target, o.n != v.target)
-    return every(
-        o.role >= INCOMING,
-        o.role <= FREEING,
-        o.n != v.c.n if listed or row.on is On.FOUND else True,
-        some(o.role == FREEING, v.newest >= o.n) if row.on is On.FOUND else True,
-        copy_is_sound(row.state, v, o, o.role),
-        implies(replica, every(v.promote >= 0, no(v.spare), v.promote <= o.n)),
-        implies(spare, every(v.promote >= 0, implies(v.spare, v.promote <= o.n))),
+    other = view.other
+    listed = is_copy_listed(transition)
+    authority, promote, target = named_copies_exist(transition, view)
+    copy_readable = (
+        is_readable_copy(role_before_transition(transition, view.copy), view.copy.absent)
+        if listed
+        else False
+    )
+    other_readable = is_readable_copy(other.role, other.absent)
+    replica = all_of(other.role == REPLICA, negate(other.absent))
+    spare = is_promotable_retiring(transition.state, view, other, other.role)
+    distinct_authority = all_of(authority, other.id != view.authority)
+    distinct_promote = all_of(promote, other.id != view.promote)
+    distinct_target = all_of(target, other.id != view.target)
+    return all_of(
+        other.role >= INCOMING,
+        other.role <= FREEING,
+        other.id != view.copy.id if listed or transition.event is On.FOUND else True,
+        any_of(other.role == FREEING, view.newest >= other.id)
+        if transition.event is On.FOUND
+        else True,
+        is_copy_valid(transition.state, view, other, other.role),
+        implies(replica, all_of(view.promote >= 0, negate(view.spare), view.promote <= other.id)),
+        implies(spare, all_of(view.promote >= 0, implies(view.spare, view.promote <= other.id))),
         implies(
-            o.n == v.promote,
-            every(
-                implies(no(v.spare), replica), implies(v.spare, spare), o.store == v.promote_store
+            other.id == view.promote,
+            all_of(
+                implies(negate(view.spare), replica),
+                implies(view.spare, spare),
+                other.store == view.promote_store,
             ),
         ),
-        v.others >= 1 + another_a + another_p + another_t,
-        v.readable
-        >= readable_c
-        + readable_o
-        + every(another_a, no(v.authority_absent))
-        + every(another_p, no(v.spare)),
-        implies(readable_o, v.readable_pins >= o.pins + v.c.pins * readable_c),
-        implies(stays(o), v.stay >= 1),
-        implies(no(stays(o)), v.stay < v.others),
+        view.others >= 1 + distinct_authority + distinct_promote + distinct_target,
+        view.readable
+        >= copy_readable
+        + other_readable
+        + all_of(distinct_authority, negate(view.authority_absent))
+        + all_of(distinct_promote, negate(view.spare)),
+        implies(other_readable, view.readable_pins >= other.pins + view.copy.pins * copy_readable),
+        implies(survives_eviction(other), view.stay >= 1),
+        implies(negate(survives_eviction(other)), view.stay < view.others),
     )
 
 
-def named_are_sound(row: Row, v: Named) -> bool:
+def are_named_copies_valid(transition: Transition, view: Named) -> bool:
     """Return whether the copies that `Facts` names, other than the affected copy, are valid."""
-    authority, promote, target = names(row, v)
-    state = row.state
-    return every(
+    authority, promote, target = named_copies_exist(transition, view)
+    state = transition.state
+    return all_of(
         implies(
-            authority, every(v.a.n == v.authority, copy_is_sound(state, v, v.a, AUTHORITATIVE))
+            authority,
+            all_of(
+                view.authority_copy.id == view.authority,
+                is_copy_valid(state, view, view.authority_copy, AUTHORITATIVE),
+            ),
         ),
         implies(
             promote,
-            every(
-                v.p.n == v.promote,
-                no(v.p.absent),
-                v.p.store == v.promote_store,
-                implies(no(v.spare), v.p.role == REPLICA),
-                implies(v.spare, is_spare(state, v, v.p, v.p.role)),
-                copy_is_sound(state, v, v.p, v.p.role),
+            all_of(
+                view.promote_copy.id == view.promote,
+                negate(view.promote_copy.absent),
+                view.promote_copy.store == view.promote_store,
+                implies(negate(view.spare), view.promote_copy.role == REPLICA),
+                implies(
+                    view.spare,
+                    is_promotable_retiring(state, view, view.promote_copy, view.promote_copy.role),
+                ),
+                is_copy_valid(state, view, view.promote_copy, view.promote_copy.role),
             ),
         ),
-        implies(target, every(v.t.n == v.target, copy_is_sound(state, v, v.t, INCOMING))),
+        implies(
+            target,
+            all_of(
+                view.target_copy.id == view.target,
+                is_copy_valid(state, view, view.target_copy, INCOMING),
+            ),
+        ),
     )
 
 
-def asked(row: Row, v: Base) -> bool:
+def caller_guarantees(transition: Transition, view: BaseView) -> bool:
     """Return the conditions that callers of `ledger.try_transition` ensure before each event."""
-    on, c = row.on, v.c
-    role = role_before(row, c)
-    parts = [v.now >= 0, role >= INCOMING, role <= FREEING]
-    if on in (On.CREATE, On.MOVE, On.REPLICATE):
-        parts += [c.n == v.revision, no(c.absent), c.pins == 0]
-    if on is On.CREATE:
-        parts.append(no(c.store))  # a client always writes to a node
-    if on is On.SEALED:
-        parts.append(v.told != 0)  # `reconcile.py` refuses a seal without a manifest hash
-    if on in (On.COPY_DONE, On.ENDED):
-        parts.append(c.role == INCOMING)
+    event, copy = transition.event, view.copy
+    role = role_before_transition(transition, copy)
+    parts = [view.now >= 0, role >= INCOMING, role <= FREEING]
+    if event in (On.CREATE, On.MOVE, On.REPLICATE):
+        parts += [copy.id == view.revision, negate(copy.absent), copy.pins == 0]
+    if event is On.CREATE:
+        parts.append(negate(copy.store))  # a client always writes to a node
+    if event is On.SEALED:
+        # `reconcile.py` refuses a seal without a manifest hash.
+        parts.append(view.reported_manifest != 0)
+    if event in (On.COPY_DONE, On.ENDED):
+        parts.append(copy.role == INCOMING)
         # The table looks up an incoming copy that is not the target under the role REPLICA.
         parts.append(
-            c.n == v.target
-            if row.role is not None and int(row.role) == INCOMING
-            else c.n != v.target
+            copy.id == view.target
+            if transition.role is not None and int(transition.role) == INCOMING
+            else copy.id != view.target
         )
-    if on is On.FOUND:
-        parts += [c.n >= 0, c.n < v.revision, no(c.absent), c.pins == 0, v.told != 0, v.newest >= 0]
-        parts += [every(v.newest >= n, c.n != n) for n in (v.authority, v.promote, v.target)]
-    if on is On.GONE:
-        parts.append(v.gone)
-    if on is On.LAPSE:
-        parts += [no(c.absent), no(c.store)]  # lease expiry affects only present copies on nodes
-    if on is On.DELETE:
-        parts.append(v.version >= 1)  # a record without a change was never stored
-    return every(*parts)
+    if event is On.FOUND:
+        parts += [
+            copy.id >= 0,
+            copy.id < view.revision,
+            negate(copy.absent),
+            copy.pins == 0,
+            view.reported_manifest != 0,
+            view.newest >= 0,
+        ]
+        parts += [
+            all_of(view.newest >= copy_id, copy.id != copy_id)
+            for copy_id in (view.authority, view.promote, view.target)
+        ]
+    if event is On.GONE:
+        parts.append(view.gone)
+    if event is On.LAPSE:
+        # Lease expiry affects only present copies on nodes.
+        parts += [negate(copy.absent), negate(copy.store)]
+    if event is On.DELETE:
+        parts.append(view.version >= 1)  # a record without a change was never stored
+    return all_of(*parts)

@@ -14,7 +14,7 @@ _TRUE: Final = id(True)
 _FALSE: Final = id(False)
 
 
-def no(a: bool) -> bool:
+def negate(a: bool) -> bool:
     """Return `not a`, without branching on a symbolic value."""
     if id(a) == _TRUE:
         return False
@@ -34,31 +34,31 @@ def implies(a: bool, b: bool) -> bool:
     return (a ^ True) | b
 
 
-def every(*parts: bool) -> bool:
+def all_of(*parts: bool) -> bool:
     """Return the conjunction of `parts`, without branching on a symbolic value."""
-    whole = True
+    result = True
     for part in parts:
         if id(part) == _FALSE:
             return False
         if id(part) != _TRUE:
-            whole = part if id(whole) == _TRUE else whole & part
-    return whole
+            result = part if id(result) == _TRUE else result & part
+    return result
 
 
-def some(*parts: bool) -> bool:
+def any_of(*parts: bool) -> bool:
     """Return the disjunction of `parts`, without branching on a symbolic value."""
-    whole = False
+    result = False
     for part in parts:
         if id(part) == _TRUE:
             return True
         if id(part) != _FALSE:
-            whole = part if id(whole) == _FALSE else whole | part
-    return whole
+            result = part if id(result) == _FALSE else result | part
+    return result
 
 
-def one_of(*parts: bool) -> bool:
+def at_most_one(*parts: bool) -> bool:
     """Return whether at most one of `parts` is true, without branching on a symbolic value."""
-    clear = []
+    exclusions = []
     for i, first in enumerate(parts):
-        clear += [no(every(first, second)) for second in parts[i + 1 :]]
-    return every(*clear)
+        exclusions += [negate(all_of(first, second)) for second in parts[i + 1 :]]
+    return all_of(*exclusions)

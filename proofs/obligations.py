@@ -15,10 +15,10 @@ from typing import Final
 
 from attrs import define
 
-from pinfold.core.directory.records.table import ROWS, Row
+from pinfold.core.directory.records.table import TRANSITIONS, Transition
 from pinfold.core.ids import State
 from proofs.canaries import CANARIES, Canary
-from proofs.properties import IDS
+from proofs.properties import INVARIANT_IDS
 
 COVERED_ELSEWHERE: Final[dict[tuple[str, str], str]] = {}
 """Unproved obligations, each with the model-checking bound that covers it. There are none."""
@@ -28,7 +28,7 @@ COVERED_ELSEWHERE: Final[dict[tuple[str, str], str]] = {}
 class Obligation:
     """The claim that `invariant` holds after `transition` if all invariants held before it."""
 
-    row: str
+    transition: str
     invariant: str
 
 
@@ -40,56 +40,59 @@ class Contract:
     """
 
     function: str
-    row: str
+    transition: str
     view: str
     breaks: str = ""
     canary: int = -1
     """The canary's index in `CANARIES`, or -1 for a proof."""
 
 
-def applies(row: Row, invariant: str) -> bool:
+def invariant_applies(transition: Transition, invariant: str) -> bool:
     """Return whether an invariant applies: LIVE-1 only to transitions that can end in EVICTING."""
-    return invariant != "LIVE-1" or State.EVICTING in row.to
+    return invariant != "LIVE-1" or State.EVICTING in transition.next_states
 
 
-def obligations() -> tuple[Obligation, ...]:
+def all_obligations() -> tuple[Obligation, ...]:
     """Return all obligations, in the order of the transition table."""
     return tuple(
-        Obligation(row.name, invariant)
-        for row in ROWS
-        for invariant in IDS
-        if applies(row, invariant)
+        Obligation(transition.name, invariant)
+        for transition in TRANSITIONS
+        for invariant in INVARIANT_IDS
+        if invariant_applies(transition, invariant)
     )
 
 
-def function_of(name: str, view: str) -> str:
+def contract_function_name(name: str, view: str) -> str:
     return f"{name.lower().replace('/', '_')}__{view.lower()}"
 
 
-def contracts() -> tuple[Contract, ...]:
+def all_contracts() -> tuple[Contract, ...]:
     """Return the contracts of all proofs, followed by those of the canaries."""
     proofs = [
-        Contract(function_of(row.name, view), row.name, view)
-        for row in ROWS
+        Contract(contract_function_name(transition.name, view), transition.name, view)
+        for transition in TRANSITIONS
         for view in ("Any", "Named")
     ]
-    return (*proofs, *(_canary_contract(at, canary) for at, canary in enumerate(CANARIES)))
+    return (
+        *proofs,
+        *(_make_canary_contract(index, canary) for index, canary in enumerate(CANARIES)),
+    )
 
 
-def _canary_contract(at: int, canary: Canary) -> Contract:
-    name = f"canary_{function_of(canary.row.name, canary.name)}"
-    return Contract(name, canary.row.name, canary.view, canary.breaks, at)
+def _make_canary_contract(index: int, canary: Canary) -> Contract:
+    name = f"canary_{contract_function_name(canary.transition.name, canary.name)}"
+    return Contract(name, canary.transition.name, canary.view, canary.breaks, index)
 
 
 def main(arguments: list[str]) -> int:
     if arguments:
         print(__doc__, file=sys.stderr)
         return 2
-    for one in obligations():
-        print(f"{one.row:40} {one.invariant}")
+    for obligation in all_obligations():
+        print(f"{obligation.transition:40} {obligation.invariant}")
     print(
-        f"{len(obligations())} obligations: {len(ROWS)} transitions x {len(IDS)} invariants, "
-        "where they apply"
+        f"{len(all_obligations())} obligations: {len(TRANSITIONS)} transitions x "
+        f"{len(INVARIANT_IDS)} invariants, where they apply"
     )
     return 0
 

@@ -12,33 +12,38 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, cast
 
-from pinfold.core.directory.records.table import MOVING, READABLE, On, Row
+from pinfold.core.directory.records.table import MOVING, READABLE, On, Transition
 from pinfold.core.ids import Role, State
-from proofs.given import can_be_read, in_store, is_spare, stays
-from proofs.logic import every, implies, no, one_of, some
+from proofs.given import (
+    is_authority_in_store,
+    is_promotable_retiring,
+    is_readable_copy,
+    survives_eviction,
+)
+from proofs.logic import all_of, any_of, at_most_one, implies, negate
 from proofs.view import (
     AUTHORITATIVE,
     FREEING,
     INCOMING,
-    NOBODY,
+    NO_COPY_EVENTS,
     NONE,
     REPLICA,
     RETIRING,
-    After,
     Any,
-    End,
+    CopyAfter,
+    CopyBefore,
     Named,
-    Seen,
+    RecordAfter,
     View,
-    is_listed,
-    is_making,
-    names,
-    role_before,
+    has_target,
+    is_copy_listed,
+    named_copies_exist,
+    role_before_transition,
 )
 
-Property = Callable[[Row, View, After], bool]
+Property = Callable[[Transition, View, RecordAfter], bool]
 
-ORDER: Final = {
+ROLE_CHANGES: Final = {
     (INCOMING, AUTHORITATIVE),
     (INCOMING, REPLICA),
     (INCOMING, FREEING),
@@ -53,356 +58,466 @@ ORDER: Final = {
 """The legal changes of a copy's role. RETIRING is reversible, and FREEING is final."""
 
 
-def _is(end: End, role: int) -> bool:
-    return every(end.listed, end.role == role)
+def _has_role(copy_after: CopyAfter, role: int) -> bool:
+    return all_of(copy_after.listed, copy_after.role == role)
 
 
-def _read(end: End) -> bool:
-    return every(end.listed, can_be_read(end.role, end.absent))
+def _is_readable(copy_after: CopyAfter) -> bool:
+    return all_of(copy_after.listed, is_readable_copy(copy_after.role, copy_after.absent))
 
 
-def _both(row: Row, v: View, after: After) -> tuple[tuple[Seen, int, bool, End], ...]:
+def _copies_in_view(
+    transition: Transition, view: View, after: RecordAfter
+) -> tuple[tuple[CopyBefore, int, bool, CopyAfter], ...]:
     """Return `(before, role before, whether it was listed, after)` for each copy in the view.
 
     These are the affected copy, if the event has one, and the arbitrary other copy.
     """
-    assert isinstance(v, Any)
-    other = (v.o, v.o.role, v.others >= 1, after.others[0])
-    if row.on in NOBODY:
+    assert isinstance(view, Any)
+    other = (view.other, view.other.role, view.others >= 1, after.others[0])
+    if transition.event in NO_COPY_EVENTS:
         return (other,)
-    return (v.c, role_before(row, v.c), is_listed(row), after.c), other
+    return (
+        view.copy,
+        role_before_transition(transition, view.copy),
+        is_copy_listed(transition),
+        after.copy,
+    ), other
 
 
-def ends_where_the_table_says(row: Row, v: View, after: After) -> bool:
+def ends_in_declared_state(transition: Transition, view: View, after: RecordAfter) -> bool:
     """TABLE: a transition ends in one of its declared target states."""
-    return after.g.state in row.to
+    return after.group.state in transition.next_states
 
 
-def founds(row: Row) -> bool:
+def adopts_found_content(transition: Transition) -> bool:
     """Return whether the transition gives the group the content of a found, sealed copy."""
-    return row.on is On.FOUND and row.role is Role.AUTHORITATIVE
+    return transition.event is On.FOUND and transition.role is Role.AUTHORITATIVE
 
 
-def readable_is_sealed(row: Row, v: View, after: After) -> bool:
+def readable_implies_sealed(transition: Transition, view: View, after: RecordAfter) -> bool:
     """COPY-1: a readable group has its content's manifest hash, which only sealing sets.
 
     A readable copy belongs to a readable group.
     """
-    g = after.g
-    readable = g.state in READABLE
-    copies = [implies(_read(end), readable) for _, _, _, end in _both(row, v, after)]
-    if row.on is On.CREATE:
-        return every(*copies, not readable)
-    manifest = cast(int, g.manifest)
-    wanted = v.told if row.on is On.SEALED or founds(row) else v.manifest
-    return every(*copies, manifest == wanted, manifest != 0 if readable else True)
+    group = after.group
+    readable = group.state in READABLE
+    copies = [
+        implies(_is_readable(copy_after), readable)
+        for _, _, _, copy_after in _copies_in_view(transition, view, after)
+    ]
+    if transition.event is On.CREATE:
+        return all_of(*copies, not readable)
+    manifest = cast(int, group.manifest)
+    wanted = (
+        view.reported_manifest
+        if transition.event is On.SEALED or adopts_found_content(transition)
+        else view.manifest
+    )
+    return all_of(*copies, manifest == wanted, manifest != 0 if readable else True)
 
 
-def authority_where_it_may_be(row: Row, v: View, after: After) -> bool:
+def roles_match_group_state(transition: Transition, view: View, after: RecordAfter) -> bool:
     """COPY-2: only a readable group has an authoritative copy or replicas.
 
     The group's state tells whether the authoritative copy is on a node or in a shared store. Of the
     other copies, only those that `Facts` names can become authoritative.
     """
-    assert isinstance(v, Any)
-    state = after.g.state
-    ends = [end for _, _, _, end in _both(row, v, after)]
+    assert isinstance(view, Any)
+    state = after.group.state
+    copies_after = [copy_after for _, _, _, copy_after in _copies_in_view(transition, view, after)]
     other = after.others[0]
-    return every(
+    return all_of(
         *[
-            implies(_is(end, AUTHORITATIVE), every(state in READABLE, end.store == in_store(state)))
-            for end in ends
+            implies(
+                _has_role(copy_after, AUTHORITATIVE),
+                all_of(state in READABLE, copy_after.store == is_authority_in_store(state)),
+            )
+            for copy_after in copies_after
         ],
-        *[implies(_is(end, REPLICA), state in READABLE) for end in ends],
-        implies(_is(other, AUTHORITATIVE), some(other.n == v.authority, other.n == v.promote)),
+        *[
+            implies(_has_role(copy_after, REPLICA), state in READABLE)
+            for copy_after in copies_after
+        ],
+        implies(
+            _has_role(other, AUTHORITATIVE),
+            any_of(other.id == view.authority, other.id == view.promote),
+        ),
     )
 
 
-def ids_stay(row: Row, v: View, after: After) -> bool:
+def copy_changes_are_legal(transition: Transition, view: View, after: RecordAfter) -> bool:
     """COPY-3: a copy keeps its ID, and its role follows `ROLE_CHANGES`. FREEING is final.
 
     A new copy starts as INCOMING.
     """
     parts = []
-    for seen, role, _, end in _both(row, v, after):
-        legal = [every(role == a, end.role == b) for a, b in ORDER]
-        parts += [end.n == seen.n, implies(end.listed, some(role == end.role, *legal))]
-    return every(
-        *parts, after.c.role == INCOMING if row.on in (On.CREATE, On.MOVE, On.REPLICATE) else True
+    for before, role, _, copy_after in _copies_in_view(transition, view, after):
+        legal = [
+            all_of(role == old_role, copy_after.role == new_role)
+            for old_role, new_role in ROLE_CHANGES
+        ]
+        parts += [
+            copy_after.id == before.id,
+            implies(copy_after.listed, any_of(role == copy_after.role, *legal)),
+        ]
+    return all_of(
+        *parts,
+        after.copy.role == INCOMING
+        if transition.event in (On.CREATE, On.MOVE, On.REPLICATE)
+        else True,
     )
 
 
-def one_owner_per_epoch(row: Row, v: View, after: After) -> bool:
+def has_one_owner_per_epoch(transition: Transition, view: View, after: RecordAfter) -> bool:
     """OWN-1: the state, the authoritative copy and its incarnation are fixed within an epoch."""
-    parts = [after.g.state is row.state]
-    for seen, role, listed, end in _both(row, v, after):
-        was = every(listed, role == AUTHORITATIVE)
-        parts += [was == _is(end, AUTHORITATIVE), implies(was, seen.incarnation == end.incarnation)]
-    return implies(after.g.epoch == v.epoch, every(*parts))
+    parts = [after.group.state is transition.state]
+    for before, role, listed, copy_after in _copies_in_view(transition, view, after):
+        was_authority = all_of(listed, role == AUTHORITATIVE)
+        parts += [
+            was_authority == _has_role(copy_after, AUTHORITATIVE),
+            implies(was_authority, before.incarnation == copy_after.incarnation),
+        ]
+    return implies(after.group.epoch == view.epoch, all_of(*parts))
 
 
-def numbers_rise(row: Row, v: View, after: After) -> bool:
+def versions_are_monotonic(transition: Transition, view: View, after: RecordAfter) -> bool:
     """EPOCH-1: epoch and version never decrease, and every change increases the version.
 
     The epoch never exceeds the current revision.
     """
-    same = row.on in (On.PIN, On.REF, On.DELETE)
-    g = after.g
-    return every(
-        v.epoch <= g.epoch,
-        g.epoch <= v.revision,
-        g.version >= 1,
-        g.version == v.version if same else g.version > v.version,
-        g.epoch == v.epoch if same else True,
+    same = transition.event in (On.PIN, On.REF, On.DELETE)
+    group = after.group
+    return all_of(
+        view.epoch <= group.epoch,
+        group.epoch <= view.revision,
+        group.version >= 1,
+        group.version == view.version if same else group.version > view.version,
+        group.epoch == view.epoch if same else True,
     )
 
 
-def move_is_live(row: Row, v: View, after: After) -> bool:
+def move_fields_match_state(transition: Transition, view: View, after: RecordAfter) -> bool:
     """MOVE-1: a record has a target or a source only during a write or a move.
 
     A group that is being evicted has no incoming copy, and an EVICTED group has no copies. During a
     write, the writer's copy is the only incoming one and is on a node. A group is not declared lost
     while an intact copy exists.
     """
-    g = after.g
-    state = g.state
-    target, source = g.target.revision, g.source.revision
+    group = after.group
+    state = group.state
+    target, source = group.target.revision, group.source.revision
     parts = [
-        target >= 0 if is_making(state) else target == NONE,
+        target >= 0 if has_target(state) else target == NONE,
         True if state in MOVING else source == NONE,
     ]
-    assert isinstance(v, Any)
-    intact = some(every(v.o.role == REPLICA, no(v.o.absent)), is_spare(row.state, v, v.o, v.o.role))
-    if row.state in READABLE and row.on is not On.EVICT:
+    assert isinstance(view, Any)
+    intact = any_of(
+        all_of(view.other.role == REPLICA, negate(view.other.absent)),
+        is_promotable_retiring(transition.state, view, view.other, view.other.role),
+    )
+    if transition.state in READABLE and transition.event is not On.EVICT:
         parts.append(
-            implies(every(v.others >= 1, intact), state not in (State.EVICTING, State.EVICTED))
+            implies(all_of(view.others >= 1, intact), state not in (State.EVICTING, State.EVICTED))
         )
-    for _, _, _, end in _both(row, v, after):
+    for _, _, _, copy_after in _copies_in_view(transition, view, after):
         parts += [
             implies(
-                every(end.listed, end.n == target), every(end.role == INCOMING, is_making(state))
+                all_of(copy_after.listed, copy_after.id == target),
+                all_of(copy_after.role == INCOMING, has_target(state)),
             ),
-            implies(every(end.listed, end.n == source), end.role == AUTHORITATIVE),
+            implies(
+                all_of(copy_after.listed, copy_after.id == source), copy_after.role == AUTHORITATIVE
+            ),
         ]
         if state in MOVING:
-            parts.append(implies(_is(end, AUTHORITATIVE), end.n == source))
+            parts.append(implies(_has_role(copy_after, AUTHORITATIVE), copy_after.id == source))
         if state is State.WRITING:
-            parts.append(implies(_is(end, INCOMING), every(end.n == target, no(end.store))))
+            parts.append(
+                implies(
+                    _has_role(copy_after, INCOMING),
+                    all_of(copy_after.id == target, negate(copy_after.store)),
+                )
+            )
         elif state not in READABLE:
-            parts.append(no(_is(end, INCOMING)))
+            parts.append(negate(_has_role(copy_after, INCOMING)))
         if state is State.EVICTED:
-            parts.append(no(end.listed))
-    return every(*parts)
+            parts.append(negate(copy_after.listed))
+    return all_of(*parts)
 
 
-def absent_keeps_bytes(row: Row, v: View, after: After) -> bool:
+def move_source_is_retained(transition: Transition, view: View, after: RecordAfter) -> bool:
     """MOVE-2: only a copy that has complete data on a node can be absent.
 
     Only an eviction makes an authoritative copy FREEING. The source of a completed move retires
     first, and is kept while no other copy is readable.
     """
     parts = []
-    for seen, role, listed, end in _both(row, v, after):
+    for before, role, listed, copy_after in _copies_in_view(transition, view, after):
         parts.append(
             implies(
-                every(end.listed, end.absent),
-                every(end.role != INCOMING, end.role != FREEING, no(end.store)),
+                all_of(copy_after.listed, copy_after.absent),
+                all_of(
+                    copy_after.role != INCOMING,
+                    copy_after.role != FREEING,
+                    negate(copy_after.store),
+                ),
             )
         )
         parts.append(
-            implies(every(listed, role == AUTHORITATIVE, _is(end, FREEING)), row.on is On.EVICT)
+            implies(
+                all_of(listed, role == AUTHORITATIVE, _has_role(copy_after, FREEING)),
+                transition.event is On.EVICT,
+            )
         )
-        last = every(listed, v.readable == 0, is_spare(row.state, v, seen, role))
-        parts.append(implies(every(last, _is(end, FREEING)), row.on is On.EVICT))
-    return every(*parts)
+        last = all_of(
+            listed, view.readable == 0, is_promotable_retiring(transition.state, view, before, role)
+        )
+        parts.append(
+            implies(all_of(last, _has_role(copy_after, FREEING)), transition.event is On.EVICT)
+        )
+    return all_of(*parts)
 
 
-def held_is_not_freed(row: Row, v: View, after: After) -> bool:
+def pinned_copy_is_not_freed(transition: Transition, view: View, after: RecordAfter) -> bool:
     """USE-1: a pinned copy with data is neither freed nor removed, unless it is lost.
 
     A FREEING copy has no pins.
     """
     parts = []
-    for i, (seen, role, listed, end) in enumerate(_both(row, v, after)):
-        held = every(listed, seen.pins > 0, role != INCOMING)
-        lost = row.on is On.GONE and i == 0
+    for i, (before, role, listed, copy_after) in enumerate(
+        _copies_in_view(transition, view, after)
+    ):
+        held = all_of(listed, before.pins > 0, role != INCOMING)
+        lost = transition.event is On.GONE and i == 0
         parts += [
-            implies(held, no(_is(end, FREEING))),
-            implies(held, True if lost else end.listed),
-            implies(_is(end, FREEING), end.pins == 0),
-            implies(end.listed, end.pins >= 0),
+            implies(held, negate(_has_role(copy_after, FREEING))),
+            implies(held, True if lost else copy_after.listed),
+            implies(_has_role(copy_after, FREEING), copy_after.pins == 0),
+            implies(copy_after.listed, copy_after.pins >= 0),
         ]
-    return every(*parts)
+    return all_of(*parts)
 
 
-def holds_are_kept(row: Row, v: View, after: After) -> bool:
+def holds_are_consistent(transition: Transition, view: View, after: RecordAfter) -> bool:
     """HOLD-1: a new pin is counted, and only the writer can hold an incoming copy.
 
     An EVICTING or EVICTED group has no deferred eviction.
     """
-    state = after.g.state
-    parts = [implies(after.g.leaving, state not in (State.EVICTING, State.EVICTED))]
-    for _, _, _, end in _both(row, v, after):
-        parts.append(implies(every(_is(end, INCOMING), end.pins > 0), state is State.WRITING))
-    if row.on in (On.PIN, On.CREATE):
-        parts.append(every(after.c.listed, after.c.pins == v.c.pins + 1))
-    return every(*parts)
+    state = after.group.state
+    parts = [implies(after.group.leaving, state not in (State.EVICTING, State.EVICTED))]
+    for _, _, _, copy_after in _copies_in_view(transition, view, after):
+        parts.append(
+            implies(
+                all_of(_has_role(copy_after, INCOMING), copy_after.pins > 0), state is State.WRITING
+            )
+        )
+    if transition.event in (On.PIN, On.CREATE):
+        parts.append(all_of(after.copy.listed, after.copy.pins == view.copy.pins + 1))
+    return all_of(*parts)
 
 
-def bytes_are_of_this_creation(row: Row, v: View, after: After) -> bool:
+def copies_have_current_content(transition: Transition, view: View, after: RecordAfter) -> bool:
     """BYTES-1: a copy that is or can become readable was reserved by or after the last `Create`.
 
     Older copies hold different data. `created` changes only on `Create`, or when newer content is
     found.
     """
-    g = after.g
-    created = v.revision if row.on is On.CREATE else v.newest + 1 if founds(row) else v.created
-    ends = [end for _, _, _, end in _both(row, v, after)]
-    return every(
-        *[implies(every(end.listed, end.role <= REPLICA), end.n >= g.created) for end in ends],
-        g.created == created,
-        g.created <= g.epoch,
+    group = after.group
+    created = (
+        view.revision
+        if transition.event is On.CREATE
+        else view.newest + 1
+        if adopts_found_content(transition)
+        else view.created
+    )
+    copies_after = [copy_after for _, _, _, copy_after in _copies_in_view(transition, view, after)]
+    return all_of(
+        *[
+            implies(
+                all_of(copy_after.listed, copy_after.role <= REPLICA),
+                copy_after.id >= group.created,
+            )
+            for copy_after in copies_after
+        ],
+        group.created == created,
+        group.created <= group.epoch,
     )
 
 
-def space_is_kept(row: Row, v: View, after: After) -> bool:
+def capacity_is_conserved(transition: Transition, view: View, after: RecordAfter) -> bool:
     """CAP-1: a copy keeps its location and size, and leaves the record only when that is safe.
 
     The affected copy is removed only if it is gone, is aborted as gone, or times out while absent.
     Another copy is removed only by an eviction, and only if it is absent and unpinned.
     """
-    assert isinstance(v, Any)
+    assert isinstance(view, Any)
     parts = [
-        every(end.slots == seen.slots, end.store == seen.store)
-        for seen, _, _, end in _both(row, v, after)
+        all_of(copy_after.slots == before.slots, copy_after.store == before.store)
+        for before, _, _, copy_after in _copies_in_view(transition, view, after)
     ]
-    left = every(v.others >= 1, no(after.others[0].listed))
-    parts.append(implies(left, every(row.on is On.EVICT, v.o.absent, v.o.pins == 0)))
-    if is_listed(row):
-        may_go = row.on is On.GONE or (
-            v.gone if row.on is On.ENDED else every(row.on is On.DUE, v.c.absent)
+    removed = all_of(view.others >= 1, negate(after.others[0].listed))
+    parts.append(
+        implies(
+            removed, all_of(transition.event is On.EVICT, view.other.absent, view.other.pins == 0)
         )
-        parts.append(implies(no(after.c.listed), may_go))
-    return every(*parts)
+    )
+    if is_copy_listed(transition):
+        may_be_removed = transition.event is On.GONE or (
+            view.gone
+            if transition.event is On.ENDED
+            else all_of(transition.event is On.DUE, view.copy.absent)
+        )
+        parts.append(implies(negate(after.copy.listed), may_be_removed))
+    return all_of(*parts)
 
 
-def evicting_has_something_to_wait_for(row: Row, v: View, after: After) -> bool:
+def evicting_group_has_copy(transition: Transition, view: View, after: RecordAfter) -> bool:
     """LIVE-1: an EVICTING group has at least one copy, whose removal will end the eviction."""
-    assert isinstance(v, Any)
-    if after.g.state is not State.EVICTING:
+    assert isinstance(view, Any)
+    if after.group.state is not State.EVICTING:
         return True
-    counted = v.stay if row.on is On.EVICT else v.others
-    witness = every(counted >= 1, stays(v.o)) if row.on is On.EVICT else counted >= 1
-    return every(
-        implies(counted == 0, after.c.listed),
-        implies(witness, some(after.c.listed, after.others[0].listed)),
+    counted = view.stay if transition.event is On.EVICT else view.others
+    witness = (
+        all_of(counted >= 1, survives_eviction(view.other))
+        if transition.event is On.EVICT
+        else counted >= 1
+    )
+    return all_of(
+        implies(counted == 0, after.copy.listed),
+        implies(witness, any_of(after.copy.listed, after.others[0].listed)),
     )
 
 
-def exactly_one_authority(row: Row, v: View, after: After) -> bool:
+def has_exactly_one_authority(transition: Transition, view: View, after: RecordAfter) -> bool:
     """COPY-2: a readable group has exactly one authoritative copy, and any other group has none.
 
     The exception is a move that continues after losing its source, which has none.
     """
-    ends = [_is(end, AUTHORITATIVE) for end in (after.c, *after.others)]
-    state = after.g.state
-    wanted = after.g.source.revision >= 0 if state in MOVING else state in READABLE
-    return every(one_of(*ends), some(*ends) == wanted)
+    copies_after = [
+        _has_role(copy_after, AUTHORITATIVE) for copy_after in (after.copy, *after.others)
+    ]
+    state = after.group.state
+    wanted = after.group.source.revision >= 0 if state in MOVING else state in READABLE
+    return all_of(at_most_one(*copies_after), any_of(*copies_after) == wanted)
 
 
-def move_names_its_copies(row: Row, v: View, after: After) -> bool:
+def move_copies_exist(transition: Transition, view: View, after: RecordAfter) -> bool:
     """MOVE-1: a move's target and source are in the record, with their proper roles.
 
     An aborted move restores the previous state, promotes another copy, or declares the group lost.
     """
-    assert isinstance(v, Named)
-    g = after.g
-    state = g.state
-    ends = (after.c, *after.others)
-    target = some(*[every(_is(end, INCOMING), end.n == g.target.revision) for end in ends])
-    source = some(*[every(_is(end, AUTHORITATIVE), end.n == g.source.revision) for end in ends])
-    parts = [target if is_making(state) else True, implies(g.source.revision >= 0, source)]
+    assert isinstance(view, Named)
+    group = after.group
+    state = group.state
+    copies_after = (after.copy, *after.others)
+    target = any_of(
+        *[
+            all_of(_has_role(copy_after, INCOMING), copy_after.id == group.target.revision)
+            for copy_after in copies_after
+        ]
+    )
+    source = any_of(
+        *[
+            all_of(_has_role(copy_after, AUTHORITATIVE), copy_after.id == group.source.revision)
+            for copy_after in copies_after
+        ]
+    )
+    parts = [target if has_target(state) else True, implies(group.source.revision >= 0, source)]
     if (
-        row.on is On.ENDED
-        and row.state in MOVING
-        and row.role is not None
-        and int(row.role) == INCOMING
+        transition.event is On.ENDED
+        and transition.state in MOVING
+        and transition.role is not None
+        and int(transition.role) == INCOMING
     ):
-        home = State.LOCAL if row.state is State.MIGRATING_OUT else State.REMOTE
-        lost = v.authority < 0
-        source_end, promoted = after.others[:2]
+        original_state = State.LOCAL if transition.state is State.MIGRATING_OUT else State.REMOTE
+        lost = view.authority < 0
+        source_after, promoted = after.others[:2]
         parts += [
             implies(
-                no(lost),
-                every(
-                    state is home, _is(source_end, AUTHORITATIVE), source_end.absent == v.a.absent
+                negate(lost),
+                all_of(
+                    state is original_state,
+                    _has_role(source_after, AUTHORITATIVE),
+                    source_after.absent == view.authority_copy.absent,
                 ),
             ),
             implies(
-                every(lost, v.promote >= 0),
-                every(state in (State.LOCAL, State.REMOTE), _is(promoted, AUTHORITATIVE)),
+                all_of(lost, view.promote >= 0),
+                all_of(state in (State.LOCAL, State.REMOTE), _has_role(promoted, AUTHORITATIVE)),
             ),
-            implies(every(lost, v.promote < 0), state in (State.EVICTING, State.EVICTED)),
-            g.epoch > v.epoch,
+            implies(all_of(lost, view.promote < 0), state in (State.EVICTING, State.EVICTED)),
+            group.epoch > view.epoch,
         ]
-    return every(*parts)
+    return all_of(*parts)
 
 
-def last_readable_is_kept(row: Row, v: View, after: After) -> bool:
+def last_readable_copy_is_kept(transition: Transition, view: View, after: RecordAfter) -> bool:
     """HOLD-1: while a group has a ref, only a loss can remove its last readable copy."""
-    assert isinstance(v, Named)
-    if row.on in (On.GONE, On.LAPSE):
+    assert isinstance(view, Named)
+    if transition.event in (On.GONE, On.LAPSE):
         return True
-    there = names(row, v)
-    was = [every(there[0], no(v.a.absent)), every(there[1], no(v.spare))]
-    if is_listed(row):
-        was.append(can_be_read(role_before(row, v.c), v.c.absent))
+    exists = named_copies_exist(transition, view)
+    was_readable = [
+        all_of(exists[0], negate(view.authority_copy.absent)),
+        all_of(exists[1], negate(view.spare)),
+    ]
+    if is_copy_listed(transition):
+        was_readable.append(
+            is_readable_copy(role_before_transition(transition, view.copy), view.copy.absent)
+        )
     return implies(
-        every(v.refs > 0, some(*was)), some(*[_read(end) for end in (after.c, *after.others)])
+        all_of(view.refs > 0, any_of(*was_readable)),
+        any_of(*[_is_readable(copy_after) for copy_after in (after.copy, *after.others)]),
     )
 
 
-ANY: Final[dict[str, Property]] = {
-    "TABLE": ends_where_the_table_says,
-    "OWN-1": one_owner_per_epoch,
-    "EPOCH-1": numbers_rise,
-    "COPY-1": readable_is_sealed,
-    "COPY-2": authority_where_it_may_be,
-    "COPY-3": ids_stay,
-    "BYTES-1": bytes_are_of_this_creation,
-    "USE-1": held_is_not_freed,
-    "HOLD-1": holds_are_kept,
-    "MOVE-1": move_is_live,
-    "MOVE-2": absent_keeps_bytes,
-    "CAP-1": space_is_kept,
-    "LIVE-1": evicting_has_something_to_wait_for,
+UNIVERSAL: Final[dict[str, Property]] = {
+    "TABLE": ends_in_declared_state,
+    "OWN-1": has_one_owner_per_epoch,
+    "EPOCH-1": versions_are_monotonic,
+    "COPY-1": readable_implies_sealed,
+    "COPY-2": roles_match_group_state,
+    "COPY-3": copy_changes_are_legal,
+    "BYTES-1": copies_have_current_content,
+    "USE-1": pinned_copy_is_not_freed,
+    "HOLD-1": holds_are_consistent,
+    "MOVE-1": move_fields_match_state,
+    "MOVE-2": move_source_is_retained,
+    "CAP-1": capacity_is_conserved,
+    "LIVE-1": evicting_group_has_copy,
 }
 """By invariant ID, the properties that must hold for every copy."""
 
-NAMED: Final[dict[str, Property]] = {
-    "COPY-2": exactly_one_authority,
-    "MOVE-1": move_names_its_copies,
-    "HOLD-1": last_readable_is_kept,
+EXISTENTIAL: Final[dict[str, Property]] = {
+    "COPY-2": has_exactly_one_authority,
+    "MOVE-1": move_copies_exist,
+    "HOLD-1": last_readable_copy_is_kept,
 }
 """By invariant ID, the properties that require a certain copy to exist."""
 
 
-IDS: Final = tuple(ANY)
+INVARIANT_IDS: Final = tuple(UNIVERSAL)
 """All invariant IDs, in the order of `UNIVERSAL`. They include those of `EXISTENTIAL`."""
 
-ONLY: list[str] = []
+SELECTED_IDS: list[str] = []
 """The invariant IDs to check, or empty for all.
 
 An unconfirmed contract is rerun for one ID at a time, to identify the failing invariant.
 """
 
 
-def check(invariant: str, row: Row, v: View, after: After) -> bool:
+def invariant_holds(invariant: str, transition: Transition, view: View, after: RecordAfter) -> bool:
     """Return whether one invariant holds, as far as this view can express it."""
-    found = (ANY if isinstance(v, Any) else NAMED).get(invariant)
-    return True if found is None else found(row, v, after)
+    predicate = (UNIVERSAL if isinstance(view, Any) else EXISTENTIAL).get(invariant)
+    return True if predicate is None else predicate(transition, view, after)
 
 
-def holds(row: Row, v: View, after: After) -> bool:
+def postcondition(transition: Transition, view: View, after: RecordAfter) -> bool:
     """Return whether all selected invariants hold. This is the postcondition of every proof."""
-    return every(*[check(invariant, row, v, after) for invariant in ONLY or IDS])
+    return all_of(
+        *[
+            invariant_holds(invariant, transition, view, after)
+            for invariant in SELECTED_IDS or INVARIANT_IDS
+        ]
+    )

@@ -31,13 +31,25 @@ from attrs import asdict, define
 
 from proofs import properties
 from proofs.canaries import BY_NAME
-from proofs.obligations import COVERED_ELSEWHERE, Contract, applies, contracts, obligations
+from proofs.obligations import (
+    COVERED_ELSEWHERE,
+    Contract,
+    all_contracts,
+    all_obligations,
+    invariant_applies,
+)
 
 CONFIRMED: Final = "Confirmed over all paths."
-ENOUGH: Final = 0.95
+CONFIRMED_SHARE_MIN: Final = 0.95
 TIMEOUT_S: Final = 120.0
 """The CPU time limit of one contract. The slowest contract needs a tenth of it."""
-SLOW: Final = ("ADOPT", "COPY_DONE/INCOMING", "EVICT", "GONE/AUTHORITATIVE", "ENDED/INCOMING")
+SLOW_TRANSITIONS: Final = (
+    "ADOPT",
+    "COPY_DONE/INCOMING",
+    "EVICT",
+    "GONE/AUTHORITATIVE",
+    "ENDED/INCOMING",
+)
 """Transitions that change other copies, and so have the most paths.
 
 They run first, so that the worker processes finish at about the same time.
@@ -45,7 +57,7 @@ They run first, so that the worker processes finish at about the same time.
 
 
 @define(frozen=True)
-class Settled:
+class ContractResult:
     """CrossHair's result for one contract, or for one of its invariants.
 
     `verdict` is "confirmed", "refuted" or "resisted" (undecided).
@@ -54,12 +66,14 @@ class Settled:
     contract: Contract
     invariant: str
     verdict: str
-    said: str
+    message: str
     paths: int
     seconds: float
 
 
-def analyse(contract: Contract, invariant: str = "", timeout_s: float = TIMEOUT_S) -> Settled:
+def analyze_contract(
+    contract: Contract, invariant: str = "", timeout_s: float = TIMEOUT_S
+) -> ContractResult:
     """Run CrossHair on one contract, restricted to `invariant` unless that is ""."""
     from crosshair.core_and_libs import MessageType, analyze_function
     from crosshair.options import AnalysisKind, AnalysisOptionSet
@@ -74,14 +88,14 @@ def analyse(contract: Contract, invariant: str = "", timeout_s: float = TIMEOUT_
         per_path_timeout=timeout_s / 2,
         stats=stats,
     )
-    properties.ONLY[:] = [invariant] if invariant else []
-    begun = time.process_time()
+    properties.SELECTED_IDS[:] = [invariant] if invariant else []
+    started = time.process_time()
     try:
         checkables = analyze_function(getattr(module, contract.function), options)
         messages = [message for checkable in checkables for message in checkable.analyze()]
     finally:
-        properties.ONLY.clear()
-    said = "; ".join(message.message for message in messages)
+        properties.SELECTED_IDS.clear()
+    text = "; ".join(message.message for message in messages)
     if [(message.state, message.message) for message in messages] == [
         (MessageType.CONFIRMED, CONFIRMED)
     ]:
@@ -90,39 +104,51 @@ def analyse(contract: Contract, invariant: str = "", timeout_s: float = TIMEOUT_
         verdict = "refuted"
     else:
         verdict = "resisted"  # a timeout, an exception, or an unsatisfiable precondition
-    return Settled(
-        contract, invariant, verdict, said, stats["num_paths"], time.process_time() - begun
+    return ContractResult(
+        contract, invariant, verdict, text, stats["num_paths"], time.process_time() - started
     )
 
 
-def settle(contract: Contract, timeout_s: float = TIMEOUT_S) -> list[Settled]:
+def prove_contract(contract: Contract, timeout_s: float = TIMEOUT_S) -> list[ContractResult]:
     """Analyze a contract, and then each invariant separately if its proof is unconfirmed."""
-    whole = analyse(contract, "", timeout_s)
-    if contract.breaks or whole.verdict == "confirmed":
-        return [whole]
-    shown = properties.ANY if contract.view == "Any" else properties.NAMED
-    mine = [invariant for invariant in shown if applies(BY_NAME[contract.row], invariant)]
-    return [whole, *(analyse(contract, invariant, timeout_s / 2) for invariant in mine)]
+    overall = analyze_contract(contract, "", timeout_s)
+    if contract.breaks or overall.verdict == "confirmed":
+        return [overall]
+    applicable = properties.UNIVERSAL if contract.view == "Any" else properties.EXISTENTIAL
+    invariants = [
+        invariant
+        for invariant in applicable
+        if invariant_applies(BY_NAME[contract.transition], invariant)
+    ]
+    return [
+        overall,
+        *(analyze_contract(contract, invariant, timeout_s / 2) for invariant in invariants),
+    ]
 
 
-def settle_all(chosen: Iterable[Contract], jobs: int, timeout_s: float) -> Iterator[list[Settled]]:
+def prove_contracts(
+    chosen: Iterable[Contract], jobs: int, timeout_s: float
+) -> Iterator[list[ContractResult]]:
     """Yield the results of each contract, in order of completion."""
     slow_first = sorted(
-        chosen, key=lambda one: not any(word in one.row for word in SLOW) or bool(one.breaks)
+        chosen,
+        key=lambda each: (
+            not any(pattern in each.transition for pattern in SLOW_TRANSITIONS) or bool(each.breaks)
+        ),
     )
     if jobs == 1:
         for contract in slow_first:
-            yield settle(contract, timeout_s)
+            yield prove_contract(contract, timeout_s)
         return
     with ProcessPoolExecutor(jobs, mp_context=multiprocessing.get_context("spawn")) as pool:
         for future in as_completed(
-            [pool.submit(settle, contract, timeout_s) for contract in slow_first]
+            [pool.submit(prove_contract, contract, timeout_s) for contract in slow_first]
         ):
             yield future.result()
 
 
 @define
-class Verdict:
+class ProofReport:
     """The totals of a proof run.
 
     `refuted` and `resisted` (undecided) are keyed by obligation, and `survived` by canary.
@@ -144,74 +170,80 @@ class Verdict:
     """The CPU seconds spent on the transitions of each group state."""
 
     @property
-    def well(self) -> bool:
+    def passed(self) -> bool:
         """Whether the run passed.
 
         Enough obligations must be confirmed, none refuted or uncovered, and every canary refuted.
         """
-        enough = self.confirmed >= ENOUGH * self.obligations
+        enough = self.confirmed >= CONFIRMED_SHARE_MIN * self.obligations
         return enough and not self.refuted and not self.survived and not self.uncovered
 
 
-def judge(results: list[list[Settled]], seconds: float, rows: set[str]) -> Verdict:
+def build_report(
+    results: list[list[ContractResult]], seconds: float, transitions: set[str]
+) -> ProofReport:
     """Sum the results. `transitions` names the transitions whose contracts were run."""
-    wanted = [one for one in obligations() if one.row in rows]
-    bad: dict[tuple[str, str], Settled] = {}
+    wanted = [each for each in all_obligations() if each.transition in transitions]
+    unconfirmed: dict[tuple[str, str], ContractResult] = {}
     survived: dict[str, str] = {}
     states: Counter[str] = Counter()
-    for settled in results:
-        whole = settled[0]
-        states[whole.contract.row.partition("/")[0]] += sum(one.seconds for one in settled)  # type: ignore[assignment]
-        if whole.contract.breaks:
-            if whole.verdict != "refuted":
-                survived[f"{whole.contract.row} {whole.contract.function}"] = whole.said
+    for contract_results in results:
+        overall = contract_results[0]
+        states[overall.contract.transition.partition("/")[0]] += sum(
+            each.seconds for each in contract_results
+        )  # type: ignore[assignment]
+        if overall.contract.breaks:
+            if overall.verdict != "refuted":
+                survived[f"{overall.contract.transition} {overall.contract.function}"] = (
+                    overall.message
+                )
             continue
-        for one in settled[1:]:
-            if one.verdict != "confirmed":
-                bad[one.contract.row, one.invariant] = one
+        for each in contract_results[1:]:
+            if each.verdict != "confirmed":
+                unconfirmed[each.contract.transition, each.invariant] = each
     refuted = {
-        f"{row} {invariant}": one.said
-        for (row, invariant), one in bad.items()
-        if one.verdict == "refuted"
+        f"{transition} {invariant}": each.message
+        for (transition, invariant), each in unconfirmed.items()
+        if each.verdict == "refuted"
     }
     resisted = {
-        f"{row} {invariant}": one.said
-        for (row, invariant), one in bad.items()
-        if one.verdict == "resisted"
+        f"{transition} {invariant}": each.message
+        for (transition, invariant), each in unconfirmed.items()
+        if each.verdict == "resisted"
     }
-    flat = [one for settled in results for one in settled]
-    return Verdict(
+    flat = [each for contract_results in results for each in contract_results]
+    return ProofReport(
         obligations=len(wanted),
-        confirmed=len(wanted) - len(bad),
+        confirmed=len(wanted) - len(unconfirmed),
         refuted=refuted,
         resisted=resisted,
         uncovered=[
-            f"{row} {invariant}"
-            for row, invariant in bad
-            if (row, invariant) not in COVERED_ELSEWHERE
+            f"{transition} {invariant}"
+            for transition, invariant in unconfirmed
+            if (transition, invariant) not in COVERED_ELSEWHERE
         ],
-        canaries=sum(1 for settled in results if settled[0].contract.breaks),
+        canaries=sum(1 for contract_results in results if contract_results[0].contract.breaks),
         survived=survived,
         contracts=len(results),
-        paths=sum(one.paths for one in flat),
-        processor_seconds=round(sum(one.seconds for one in flat), 1),
+        paths=sum(each.paths for each in flat),
+        processor_seconds=round(sum(each.seconds for each in flat), 1),
         seconds=round(seconds, 1),
         states={name: round(spent, 1) for name, spent in sorted(states.items())},
     )
 
 
-def lines(verdict: Verdict) -> Iterator[str]:
+def format_report(verdict: ProofReport) -> Iterator[str]:
     """Yield the report as human-readable lines."""
-    for name, said in verdict.refuted.items():
-        yield f"REFUTED   {name}\n          {said}"
-    for name, said in verdict.resisted.items():
-        row, _, invariant = name.rpartition(" ")
+    for name, message in verdict.refuted.items():
+        yield f"REFUTED   {name}\n          {message}"
+    for name, message in verdict.resisted.items():
+        transition, _, invariant = name.rpartition(" ")
         yield (
-            f"RESISTED  {name}: {said} Covered by: "
-            f"{COVERED_ELSEWHERE.get((row, invariant), 'NOTHING')}"
+            f"RESISTED  {name}: {message} Covered by: "
+            f"{COVERED_ELSEWHERE.get((transition, invariant), 'NOTHING')}"
         )
-    for name, said in verdict.survived.items():
-        yield f"SURVIVED  {name}: {said}"
+    for name, message in verdict.survived.items():
+        yield f"SURVIVED  {name}: {message}"
     yield (
         f"{verdict.confirmed} of {verdict.obligations} obligations confirmed over all paths, "
         f"{len(verdict.resisted)} resisted, {len(verdict.refuted)} refuted; "
@@ -242,26 +274,26 @@ def main(arguments: list[str] | None = None) -> int:
     except ModuleNotFoundError:
         print("CrossHair is not installed: pip install 'pinfold[prove]'", file=sys.stderr)
         return 2
-    chosen = [one for one in contracts() if re.search(options.only, one.function)]
-    begun = time.monotonic()
-    results: list[list[Settled]] = []
-    for settled in settle_all(chosen, options.jobs, options.timeout):
-        results.append(settled)
-        whole = settled[0]
-        good = whole.verdict == ("refuted" if whole.contract.breaks else "confirmed")
-        if not good or sys.stderr.isatty() or len(results) % 20 == 0:
-            mark = "" if good else f" {whole.verdict.upper()}: {whole.said[:200]}"
-            at = f"[{len(results)}/{len(chosen)}] {time.monotonic() - begun:.0f} s"
-            print(f"{at} {whole.contract.function}{mark}", file=sys.stderr)
-    verdict = judge(
-        results, time.monotonic() - begun, {one.row for one in chosen if not one.breaks}
+    chosen = [each for each in all_contracts() if re.search(options.only, each.function)]
+    started = time.monotonic()
+    results: list[list[ContractResult]] = []
+    for contract_results in prove_contracts(chosen, options.jobs, options.timeout):
+        results.append(contract_results)
+        overall = contract_results[0]
+        as_expected = overall.verdict == ("refuted" if overall.contract.breaks else "confirmed")
+        if not as_expected or sys.stderr.isatty() or len(results) % 20 == 0:
+            mark = "" if as_expected else f" {overall.verdict.upper()}: {overall.message[:200]}"
+            progress = f"[{len(results)}/{len(chosen)}] {time.monotonic() - started:.0f} s"
+            print(f"{progress} {overall.contract.function}{mark}", file=sys.stderr)
+    verdict = build_report(
+        results, time.monotonic() - started, {each.transition for each in chosen if not each.breaks}
     )
     if options.json:
-        report: dict[str, Any] = {**asdict(verdict), "well": verdict.well}
+        report: dict[str, Any] = {**asdict(verdict), "well": verdict.passed}
         print(json.dumps(report, indent=2))
     else:
-        print("\n".join(lines(verdict)))
-    return 0 if verdict.well else 1
+        print("\n".join(format_report(verdict)))
+    return 0 if verdict.passed else 1
 
 
 if __name__ == "__main__":

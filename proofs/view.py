@@ -23,8 +23,8 @@ from typing import cast
 from attrs import define
 
 from pinfold.core.commands import Spec
-from pinfold.core.directory.records.table import MOVING, On, Row
-from pinfold.core.directory.records.transitions import NOWHERE, Known
+from pinfold.core.directory.records.table import MOVING, On, Transition
+from pinfold.core.directory.records.transitions import NULL_COPY, Facts
 from pinfold.core.directory.state import Copy, Group
 from pinfold.core.ids import Cause, CopyId, GroupId, NodeName, Reason, Role, SessionId, State, Tier
 
@@ -34,18 +34,18 @@ NONE = -1
 INCOMING, AUTHORITATIVE, REPLICA, RETIRING, FREEING = (int(role) for role in Role)
 ROLES = tuple(Role)
 
-NEW = (On.CREATE, On.MOVE, On.REPLICATE)
+CREATING_EVENTS = (On.CREATE, On.MOVE, On.REPLICATE)
 """Events that create the affected copy: it is INCOMING, has the step's revision, and is unlisted.
 
 The copy of a FOUND event is not yet listed either, but is older.
 """
-NOBODY = (On.REF, On.LEAVE, On.EVICT, On.DELETE)
-"""Events that have no affected copy. The transition receives `NOWHERE` instead."""
-UNREAD = (On.PIN, On.SEALED)
+NO_COPY_EVENTS = (On.REF, On.LEAVE, On.EVICT, On.DELETE)
+"""Events that have no affected copy. The transition receives `NULL_COPY` instead."""
+NO_SCAN_EVENTS = (On.PIN, On.SEALED)
 """Events for which the ledger does not scan the list of copies, so most `Facts` have defaults."""
 
 
-NEEDED = frozenset(
+REQUIRED_PRECONDITIONS = frozenset(
     (
         "can_take_over",
         "copy_is_readable",
@@ -67,7 +67,7 @@ data (`matches_manifest`), or repeat what the table lookup and the callers of
 """
 
 
-class Id(CopyId):
+class RevisionId(CopyId):
     """A copy ID that compares by its revision alone.
 
     A directory issues one copy ID per revision, so the revision identifies it. `NO_COPY` has -1.
@@ -84,14 +84,14 @@ class Id(CopyId):
 
 
 @define
-class Seen:
+class CopyBefore:
     """One copy before the transition.
 
     `id` is the revision of its ID, and `pins` counts its live pins. `role` is an integer so that it
     can stay symbolic.
     """
 
-    n: int
+    id: int
     role: int
     slots: int
     incarnation: int
@@ -102,7 +102,7 @@ class Seen:
 
 
 @define
-class Base:
+class BaseView:
     """The part common to both views: the group, the facts and the affected copy.
 
     `others` counts the other copies in the list, and `stay` those that remain after an eviction.
@@ -113,7 +113,7 @@ class Base:
     epoch: int
     version: int
     manifest: int
-    told: int
+    reported_manifest: int
     target: int
     source: int
     created: int
@@ -139,39 +139,39 @@ class Base:
     authority_absent: bool
     leaving: bool
     allow_pinned: bool
-    room: bool
+    has_capacity: bool
     at_target: bool
     gone: bool
-    c: Seen
+    copy: CopyBefore
 
 
 @define
-class Any(Base):
+class Any(BaseView):
     """A view with one arbitrary other copy, which exists only if `others` >= 1."""
 
-    o: Seen
+    other: CopyBefore
 
 
 @define
-class Named(Base):
+class Named(BaseView):
     """A view with the authoritative copy, the copy to promote and the target.
 
     Each exists only if `Facts` names it and it is not the affected copy.
     """
 
-    a: Seen
-    p: Seen
-    t: Seen
+    authority_copy: CopyBefore
+    promote_copy: CopyBefore
+    target_copy: CopyBefore
 
 
 View = Any | Named
 
 
 @define
-class End:
+class CopyAfter:
     """One copy after the transition. `listed` tells whether the record then contains it."""
 
-    n: int
+    id: int
     role: int
     slots: int
     incarnation: int
@@ -182,33 +182,37 @@ class End:
 
 
 @define
-class After:
+class RecordAfter:
     """The record after the transition.
 
     `others` holds the arbitrary copy of an `Any` view, or the three copies of a `Named` view.
     """
 
-    g: Group
-    c: End
-    others: tuple[End, ...]
+    group: Group
+    copy: CopyAfter
+    others: tuple[CopyAfter, ...]
 
 
-def is_listed(row: Row) -> bool:
+def is_copy_listed(transition: Transition) -> bool:
     """Return whether the record contains the affected copy before the transition."""
-    return row.on not in NEW and row.on not in NOBODY and row.on is not On.FOUND
+    return (
+        transition.event not in CREATING_EVENTS
+        and transition.event not in NO_COPY_EVENTS
+        and transition.event is not On.FOUND
+    )
 
 
-def role_before(row: Row, c: Seen) -> int:
+def role_before_transition(transition: Transition, copy: CopyBefore) -> int:
     """Return the affected copy's role, as a constant if the transition determines it.
 
     The table lists an incoming copy that is not the target under REPLICA, but its role is INCOMING.
     """
-    if row.on in NEW or row.on in (On.COPY_DONE, On.ENDED):
+    if transition.event in CREATING_EVENTS or transition.event in (On.COPY_DONE, On.ENDED):
         return INCOMING
-    return c.role if row.role is None else int(row.role)
+    return copy.role if transition.role is None else int(transition.role)
 
 
-def role_named(number: int) -> Role:
+def concretize_role(number: int) -> Role:
     """Convert an integer to its `Role`, which forks one symbolic path per possible role."""
     for role in ROLES[:-1]:
         if number == role:
@@ -216,142 +220,181 @@ def role_named(number: int) -> Role:
     return ROLES[-1]
 
 
-def group_of(row: Row, v: View) -> Group:
+def build_group(transition: Transition, view: View) -> Group:
     return Group(
         GroupId(b"g"),
         cast(Spec, "spec"),
-        row.state,
-        v.epoch,
-        v.version,
+        transition.state,
+        view.epoch,
+        view.version,
         Reason.NONE,
-        cast(bytes, v.manifest),
-        Id(0, v.target, 0),
-        Id(0, v.source, 0),
+        cast(bytes, view.manifest),
+        RevisionId(0, view.target, 0),
+        RevisionId(0, view.source, 0),
         Cause.CALLER,
-        v.leaving,
+        view.leaving,
         SessionId(0),
-        v.created,
-        v.failures,
-        v.move_after,
+        view.created,
+        view.failures,
+        view.move_after,
     )
 
 
-def copy_of(s: Seen, role: Role) -> Copy:
+def build_copy(before: CopyBefore, role: Role) -> Copy:
     return Copy(
-        Id(0, s.n, 0),
+        RevisionId(0, before.id, 0),
         NodeName("node"),
-        s.store,
+        before.store,
         Tier.DRAM,
         role,
-        s.slots,
-        s.incarnation,
-        s.due,
-        s.absent,
+        before.slots,
+        before.incarnation,
+        before.due,
+        before.absent,
     )
 
 
-def subject_of(row: Row, v: View) -> Copy:
-    """Build the affected copy, or return `NOWHERE` if the event has none."""
-    if row.on in NOBODY:
-        return NOWHERE
-    return copy_of(v.c, role_named(role_before(row, v.c)))
+def build_affected_copy(transition: Transition, view: View) -> Copy:
+    """Build the affected copy, or return `NULL_COPY` if the event has none."""
+    if transition.event in NO_COPY_EVENTS:
+        return NULL_COPY
+    return build_copy(view.copy, concretize_role(role_before_transition(transition, view.copy)))
 
 
-def told_to(row: Row, v: View) -> Known:
+def build_facts(transition: Transition, view: View) -> Facts:
     """Build the `Facts` for a transition. Events in `NO_SCAN_EVENTS` get none about the list."""
-    told = cast(bytes, v.told)
-    if row.on in UNREAD:
-        return Known(v.revision, v.now, manifest=told)
-    return Known(
-        v.revision,
-        v.now,
-        pins=v.c.pins,
-        readable_pins=v.readable_pins,
-        refs=v.refs,
-        readable=v.readable,
-        newest=v.newest,
-        others=v.stay if row.on is On.EVICT else v.others,
-        promote=Id(0, v.promote, 0),
-        promote_store=v.promote_store,
-        gone=v.gone,
+    manifest = cast(bytes, view.reported_manifest)
+    if transition.event in NO_SCAN_EVENTS:
+        return Facts(view.revision, view.now, manifest=manifest)
+    return Facts(
+        view.revision,
+        view.now,
+        pins=view.copy.pins,
+        readable_pins=view.readable_pins,
+        refs=view.refs,
+        readable=view.readable,
+        newest=view.newest,
+        others=view.stay if transition.event is On.EVICT else view.others,
+        promote=RevisionId(0, view.promote, 0),
+        promote_store=view.promote_store,
+        gone=view.gone,
         reason=Reason.FAILED,
-        manifest=told,
-        wanted_epoch=v.wanted_epoch,
-        allow_pinned=v.allow_pinned,
-        room=v.room,
-        at_target=v.at_target,
-        authority=Id(0, v.authority, 0),
-        authority_absent=v.authority_absent,
-        due=v.due,
-        grace_due=v.grace_due,
-        backoff_ms=v.backoff_ms,
-        incarnation=v.incarnation,
+        manifest=manifest,
+        wanted_epoch=view.wanted_epoch,
+        allow_pinned=view.allow_pinned,
+        room=view.has_capacity,
+        at_target=view.at_target,
+        authority=RevisionId(0, view.authority, 0),
+        authority_absent=view.authority_absent,
+        due=view.due,
+        grace_due=view.grace_due,
+        backoff_ms=view.backoff_ms,
+        incarnation=view.incarnation,
     )
 
 
-def allowed(row: Row, v: View) -> bool:
+def is_allowed(transition: Transition, view: View) -> bool:
     """Return whether the transition's preconditions that are in `REQUIRED_PRECONDITIONS` pass."""
-    g, c, k = group_of(row, v), subject_of(row, v), told_to(row, v)
-    return all(check.says(g, c, k) for check in row.checks if check.name in NEEDED)
+    group, copy, facts = (
+        build_group(transition, view),
+        build_affected_copy(transition, view),
+        build_facts(transition, view),
+    )
+    return all(
+        check.predicate(group, copy, facts)
+        for check in transition.checks
+        if check.name in REQUIRED_PRECONDITIONS
+    )
 
 
-def step(row: Row, v: View) -> After:
+def apply_transition(transition: Transition, view: View) -> RecordAfter:
     """Apply a transition's body and `others` rule as the ledger does, and return the new record."""
-    g, c, k = group_of(row, v), subject_of(row, v), told_to(row, v)
-    after, subject = row.body(g, c, k)
-    takes = 1 if row.on in (On.PIN, On.CREATE) else 0
-    if row.on in NOBODY:
-        concerned = End(NONE, FREEING, 0, 0, 0, False, False, False)
+    group, copy, facts = (
+        build_group(transition, view),
+        build_affected_copy(transition, view),
+        build_facts(transition, view),
+    )
+    after, new_copy = transition.body(group, copy, facts)
+    new_pins = 1 if transition.event in (On.PIN, On.CREATE) else 0
+    if transition.event in NO_COPY_EVENTS:
+        affected = CopyAfter(NONE, FREEING, 0, 0, 0, False, False, False)
     else:
-        concerned = _end(v.c, subject, role_before(row, v.c), takes)
-    if isinstance(v, Any):
-        return After(after, concerned, (_other(row, g, c, v.o, None, v.others >= 1, k),))
-    there = names(row, v)
+        affected = _build_copy_after(
+            view.copy, new_copy, role_before_transition(transition, view.copy), new_pins
+        )
+    if isinstance(view, Any):
+        return RecordAfter(
+            after,
+            affected,
+            (
+                _apply_others_rule(
+                    transition, group, copy, view.other, None, view.others >= 1, facts
+                ),
+            ),
+        )
+    exists = named_copies_exist(transition, view)
     roles = (Role.AUTHORITATIVE, None, Role.INCOMING)
-    ends = [
-        _other(row, g, c, s, role, here, k)
-        for s, role, here in zip((v.a, v.p, v.t), roles, there, strict=True)
+    others_after = [
+        _apply_others_rule(transition, group, copy, before, role, present, facts)
+        for before, role, present in zip(
+            (view.authority_copy, view.promote_copy, view.target_copy), roles, exists, strict=True
+        )
     ]
-    return After(after, concerned, tuple(ends))
+    return RecordAfter(after, affected, tuple(others_after))
 
 
-def names(row: Row, v: Base) -> tuple[bool, bool, bool]:
+def named_copies_exist(transition: Transition, view: BaseView) -> tuple[bool, bool, bool]:
     """Return whether the authority, the copy to promote and the target exist as other copies."""
-    if is_listed(row):
+    if is_copy_listed(transition):
         return (
-            (v.authority >= 0) & (v.authority != v.c.n),
-            v.promote >= 0,
-            (v.target >= 0) & (v.target != v.c.n),
+            (view.authority >= 0) & (view.authority != view.copy.id),
+            view.promote >= 0,
+            (view.target >= 0) & (view.target != view.copy.id),
         )
-    return v.authority >= 0, v.promote >= 0, v.target >= 0
+    return view.authority >= 0, view.promote >= 0, view.target >= 0
 
 
-def _other(row: Row, g: Group, c: Copy, s: Seen, role: Role | None, there: bool, k: Known) -> End:
-    if row.others is None or not there:
-        return End(
-            s.n,
-            s.role if role is None else int(role),
-            s.slots,
-            s.incarnation,
-            s.pins,
-            s.store,
-            s.absent,
-            there,
+def _apply_others_rule(
+    transition: Transition,
+    group: Group,
+    copy: Copy,
+    before: CopyBefore,
+    role: Role | None,
+    exists: bool,
+    facts: Facts,
+) -> CopyAfter:
+    if transition.others is None or not exists:
+        return CopyAfter(
+            before.id,
+            before.role if role is None else int(role),
+            before.slots,
+            before.incarnation,
+            before.pins,
+            before.store,
+            before.absent,
+            exists,
         )
-    known = role_named(s.role) if role is None else role
-    return _end(s, row.others(g, c, copy_of(s, known), s.pins > 0, k), int(known), 0)
+    concrete_role = concretize_role(before.role) if role is None else role
+    return _build_copy_after(
+        before,
+        transition.others(group, copy, build_copy(before, concrete_role), before.pins > 0, facts),
+        int(concrete_role),
+        0,
+    )
 
 
-def _end(s: Seen, kept: Copy | None, role: int, takes: int) -> End:
+def _build_copy_after(before: CopyBefore, kept: Copy | None, role: int, new_pins: int) -> CopyAfter:
     """Return a copy's state after the transition.
 
     As in the ledger, its pins end as LOST when it becomes FREEING or is removed.
     """
     if kept is None:
-        return End(s.n, role, s.slots, s.incarnation, 0, s.store, s.absent, False)
+        return CopyAfter(
+            before.id, role, before.slots, before.incarnation, 0, before.store, before.absent, False
+        )
     freed = kept.role is Role.FREEING and role != FREEING
-    pins = 0 if freed else s.pins + takes
-    return End(
+    pins = 0 if freed else before.pins + new_pins
+    return CopyAfter(
         kept.id.revision,
         int(kept.role),
         kept.slots,
@@ -367,6 +410,6 @@ def is_moving(state: State) -> bool:
     return state in MOVING
 
 
-def is_making(state: State) -> bool:
+def has_target(state: State) -> bool:
     """Return whether a write or a move is in progress, so that the record has a target."""
     return state is State.WRITING or state in MOVING

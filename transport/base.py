@@ -264,13 +264,13 @@ class Limits:
 LIMITS: Final = Limits()
 
 
-class Shared(dict[str, mmap]):
+class SharedMappings(dict[str, mmap]):
     """Read-only mappings of the memory that servers on this host share, by server address.
 
     An instance is replaced instead of modified, because other threads read it.
     """
 
-    seen: Any = None
+    reader_cache: Any = None
     """A reader's cached view of these mappings.
 
     The view is stored only here, so that it is dropped with the connection. The memory of an exited
@@ -313,10 +313,10 @@ class Counters:
 
     def as_dict(self) -> dict[str, int]:
         """Return the counters as a flat dictionary, with `problem_<kind>` keys in sorted order."""
-        flat = {
+        counts = {
             a.name: getattr(self, a.name) for a in attrs.fields(Counters) if a.name != "problems"
         }
-        return flat | {f"problem_{kind}": count for kind, count in sorted(self.problems.items())}
+        return counts | {f"problem_{kind}": count for kind, count in sorted(self.problems.items())}
 
 
 class PolledWire(Protocol):

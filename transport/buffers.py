@@ -47,7 +47,7 @@ _release_buffer.argtypes = (ctypes.POINTER(_PyBuffer),)
 _release_buffer.restype = None
 
 
-class _Pinned:
+class _BufferExport:
     """A context manager that exposes a buffer's address and length, and keeps it from moving."""
 
     def __init__(self, buffer: Any, flags: int) -> None:
@@ -59,27 +59,27 @@ class _Pinned:
         self.address: int = self._raw.buf or 0
         self.length: int = self._raw.len
 
-    def __enter__(self) -> _Pinned:
+    def __enter__(self) -> _BufferExport:
         return self
 
     def __exit__(self, *exception: object) -> None:
         _release_buffer(ctypes.byref(self._raw))
 
 
-def address_of(buffer: Any) -> int:
-    with _Pinned(buffer, _PyBUF_SIMPLE) as pinned:
-        return pinned.address
+def buffer_address(buffer: Any) -> int:
+    with _BufferExport(buffer, _PyBUF_SIMPLE) as export:
+        return export.address
 
 
-_HELD_BYTES_MAX: Final = 8 * MIB
+_GIL_COPY_BYTES_MAX: Final = 8 * MIB
 """The largest block that is copied while holding the GIL.
 
 Such a copy takes a few milliseconds, even into untouched pages.
 """
 
-_copy_held = ctypes.PyDLL(None).memmove
-_copy_held.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
-_copy_held.restype = ctypes.c_void_p
+_copy_with_gil = ctypes.PyDLL(None).memmove
+_copy_with_gil.argtypes = (ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)
+_copy_with_gil.restype = ctypes.c_void_p
 
 _ALIASED_BYTES: Final = range(16 * KIB, 512 * KIB)
 _ALIASED_OFFSETS: Final = range(1, 32)
@@ -96,68 +96,68 @@ _MMAP_THRESHOLD_MAX: Final = 32 * MIB
 """The largest mmap threshold that glibc accepts."""
 
 
-class _Shown(ref[Any]):
+class _BufferRef(ref[Any]):
     """A weak reference that tracks whether any view of the pooled `buffer` still exists."""
 
-    __slots__ = ("spot",)
-    spot: bytearray
+    __slots__ = ("buffer",)
+    buffer: bytearray
 
 
-class Spots:
+class BufferPool:
     """A pool of reusable buffers for large incoming frames.
 
     Up to `bytes_max` bytes of released buffers are kept, because faulting in a new page takes
     longer than filling it.
     """
 
-    _ROUND: Final = 4 * KIB
+    _SIZE_STEP: Final = 4 * KIB
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._lock = Lock()
         self._free: deque[bytearray] = deque()
-        self._bytes = 0
-        self._lent: dict[int, _Shown] = {}
+        self._free_bytes = 0
+        self._in_use: dict[int, _BufferRef] = {}
 
-    def take(self, size: int) -> memoryview:
+    def acquire(self, size: int) -> memoryview:
         """Return a buffer of `size` bytes, which rejoins the pool when its last view is dropped."""
-        rounded = -(-size // self._ROUND) * self._ROUND
-        spot = self._free_one(rounded) or bytearray(rounded)
-        array = (ctypes.c_ubyte * size).from_buffer(spot)
-        self._lent[id(spot)] = shown = _Shown(array, self._back)
-        shown.spot = spot
+        rounded = -(-size // self._SIZE_STEP) * self._SIZE_STEP
+        buffer = self._take_free_buffer(rounded) or bytearray(rounded)
+        array = (ctypes.c_ubyte * size).from_buffer(buffer)
+        self._in_use[id(buffer)] = reference = _BufferRef(array, self._recycle_buffer)
+        reference.buffer = buffer
         return memoryview(array).cast("B")
 
     # The next two methods never block on the lock. The last view can be dropped in any thread, even
     # while that thread holds the lock, and in a forked child the lock may stay held forever. If the
     # lock is busy, the buffer is newly allocated or simply freed.
 
-    def _free_one(self, size: int) -> bytearray | None:
+    def _take_free_buffer(self, size: int) -> bytearray | None:
         if not self._lock.acquire(blocking=False):
             return None
-        at = next((at for at, spot in enumerate(self._free) if len(spot) == size), -1)
+        index = next((index for index, buffer in enumerate(self._free) if len(buffer) == size), -1)
         found = None
-        if at >= 0:
-            found = self._free[at]
-            del self._free[at]
-            self._bytes -= size
+        if index >= 0:
+            found = self._free[index]
+            del self._free[index]
+            self._free_bytes -= size
         self._lock.release()
         return found
 
-    def _back(self, shown: Any) -> None:
-        spot = shown.spot
-        del self._lent[id(spot)]
+    def _recycle_buffer(self, reference: Any) -> None:
+        buffer = reference.buffer
+        del self._in_use[id(buffer)]
         if self._lock.acquire(blocking=False):
-            self._free.append(spot)
-            self._bytes += len(spot)
-            while self._bytes > self._bytes_max:
-                self._bytes -= len(self._free.popleft())
+            self._free.append(buffer)
+            self._free_bytes += len(buffer)
+            while self._free_bytes > self._bytes_max:
+                self._free_bytes -= len(self._free.popleft())
             self._lock.release()
 
 
-SPOTS: Final = Spots(64 * MIB)
+BUFFER_POOL: Final = BufferPool(64 * MIB)
 """The buffer pool of this process."""
-SPOT_BYTES_MIN: Final = 32 * KIB
+POOLED_BYTES_MIN: Final = 32 * KIB
 """The smallest size worth pooling. Below it, allocating new memory is cheaper."""
 
 
@@ -176,30 +176,32 @@ def keep_frames_on_heap(keep_bytes: int = 512 * MIB) -> bool:
     )
 
 
-def land(blocks: Sequence[Any], target: Any, offset: int = 0) -> int:
+def copy_blocks(blocks: Sequence[Any], target: Any, offset: int = 0) -> int:
     """Copy contiguous `blocks` consecutively into the writable buffer `target`, from `offset`.
 
     Return the number of bytes copied. Raise `MisuseError`, before copying anything, if the blocks
     do not fit.
     """
-    with _Pinned(target, _PyBUF_WRITABLE) as to:
+    with _BufferExport(target, _PyBUF_WRITABLE) as destination:
         total = sum(memoryview(block).nbytes for block in blocks)
-        if offset < 0 or offset + total > to.length:
-            raise MisuseError(f"{total} bytes at {offset} don't fit a target of {to.length} bytes")
-        at = to.address + offset
+        if offset < 0 or offset + total > destination.length:
+            raise MisuseError(
+                f"{total} bytes at {offset} don't fit a target of {destination.length} bytes"
+            )
+        address = destination.address + offset
         for block in blocks:
-            with _Pinned(block, _PyBUF_SIMPLE) as source:
-                copy = _copy_held if source.length <= _HELD_BYTES_MAX else ctypes.memmove
+            with _BufferExport(block, _PyBUF_SIMPLE) as source:
+                copy = _copy_with_gil if source.length <= _GIL_COPY_BYTES_MAX else ctypes.memmove
                 is_aliased = (
                     source.length in _ALIASED_BYTES
-                    and (at - source.address) % (4 * KIB) in _ALIASED_OFFSETS
+                    and (address - source.address) % (4 * KIB) in _ALIASED_OFFSETS
                 )
                 copy(
-                    at,
+                    address,
                     ctypes.string_at(source.address, source.length)
                     if is_aliased
                     else source.address,
                     source.length,
                 )
-                at += source.length
+                address += source.length
         return total

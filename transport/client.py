@@ -8,7 +8,7 @@ from pinfold.core.events import PeerReturned
 from pinfold.core.ids import Peer
 from pinfold.core.requests import Write
 from pinfold.transport.base import LIMITS, Limits, MisuseError, Oversize, is_endpoint
-from pinfold.transport.codec import Block, encode, flat_blocks
+from pinfold.transport.codec import Block, encode_message, flatten_buffers
 from pinfold.transport.dialer import Dialer
 from pinfold.transport.direct import Pipe
 from pinfold.transport.envelope import WriteRun
@@ -36,8 +36,8 @@ class ClientWire(Dialer):
         if not identity or is_endpoint(identity):
             raise MisuseError(f"{identity!r} is not a valid client identity")
         super().__init__(identity, store_id, limits, key)
-        self._is_bound = bool(store_id)
-        self._lent: dict[str, dict[str, tuple[Write, list[Block]]]] = {}
+        self._has_fixed_store = bool(store_id)
+        self._borrowed_writes: dict[str, dict[str, tuple[Write, list[Block]]]] = {}
         """Writes waiting for the next `WriteRun`, by node and token."""
         self._senders: dict[str, RunSender] = {}
 
@@ -46,95 +46,98 @@ class ClientWire(Dialer):
 
         Return False, and change nothing, if the store ID was configured.
         """
-        if not self._is_bound:
-            self._lent.clear()
+        if not self._has_fixed_store:
+            self._borrowed_writes.clear()
             for link, _ in list(self._links.values()):
                 self.counters.abandoned += link.outbox.clear()
                 self._drop_link(link)
             self.store_id = ""
-        return not self._is_bound
+        return not self._has_fixed_store
 
     def lend(self, target: str, write: Write) -> None:
         """Send a write without copying it. The transport may read the payload until `reclaim`.
 
         Other messages may overtake the write.
         """
-        self._check()
-        link = (self._links.get(target) or self._connect(Peer(target)))[0]
-        blocks = flat_blocks(write.data)
+        self._check_owner()
+        link = (self._links.get(target) or self._open_link(Peer(target)))[0]
+        blocks = flatten_buffers(write.data)
         if (
             link is None
             or not self.limits.parcel_bytes < sum(map(len, blocks)) <= self.limits.frame_bytes_max
         ):
             self.send(target, write)
         elif target not in self._senders or not self._senders[target].is_sending(write.token):
-            self._lent.setdefault(target, {})[write.token] = write, blocks
+            self._borrowed_writes.setdefault(target, {})[write.token] = write, blocks
 
     def reclaim(self, target: str, token: str) -> None:
         """Stop reading the caller's buffers for a write that was passed to `lend`.
 
         A write that has not started is dropped. The remainder of a partly sent write is copied.
         """
-        self._lent.get(target, {}).pop(token, None)
+        self._borrowed_writes.get(target, {}).pop(token, None)
         if target in self._senders:
             self._senders[target].reclaim(token)
 
-    def _leave(self) -> bool:
-        super()._leave()
-        for target, writes in list(self._lent.items()):
+    def _flush_outboxes(self) -> bool:
+        super()._flush_outboxes()
+        for target, writes in list(self._borrowed_writes.items()):
             link = self._links[target][0] if target in self._links else None
             if (
                 link is None
-                or not link.usable
-                or (link.state is LinkState.UP and link.near is None)
+                or not link.is_usable
+                or (link.state is LinkState.UP and link.direct is None)
             ):
                 for write, _ in writes.values():
                     self.send(target, write)
                 writes.clear()
-            while writes and link is not None and (pipe := self._idle_pipe(link)):
-                self._send_run(
+            while writes and link is not None and (pipe := self._find_idle_pipe(link)):
+                self._send_write_run(
                     link,
                     pipe,
                     [writes.pop(token) for token in list(islice(writes, RUN_WRITES_MAX))],
                 )
             if not writes:
-                del self._lent[target]
+                del self._borrowed_writes[target]
         return False
 
-    def _idle_pipe(self, link: Link) -> Pipe | None:
+    def _find_idle_pipe(self, link: Link) -> Pipe | None:
         """Return the link's direct socket if a `WriteRun` can start on it now, otherwise None."""
-        pipe = link.near
+        pipe = link.direct
         return (
             pipe
             if pipe
             and link.state is LinkState.UP
-            and not (pipe.is_full or pipe.over or link.outbox.messages)
+            and not (pipe.is_full or pipe.is_closed or link.outbox.messages)
             else None
         )
 
-    def _send_run(self, link: Link, pipe: Pipe, writes: list[tuple[Write, list[Block]]]) -> None:
-        def head(run: WriteRun) -> bytes:
-            return bytes(encode(run, self.name, store=self.store_id, limits=self.limits)[0])
+    def _send_write_run(
+        self, link: Link, pipe: Pipe, writes: list[tuple[Write, list[Block]]]
+    ) -> None:
+        def encode_header(run: WriteRun) -> bytes:
+            return bytes(encode_message(run, self.name, store=self.store_id, limits=self.limits)[0])
 
         sender = self._senders.setdefault(link.endpoint, RunSender(pipe))
         try:  # Share memory only with a node that shares its own, and so runs as the same user.
             self.counters.bytes_sent += sender.send(
-                writes, head, share=link.endpoint in self.shared
+                writes, encode_header, share=link.endpoint in self.shared
             )
             self.counters.accepted += len(writes)
         except (MisuseError, Oversize) as error:
-            self._note(link.endpoint, type(error).__name__, str(error))
-        self._pump(*self._links[link.endpoint])
+            self._record_problem(link.endpoint, type(error).__name__, str(error))
+        self._flush_link(*self._links[link.endpoint])
 
-    def _chores(self, now_ms: int) -> None:
-        super()._chores(now_ms)
+    def _run_timers(self, now_ms: int) -> None:
+        super()._run_timers(now_ms)
         for target, sender in self._senders.items():
-            if sender.has_freed_regions() and self._idle_pipe(link := self._links[target][0]):
-                self._send_run(link, sender.pipe, [])  # an empty run makes the node unmap them
+            if sender.has_freed_regions() and self._find_idle_pipe(link := self._links[target][0]):
+                # An empty run makes the node unmap them.
+                self._send_write_run(link, sender.pipe, [])
 
-    def _leave_near(self, link: Link) -> None:
+    def _close_direct_socket(self, link: Link) -> None:
         self._senders.pop(link.endpoint, None)
-        super()._leave_near(link)
+        super()._close_direct_socket(link)
 
-    def _tell_returned(self, endpoint: Peer) -> None:
+    def _report_reconnected(self, endpoint: Peer) -> None:
         self._inbox.append((endpoint, PeerReturned(endpoint)))

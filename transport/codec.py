@@ -33,11 +33,11 @@ from pinfold.transport.base import (
     WrongVersion,
 )
 from pinfold.transport.envelope import (
-    FROM_CALLERS,
     MAGIC,
     PAYLOAD_FIELDS,
     PREFIX,
     PREFIXES,
+    USER_INPUT_TYPES,
     VERSION,
     Envelope,
 )
@@ -45,38 +45,40 @@ from pinfold.transport.envelope import (
 Block = bytes | memoryview
 """A one-dimensional byte buffer, so that `len` is its size in bytes."""
 
-_envelopes: Final = Packer(Envelope, Dialect.TOLERANT)
+_envelope_packer: Final = Packer(Envelope, Dialect.TOLERANT)
 _LENGTH: Final = struct.Struct(">I")
 
 
 @cache
-def _packer(version: int) -> Packer:
-    return _envelopes if version == VERSION else Packer(Envelope, Dialect.PROTOCOL_8)
+def _packer_for_version(version: int) -> Packer:
+    return _envelope_packer if version == VERSION else Packer(Envelope, Dialect.PROTOCOL_8)
 
 
-def encode(
+def encode_message(
     message: Any, source: str, *, store: str = "", limits: Limits = LIMITS, version: int = VERSION
 ) -> list[Buffer]:
     """Encode one message into frames.
 
     Raise `Oversize` if it exceeds a limit, and `MisuseError` if a value cannot be serialized.
     """
-    envelope, payload = compose(message, source, store=store, limits=limits, version=version)
+    envelope, payload = encode_envelope(
+        message, source, store=store, limits=limits, version=version
+    )
     return [
-        parcel([envelope], version),
+        pack_batch([envelope], version),
         *(blocks[0] if len(blocks) == 1 else b"".join(blocks) for blocks in payload),
     ]
 
 
-def parcel(envelopes: Iterable[bytes], version: int = VERSION) -> bytes:
+def pack_batch(envelopes: Iterable[bytes], version: int = VERSION) -> bytes:
     """Join encoded envelopes into one batch (called a parcel in `Limits`)."""
     parts = [PREFIXES[version]]
-    for one in envelopes:
-        parts += (_LENGTH.pack(len(one)), one)
+    for envelope in envelopes:
+        parts += (_LENGTH.pack(len(envelope)), envelope)
     return b"".join(parts)
 
 
-def compose(
+def encode_envelope(
     message: Any,
     source: str,
     *,
@@ -90,22 +92,22 @@ def compose(
     Unlike `encode_message`, this does not copy a large payload.
     """
     kind = type(message)
-    name = PAYLOAD_FIELDS.get(kind)
-    if name is None:
+    payload_field = PAYLOAD_FIELDS.get(kind)
+    if payload_field is None:
         raise MisuseError(f"{kind.__name__} is not a message type (core.events.Message)")
     envelope = Envelope(Peer(source), store, (), (), 0, message)
     payload: list[list[Block]] = []
-    if name:
-        blocks, size = _blocks(getattr(message, name), limits)
+    if payload_field:
+        blocks, size = _validate_payload(getattr(message, payload_field), limits)
         if size <= limits.parcel_bytes:
             envelope.blocks = tuple(map(bytes, blocks))
         else:
-            payload = _frames(blocks, limits)
+            payload = _group_into_frames(blocks, limits)
             envelope.groups = tuple([tuple(map(len, frame)) for frame in payload])
             envelope.number = number
     try:
-        packer = _packer(version)
-        data = (packer.encode_checked if kind in FROM_CALLERS else packer.encode)(envelope)
+        packer = _packer_for_version(version)
+        data = (packer.encode_checked if kind in USER_INPUT_TYPES else packer.encode)(envelope)
     except PlainError as error:
         raise MisuseError(f"{kind.__name__} can't be encoded: {error}") from error
     if len(data) > limits.head_bytes_max:
@@ -116,7 +118,7 @@ def compose(
     return data, payload
 
 
-def _block(buffer: Any) -> Block:
+def _flatten_buffer(buffer: Any) -> Block:
     """Return a buffer as bytes or a flat byte view, without copying.
 
     Raise `MisuseError` if it is not a contiguous buffer.
@@ -133,16 +135,16 @@ def _block(buffer: Any) -> Block:
         ) from error
 
 
-def flat_blocks(buffers: Sequence[Any]) -> list[Block]:
+def flatten_buffers(buffers: Sequence[Any]) -> list[Block]:
     """Return each buffer as a `Block`. Raise `MisuseError` for a non-contiguous buffer."""
-    return [_block(buffer) for buffer in buffers]
+    return [_flatten_buffer(buffer) for buffer in buffers]
 
 
-def _blocks(buffers: Sequence[Any], limits: Limits) -> tuple[list[Block], int]:
+def _validate_payload(buffers: Sequence[Any], limits: Limits) -> tuple[list[Block], int]:
     """Return a payload's blocks and total size. Raise `Oversize` or `MisuseError` if invalid."""
     if len(buffers) > limits.blocks_max:
         raise Oversize(f"{len(buffers)} blocks exceed blocks_max ({limits.blocks_max})")
-    blocks = flat_blocks(buffers)
+    blocks = flatten_buffers(buffers)
     sizes = [len(block) for block in blocks]
     total = sum(sizes)
     if total > limits.frame_bytes_max and (
@@ -155,90 +157,90 @@ def _blocks(buffers: Sequence[Any], limits: Limits) -> tuple[list[Block], int]:
     return blocks, total
 
 
-def _frames(blocks: Sequence[Block], limits: Limits) -> list[list[Block]]:
+def _group_into_frames(blocks: Sequence[Block], limits: Limits) -> list[list[Block]]:
     """Group blocks into payload frames, preserving their order."""
     frames: list[list[Block]] = []
     filled = 0
-    room = False  # whether the last frame accepts more small blocks
+    is_frame_open = False  # whether the last frame accepts more small blocks
     for block in blocks:
         size = len(block)
-        small = size < limits.small_block_bytes
-        if room and small and filled + size <= limits.frame_bytes:
+        is_small = size < limits.small_block_bytes
+        if is_frame_open and is_small and filled + size <= limits.frame_bytes:
             frames[-1].append(block)
             filled += size
         else:
             frames.append([block])
-            filled, room = size, small
+            filled, is_frame_open = size, is_small
     return frames
 
 
-def decode(frames: Sequence[Buffer], *, limits: Limits = LIMITS) -> tuple[Peer, Any]:
+def decode_message(frames: Sequence[Buffer], *, limits: Limits = LIMITS) -> tuple[Peer, Any]:
     """Decode the output of `encode_message` into `(source, message)`.
 
     Raise `BadBytes`, `UnknownType`, `Oversize` or `WrongVersion` for invalid input.
     """
     if not frames:
         raise BadBytes("the message has no frames")
-    envelopes = open_parcel(frames[0], limits=limits)
+    envelopes = split_batch(frames[0], limits=limits)
     if len(envelopes) != 1:
         raise BadBytes(f"expected one message, got {len(envelopes)}")
-    envelope = open_envelope(envelopes[0], limits=limits)
-    finish(envelope, frames[1:])
+    envelope = decode_envelope(envelopes[0], limits=limits)
+    attach_payload(envelope, frames[1:])
     return envelope.source, envelope.message
 
 
-def open_parcel(frame: Buffer, *, limits: Limits = LIMITS) -> list[memoryview]:
+def split_batch(frame: Buffer, *, limits: Limits = LIMITS) -> list[memoryview]:
     """Split a batch into its encoded envelopes.
 
     Raise `BadBytes`, `Oversize` or `WrongVersion` for invalid input.
     """
     view = memoryview(frame)
-    start = bytes(view[: len(PREFIX)])
-    if start not in PREFIXES.values():
-        raise _no_parcel(start)
+    prefix = bytes(view[: len(PREFIX)])
+    if prefix not in PREFIXES.values():
+        raise _make_prefix_error(prefix)
     envelopes: list[memoryview] = []
-    at = len(PREFIX)
-    while at < len(view):
-        begin = at + _LENGTH.size
-        size = _LENGTH.unpack_from(view, at)[0] if begin <= len(view) else 0
-        at = begin + size
+    offset = len(PREFIX)
+    while offset < len(view):
+        begin = offset + _LENGTH.size
+        size = _LENGTH.unpack_from(view, offset)[0] if begin <= len(view) else 0
+        offset = begin + size
         if size > limits.head_bytes_max:
             raise Oversize(
                 f"an envelope of {size} bytes exceeds head_bytes_max ({limits.head_bytes_max})"
             )
-        if at > len(view):
+        if offset > len(view):
             raise BadBytes("truncated message batch")
         if len(envelopes) == limits.parcel_messages_max:
             raise Oversize(
                 f"a message batch exceeds parcel_messages_max ({limits.parcel_messages_max})"
             )
-        envelopes.append(view[begin:at])
+        envelopes.append(view[begin:offset])
     return envelopes
 
 
-def wrong_version(theirs: int) -> WrongVersion:
+def make_version_error(peer_version: int) -> WrongVersion:
     return WrongVersion(
-        f"the peer uses protocol version {theirs}, this is version {VERSION}: upgrade the older "
-        "one, servers first"
+        f"the peer uses protocol version {peer_version}, this is version {VERSION}: upgrade the "
+        "older one, servers first"
     )
 
 
-def _no_parcel(start: bytes) -> BadBytes | WrongVersion:
-    if start[: len(MAGIC)] != MAGIC or len(start) < len(PREFIX):
+def _make_prefix_error(prefix: bytes) -> BadBytes | WrongVersion:
+    if prefix[: len(MAGIC)] != MAGIC or len(prefix) < len(PREFIX):
         return BadBytes("invalid message batch: wrong magic number")
-    if start[len(MAGIC)] not in PREFIXES:
-        return wrong_version(start[len(MAGIC)])
+    if prefix[len(MAGIC)] not in PREFIXES:
+        return make_version_error(prefix[len(MAGIC)])
     return BadBytes("invalid message batch: reserved bits are set")
 
 
-def open_envelope(data: Buffer, *, limits: Limits = LIMITS) -> Envelope:
+def decode_envelope(data: Buffer, *, limits: Limits = LIMITS) -> Envelope:
     """Decode and validate an envelope.
 
     Its message is complete, except for a payload that follows in separate frames. Raise `BadBytes`,
     `UnknownType` or `Oversize` for invalid input.
     """
     try:
-        envelope: Envelope = _envelopes.decode(data)
+        envelope: Envelope = _envelope_packer.decode(data)
     except UnknownClass as error:
         raise UnknownType(f"unknown message type in protocol version {VERSION}: {error}") from None
     except PlainError as error:
@@ -246,18 +248,18 @@ def open_envelope(data: Buffer, *, limits: Limits = LIMITS) -> Envelope:
     if max(len(envelope.source), len(envelope.store)) > limits.name_chars_max:
         raise Oversize(f"a source or store name exceeds name_chars_max ({limits.name_chars_max})")
     if envelope.groups:
-        _check_groups(envelope.groups, limits)
+        _check_declared_sizes(envelope.groups, limits)
     if envelope.groups or envelope.blocks:
-        name = PAYLOAD_FIELDS[type(envelope.message)]
-        if not name or (envelope.groups and envelope.blocks):
+        payload_field = PAYLOAD_FIELDS[type(envelope.message)]
+        if not payload_field or (envelope.groups and envelope.blocks):
             raise BadBytes(f"{type(envelope.message).__name__} has an unexpected payload")
         if len(envelope.blocks) > limits.blocks_max:
             raise Oversize(f"the block count exceeds blocks_max ({limits.blocks_max})")
-        setattr(envelope.message, name, envelope.blocks)
+        setattr(envelope.message, payload_field, envelope.blocks)
     return envelope
 
 
-def _check_groups(groups: Sequence[Sequence[int]], limits: Limits) -> None:
+def _check_declared_sizes(groups: Sequence[Sequence[int]], limits: Limits) -> None:
     """Raise `BadBytes` or `Oversize` if the declared block sizes are invalid or too large."""
     if not all(groups) or min(map(min, groups)) < 0:
         raise BadBytes(
@@ -278,7 +280,7 @@ def _check_groups(groups: Sequence[Sequence[int]], limits: Limits) -> None:
         )
 
 
-def finish(envelope: Envelope, frames: Sequence[Buffer]) -> None:
+def attach_payload(envelope: Envelope, frames: Sequence[Buffer]) -> None:
     """Attach payload frames to the envelope's message, as views that keep the frames alive.
 
     Raise `BadBytes` if the frames do not match the declared sizes.
@@ -294,9 +296,9 @@ def finish(envelope: Envelope, frames: Sequence[Buffer]) -> None:
         if len(sizes) == 1:
             blocks.append(view)
             continue
-        at = 0
+        offset = 0
         for size in sizes:
-            blocks.append(view[at : at + size])
-            at += size
+            blocks.append(view[offset : offset + size])
+            offset += size
     if blocks:
         setattr(envelope.message, PAYLOAD_FIELDS[type(envelope.message)], tuple(blocks))

@@ -13,22 +13,22 @@ from pinfold.transport.base import (
     CannotConnect,
     IdentityTaken,
     Limits,
-    Shared,
+    SharedMappings,
     UnknownKey,
     WrongSource,
     WrongStore,
     WrongVersion,
     is_endpoint,
 )
-from pinfold.transport.codec import encode
-from pinfold.transport.direct import Pipe, connect, connect_plain
-from pinfold.transport.envelope import CONTROLS, VERSION, Envelope, Reject, Welcome
-from pinfold.transport.keys import KeyPair, key_of, without_key
+from pinfold.transport.codec import encode_message
+from pinfold.transport.direct import Pipe, connect_tcp, connect_unix
+from pinfold.transport.envelope import CONTROL_TYPES, VERSION, Envelope, Reject, Welcome
+from pinfold.transport.keys import KeyPair, public_key_of, strip_key
 from pinfold.transport.links import Link, LinkState
 from pinfold.transport.polled import monotonic_ms
-from pinfold.transport.queues import Outbox, Shot, Total
-from pinfold.transport.reactor import Connection, Reactor
-from pinfold.transport.resolver import Lookup, Resolver
+from pinfold.transport.queues import Outbox, OutgoingFrame, QueuedTotal
+from pinfold.transport.reactor import ConnectionKey, Reactor
+from pinfold.transport.resolver import DnsLookup, Resolver
 from pinfold.transport.sockets import Dealer
 
 
@@ -36,129 +36,133 @@ class Dialer(Reactor):
     """A transport that connects to servers. The subclass `ServerWire` also listens."""
 
     def __init__(self, name: str, store_id: str, limits: Limits, key: KeyPair | None) -> None:
-        super().__init__(name if key is None else key.name(name), store_id, limits)
+        super().__init__(name if key is None else key.make_peer_name(name), store_id, limits)
         self._key = key
-        self.shared = Shared()
-        self._route = b"pf" + os.urandom(16)
-        self._nonces = 0
+        self.shared = SharedMappings()
+        self._routing_secret = b"pf" + os.urandom(16)
+        self._last_nonce = 0
         self._links: dict[str, tuple[Link, Dealer]] = {}
-        self._total = Total()
+        self._queued_total = QueuedTotal()
         # Links with queued messages that the next loop iteration will send.
-        self._leaving: dict[str, tuple[Link, Dealer]] = {}
+        self._links_to_flush: dict[str, tuple[Link, Dealer]] = {}
 
     def send(self, target: str, message: Any) -> None:
         """Queue one message for one peer, with the guarantees listed in `transport.base`.
 
         Raise `MisuseError` if the message cannot be serialized.
         """
-        self._check()
-        packed = self._pack(target, message, self.version_of(target))
+        self._check_owner()
+        packed = self._encode_outgoing(target, message, self.protocol_version_of(target))
         if packed is not None:
             if is_endpoint(target):
-                self._send_link(Peer(target), *packed)
+                self._send_to_server(Peer(target), *packed)
             else:
-                self._send_seat(target, *packed)
-            while self._total.bytes > self.limits.outboxes_bytes_max:
-                peer, outbox = max(self._outboxes(), key=lambda each: each[1].bytes)
+                self._send_to_client(target, *packed)
+            while self._queued_total.bytes > self.limits.outboxes_bytes_max:
+                peer, outbox = max(self._list_outboxes(), key=lambda each: each[1].bytes)
                 self.counters.abandoned += outbox.clear()
-                self._tell_unreachable(peer)
+                self._mark_unreachable(peer)
 
     def close(self) -> int:
         """Close the transport (see `base.PolledWire`). In a forked child, only mark it closed."""
-        if self._closed or os.getpid() != self._process:
+        if self._closed or os.getpid() != self._pid:
             self._closed = True
             return 0
-        if threading.get_ident() != self._owner:
+        if threading.get_ident() != self._owner_thread:
             self._closing = True
             self.wake()
             return 0
         self._send_posts()
         until_ms = monotonic_ms() + self.limits.linger_ms
-        while self._waiting() and monotonic_ms() < until_ms:
+        while self._has_unsent() and monotonic_ms() < until_ms:
             self._inbox.clear()
-            self._news = self._woken = False  # otherwise the iterations would busy-poll
-            self._turn(until_ms)
-        left = self._end()
+            self._has_events = self._woken = False  # otherwise the iterations would busy-poll
+            self._run_once(until_ms)
+        unsent = self._close_posts()
         for link, _ in list(self._links.values()):
-            left += link.outbox.clear()
+            unsent += link.outbox.clear()
             self._drop_link(link)
-        left += self._close_more()
-        self.counters.abandoned += left
-        return left
+        unsent += self._close_inbound()
+        self.counters.abandoned += unsent
+        return unsent
 
-    def _leave(self) -> bool:
+    def _flush_outboxes(self) -> bool:
         """Send the queued messages of every peer.
 
         Return True if a socket was full and will not signal free space, so the caller must retry.
         """
-        if self._leaving:
-            leaving, self._leaving = self._leaving, {}
-            for link, dealer in leaving.values():
+        if self._links_to_flush:
+            links, self._links_to_flush = self._links_to_flush, {}
+            for link, dealer in links.values():
                 if link.state is LinkState.UP:
-                    self._pump(link, dealer)
+                    self._flush_link(link, dealer)
         return False
 
-    def _chores(self, now_ms: int) -> None:
-        self._assembler.sweep(now_ms)
+    def _run_timers(self, now_ms: int) -> None:
+        self._assembler.drop_expired(now_ms)
         for link, dealer in list(self._links.values()):
-            state = link.overdue(now_ms)
+            state = link.detect_timeout(now_ms)
             if state is not None:
-                self._lose(link, dealer, state)
-                dealer.connect_anew()
+                self._fail_link(link, dealer, state)
+                dealer.reconnect()
             if (
-                link.near is not None
-                and link.near.connects
-                and now_ms - link.near_ms >= self.limits.plain_ms
+                link.direct is not None
+                and link.direct.is_connecting
+                and now_ms - link.direct_since_ms >= self.limits.plain_ms
             ):
-                self._go_far(link, dealer)
-            elif link.near is not None and link.near.is_cut:
-                link.near.over = True
-                self._read_near(link, dealer, link.near)
-            self._greet(link, dealer, now_ms)
+                self._fall_back_to_zmq(link, dealer)
+            elif link.direct is not None and link.direct.is_unresponsive:
+                link.direct.is_closed = True
+                self._read_direct_socket(link, dealer, link.direct)
+            self._send_hello(link, dealer, now_ms)
             if link.lookup is not None and link.state is not LinkState.UP:
                 link.lookup.refresh(now_ms)
                 if link.lookup.address != dealer.address:
                     dealer.connect_to(link.lookup.address)
-            if now_ms - link.used_ms >= self.limits.link_idle_ms and not link.outbox.messages:
+            if now_ms - link.last_used_ms >= self.limits.link_idle_ms and not link.outbox.messages:
                 self._drop_link(link)
 
-    def _resolved(self) -> None:
+    def _on_resolved(self) -> None:
         """Make the timers run immediately after a DNS lookup. Called in the lookup's thread."""
-        self._chore_ms = 0
+        self._next_timers_ms = 0
         self.wake()
 
-    def _waiting(self) -> bool:
+    def _has_unsent(self) -> bool:
         """Return whether any queued message could still be sent."""
         return any(link.outbox.messages for link, _ in self._links.values())
 
-    def _outboxes(self) -> list[tuple[str, Outbox]]:
+    def _list_outboxes(self) -> list[tuple[str, Outbox]]:
         return [(link.endpoint, link.outbox) for link, _ in self._links.values()]
 
-    def version_of(self, target: str) -> int:
+    def protocol_version_of(self, target: str) -> int:
         return VERSION
 
-    def _close_more(self) -> int:
+    def _close_inbound(self) -> int:
         """Close the incoming connections, if any, and return the number of unsent messages."""
         return 0
 
-    def _send_seat(self, identity: str, envelope: bytes, frames: list[Shot], size: int) -> None:
+    def _send_to_client(
+        self, identity: str, envelope: bytes, frames: list[OutgoingFrame], size: int
+    ) -> None:
         self._refuse_unreachable(identity)  # a client has no incoming connections
 
-    def _send_link(self, endpoint: Peer, envelope: bytes, frames: list[Shot], size: int) -> None:
-        link, dealer = self._links.get(endpoint) or self._connect(endpoint)
-        if link is None or dealer is None or not link.usable:
+    def _send_to_server(
+        self, endpoint: Peer, envelope: bytes, frames: list[OutgoingFrame], size: int
+    ) -> None:
+        link, dealer = self._links.get(endpoint) or self._open_link(endpoint)
+        if link is None or dealer is None or not link.is_usable:
             self._refuse_unreachable(endpoint)
         elif not link.outbox.put(envelope, frames, size):
-            self._refuse_full(endpoint)
+            self._refuse_queue_full(endpoint)
         else:
-            self._accept(size)
-            if link.outbox.has_shots and link.state is LinkState.UP:
-                self._pump(link, dealer)
+            self._count_accepted(size)
+            if link.outbox.has_frames and link.state is LinkState.UP:
+                self._flush_link(link, dealer)
             else:
-                self._leaving[endpoint] = link, dealer
-            link.outbox.own(len(frames))
+                self._links_to_flush[endpoint] = link, dealer
+            link.outbox.copy_borrowed_frames(len(frames))
 
-    def _connect(self, endpoint: Peer) -> tuple[Link, Dealer] | tuple[None, None]:
+    def _open_link(self, endpoint: Peer) -> tuple[Link, Dealer] | tuple[None, None]:
         """Open a connection to a server.
 
         Return `(None, None)` if the endpoint is invalid or not allowed, or if all links are busy.
@@ -167,45 +171,45 @@ class Dialer(Reactor):
             idle = [link for link, _ in self._links.values() if not link.outbox.messages]
             if not idle:
                 return None, None
-            self._drop_link(min(idle, key=lambda link: link.used_ms))
-        why_not = self._why_not(endpoint)
-        if why_not:
-            self._note(endpoint, UnknownKey.__name__, why_not)
+            self._drop_link(min(idle, key=lambda link: link.last_used_ms))
+        problem = self._find_key_problem(endpoint)
+        if problem:
+            self._record_problem(endpoint, UnknownKey.__name__, problem)
             return None, None
-        resolve = Resolver.current.lookup_for(without_key(endpoint))
+        resolve = Resolver.current.make_lookup(strip_key(endpoint))
         try:
             dealer = Dealer(
                 endpoint,
-                self._route_to(endpoint),
+                self._derive_routing_id(endpoint),
                 self.limits,
                 self._key,
-                later=resolve is not None,
+                defer_connect=resolve is not None,
             )
         except CannotConnect as error:
-            self._note(endpoint, "CannotConnect", str(error))
+            self._record_problem(endpoint, "CannotConnect", str(error))
             return None, None
-        link = Link(endpoint, self.limits, self._total, monotonic_ms())
+        link = Link(endpoint, self.limits, self._queued_total, monotonic_ms())
         self._links[endpoint] = link, dealer
         if resolve is not None:
-            link.lookup = Lookup(resolve, self._resolved)
-            link.lookup.refresh(link.used_ms)
-        dealer.used = self._selector.used
-        self._selector.listen(dealer.socket, lambda: self._read_link(link, dealer))
-        self._selector.listen(dealer.monitor, lambda: self._read_monitor(link, dealer))
+            link.lookup = DnsLookup(resolve, self._on_resolved)
+            link.lookup.refresh(link.last_used_ms)
+        dealer.on_send = self._selector.mark_for_recheck
+        self._selector.register(dealer.socket, lambda: self._read_link(link, dealer))
+        self._selector.register(dealer.monitor, lambda: self._read_link_events(link, dealer))
         return link, dealer
 
-    def _why_not(self, endpoint: Peer) -> str:
+    def _find_key_problem(self, endpoint: Peer) -> str:
         """Return why the access keys forbid connecting to a server, or "" if they allow it."""
-        if self._key is None and key_of(endpoint):
+        if self._key is None and public_key_of(endpoint):
             return "the endpoint requires authentication: set keys.file to an access key file"
-        if self._key is not None and not key_of(endpoint):
+        if self._key is not None and not public_key_of(endpoint):
             return (
                 "an access key is configured, but the endpoint has no server key: use "
                 "tcp://HOST:PORT#KEY"
             )
         return ""
 
-    def _route_to(self, endpoint: Peer) -> bytes:
+    def _derive_routing_id(self, endpoint: Peer) -> bytes:
         """Return this process's ZeroMQ routing ID for a server.
 
         A peer that knows the ID can impersonate this process, so each server key gets its own ID.
@@ -213,65 +217,72 @@ class Dialer(Reactor):
         return (
             b"pf"
             + blake2b(
-                key_of(endpoint).encode(), key=self._route, digest_size=len(self._route) - 2
+                public_key_of(endpoint).encode(),
+                key=self._routing_secret,
+                digest_size=len(self._routing_secret) - 2,
             ).digest()
         )
 
     def _drop_link(self, link: Link) -> None:
         _, dealer = self._links.pop(link.endpoint)
-        self._leave_near(link)
-        self._leaving.pop(link.endpoint, None)
-        self._assembler.drop(link.endpoint)
-        self._selector.forget(dealer.socket)
-        self._selector.forget(dealer.monitor)
+        self._close_direct_socket(link)
+        self._links_to_flush.pop(link.endpoint, None)
+        self._assembler.drop_partial(link.endpoint)
+        self._selector.unregister(dealer.socket)
+        self._selector.unregister(dealer.monitor)
         dealer.close()
 
-    def _lose(self, link: Link, dealer: Dealer, state: LinkState) -> None:
-        given_up, news = link.lose(state)
-        self._leave_near(link)
-        self.counters.abandoned += given_up
-        self._assembler.drop(link.endpoint)
-        self._selector.want_room(dealer.socket, False)
-        if news:
-            self._tell_unreachable(link.endpoint)
+    def _fail_link(self, link: Link, dealer: Dealer, state: LinkState) -> None:
+        dropped, should_report = link.mark_failed(state)
+        self._close_direct_socket(link)
+        self.counters.abandoned += dropped
+        self._assembler.drop_partial(link.endpoint)
+        self._selector.set_write_interest(dealer.socket, False)
+        if should_report:
+            self._mark_unreachable(link.endpoint)
 
-    def _pump(self, link: Link, dealer: Dealer) -> None:
-        link.used_ms = self._now_ms
-        if link.near is None:
-            link.outbox.pump(dealer.send)
-            self._selector.want_room(dealer.socket, link.outbox.messages > 0)
+    def _flush_link(self, link: Link, dealer: Dealer) -> None:
+        link.last_used_ms = self._now_ms
+        if link.direct is None:
+            link.outbox.flush(dealer.send)
+            self._selector.set_write_interest(dealer.socket, link.outbox.messages > 0)
         else:
-            link.near.pump(link.outbox)
-            self._selector.want_room(link.near.fd, link.near.is_full or link.outbox.messages > 0)
+            link.direct.flush_outbox(link.outbox)
+            self._selector.set_write_interest(
+                link.direct.fd, link.direct.is_full or link.outbox.messages > 0
+            )
 
-    def _go_near(self, link: Link, dealer: Dealer, name: str) -> None:
+    def _open_direct_socket(self, link: Link, dealer: Dealer, name: str) -> None:
         """Switch to the server's direct Unix or TCP socket, if it offers a usable one.
 
         Only handshakes have been sent over ZeroMQ so far, so message order is preserved.
         """
         name, _, port = name.partition(" ")
-        name, port = Resolver.current.direct_sockets(without_key(link.endpoint), name, port)
-        route, most = self._route_to(link.endpoint), self.limits.frame_bytes_max
-        pipe = connect(name, route, most) if name else None
-        if pipe is None and port and not link.plain_fails:
-            pipe = connect_plain(dealer.host, port, route, most)
+        name, port = Resolver.current.choose_direct_sockets(strip_key(link.endpoint), name, port)
+        routing_id, frame_bytes_max = (
+            self._derive_routing_id(link.endpoint),
+            self.limits.frame_bytes_max,
+        )
+        pipe = connect_unix(name, routing_id, frame_bytes_max) if name else None
+        if pipe is None and port and not link.is_tcp_blocked:
+            pipe = connect_tcp(dealer.host, port, routing_id, frame_bytes_max)
         if pipe is not None:
-            link.near, link.near_ms = pipe, self._now_ms
-            self._selector.listen(pipe.fd, lambda: self._read_near(link, dealer, pipe))
-            self._selector.want_room(pipe.fd, pipe.is_full)
+            link.direct, link.direct_since_ms = pipe, self._now_ms
+            self._selector.register(pipe.fd, lambda: self._read_direct_socket(link, dealer, pipe))
+            self._selector.set_write_interest(pipe.fd, pipe.is_full)
 
-    def _go_far(self, link: Link, dealer: Dealer) -> None:
+    def _fall_back_to_zmq(self, link: Link, dealer: Dealer) -> None:
         """Fall back to ZeroMQ after the direct socket failed to connect. No data was sent on it."""
-        link.plain_fails = True
-        self._leave_near(link)
-        self._pump(link, dealer)
+        link.is_tcp_blocked = True
+        self._close_direct_socket(link)
+        self._flush_link(link, dealer)
 
-    def _leave_near(self, link: Link) -> None:
-        if link.near is not None:
-            self._selector.forget(link.near.fd)
-            link.near.close()
-            link.near = None
-            self.shared = Shared(
+    def _close_direct_socket(self, link: Link) -> None:
+        if link.direct is not None:
+            self._selector.unregister(link.direct.fd)
+            link.direct.close()
+            link.direct = None
+            self.shared = SharedMappings(
                 {
                     endpoint: memory
                     for endpoint, memory in self.shared.items()
@@ -279,89 +290,94 @@ class Dialer(Reactor):
                 }
             )
 
-    def _read_near(self, link: Link, dealer: Dealer, pipe: Pipe) -> None:
-        self._read(pipe, lambda frames: self._take(link.endpoint, frames))
+    def _read_direct_socket(self, link: Link, dealer: Dealer, pipe: Pipe) -> None:
+        self._read_socket(pipe, lambda frames: self._on_frames(link.endpoint, frames))
         if pipe.memory is not None:
-            self.shared, pipe.memory = Shared({**self.shared, link.endpoint: pipe.memory}), None
-        if pipe.over and pipe.connects and link.near is pipe:
-            self._go_far(link, dealer)
-        elif pipe.over and link.near is pipe:
-            link.plain_fails = pipe.is_plain and pipe.hopes
-            self._lose(link, dealer, LinkState.SILENT)
-            self._greet_anew(link, dealer)
-        elif link.state is LinkState.UP and (pipe.is_full or link.outbox.has_shots):
-            self._pump(link, dealer)
+            self.shared, pipe.memory = (
+                SharedMappings({**self.shared, link.endpoint: pipe.memory}),
+                None,
+            )
+        if pipe.is_closed and pipe.is_connecting and link.direct is pipe:
+            self._fall_back_to_zmq(link, dealer)
+        elif pipe.is_closed and link.direct is pipe:
+            link.is_tcp_blocked = pipe.is_tcp and pipe.awaits_first_bytes
+            self._fail_link(link, dealer, LinkState.SILENT)
+            self._restart_handshake(link, dealer)
+        elif link.state is LinkState.UP and (pipe.is_full or link.outbox.has_frames):
+            self._flush_link(link, dealer)
 
-    def _read_monitor(self, link: Link, dealer: Dealer) -> None:
-        for made in dealer.changes():
-            if made:
-                link.plain_fails = False  # the network or the server may have changed
-                self._greet_anew(link, dealer)
+    def _read_link_events(self, link: Link, dealer: Dealer) -> None:
+        for is_connected in dealer.take_state_changes():
+            if is_connected:
+                link.is_tcp_blocked = False  # the network or the server may have changed
+                self._restart_handshake(link, dealer)
             elif link.state is not LinkState.DOWN:
-                self._lose(link, dealer, LinkState.DOWN)
-        if dealer.refused:
-            self._note(link.endpoint, UnknownKey.__name__, dealer.refused)
+                self._fail_link(link, dealer, LinkState.DOWN)
+        if dealer.refusal_reason:
+            self._record_problem(link.endpoint, UnknownKey.__name__, dealer.refusal_reason)
             self._drop_link(link)  # the next message opens a new link
 
-    def _greet_anew(self, link: Link, dealer: Dealer) -> None:
-        self._nonces += 1
-        link.made(str(self._nonces), monotonic_ms())
-        self._greet(link, dealer, monotonic_ms())
+    def _restart_handshake(self, link: Link, dealer: Dealer) -> None:
+        self._last_nonce += 1
+        link.on_connected(str(self._last_nonce), monotonic_ms())
+        self._send_hello(link, dealer, monotonic_ms())
 
-    def _greet(self, link: Link, dealer: Dealer, now_ms: int) -> None:
-        hello = link.hello(self.name, now_ms)
+    def _send_hello(self, link: Link, dealer: Dealer, now_ms: int) -> None:
+        hello = link.take_due_hello(self.name, now_ms)
         if hello is not None:
-            dealer.send(bytes(encode(hello, self.name, store=self.store_id)[0]))
+            dealer.send(bytes(encode_message(hello, self.name, store=self.store_id)[0]))
 
     def _read_link(self, link: Link, dealer: Dealer) -> None:
-        self._read(dealer, lambda frames: self._take(link.endpoint, frames))
-        if link.state is LinkState.UP and link.outbox.has_shots:
-            self._pump(link, dealer)
+        self._read_socket(dealer, lambda frames: self._on_frames(link.endpoint, frames))
+        if link.state is LinkState.UP and link.outbox.has_frames:
+            self._flush_link(link, dealer)
 
-    def _admit(self, connection: Connection, envelope: Envelope) -> Peer | None:
+    def _admit_envelope(self, connection: ConnectionKey, envelope: Envelope) -> Peer | None:
         """Return the sender of a message, or None for a control message, which is handled here.
 
         Raise `PeerError` if the server presents the wrong access key.
         """
         link, dealer = self._links[str(connection)]
-        link.heard(self._now_ms)
+        link.on_activity(self._now_ms)
         message = envelope.message
         if isinstance(message, Welcome):
-            if key_of(envelope.source) != key_of(link.endpoint):
+            if public_key_of(envelope.source) != public_key_of(link.endpoint):
                 raise WrongSource(f"{link.endpoint} identifies itself as {envelope.source}")
-            before = link.state
-            if link.welcomed(message.nonce, self._now_ms):
+            previous_state = link.state
+            if link.on_welcome(message.nonce, self._now_ms):
                 # A server name that differs from the endpoint indicates a proxy or tunnel.
-                if before is not LinkState.UP and envelope.source == link.endpoint:
-                    self._go_near(link, dealer, message.near)
-                link.name = envelope.source
+                if previous_state is not LinkState.UP and envelope.source == link.endpoint:
+                    self._open_direct_socket(link, dealer, message.near)
+                link.server_name = envelope.source
                 self.store_id = self.store_id or envelope.store
                 if link.was_lost:
                     link.was_lost = False
-                    self._tell_returned(link.endpoint)
+                    self._report_reconnected(link.endpoint)
                 if link.outbox.messages:
-                    self._pump(link, dealer)
+                    self._flush_link(link, dealer)
         elif isinstance(message, Reject):
-            state = link.rejected(message, self._now_ms)
+            state = link.on_reject(message, self._now_ms)
             if state is not None:
-                self._note(link.endpoint, message.reason, f"rejected by the peer: {message.detail}")
-                self._lose(link, dealer, state)
+                self._record_problem(
+                    link.endpoint, message.reason, f"rejected by the peer: {message.detail}"
+                )
+                self._fail_link(link, dealer, state)
                 if message.reason == IdentityTaken.__name__:
-                    self._fatal = IdentityTaken(f"{link.endpoint}: {message.detail}")
-        elif type(message) not in CONTROLS:
-            link.used_ms = self._now_ms
+                    self._fatal_error = IdentityTaken(f"{link.endpoint}: {message.detail}")
+        elif type(message) not in CONTROL_TYPES:
+            link.last_used_ms = self._now_ms
             return link.endpoint  # on an outgoing connection, the sender is the endpoint
         return None
 
-    def _tell_returned(self, endpoint: Peer) -> None:
+    def _report_reconnected(self, endpoint: Peer) -> None:
         """Report that a lost server is reachable again.
 
         The default does nothing, because a process that sends regularly notices by itself.
         """
 
-    def _refuse(self, connection: Connection, error: PeerError) -> None:
+    def _on_peer_error(self, connection: ConnectionKey, error: PeerError) -> None:
         link, dealer = self._links[str(connection)]
-        link.heard(self._now_ms)
-        self._note(link.endpoint, type(error).__name__, str(error))
+        link.on_activity(self._now_ms)
+        self._record_problem(link.endpoint, type(error).__name__, str(error))
         if isinstance(error, WrongVersion | WrongStore):
-            self._lose(link, dealer, LinkState.REJECTED)
+            self._fail_link(link, dealer, LinkState.REJECTED)

@@ -29,7 +29,7 @@ from pinfold.core.requests import Write
 VERSION: Final = 9
 """The protocol version, which rises only for an incompatible change.
 
-Peers of one version ignore unknown trailing fields (`plain.added`).
+Peers of one version ignore unknown trailing fields (`plain.added_field`).
 """
 OLDEST_VERSION: Final = 8
 """The oldest supported client version. Servers respond to such clients in the old format."""
@@ -144,11 +144,11 @@ class Envelope:
 
 
 MESSAGE_TYPES: Final[dict[str, type]] = {kind.__name__: kind for kind in get_args(Message)}
-CONTROLS: Final = frozenset(get_args(Control))
+CONTROL_TYPES: Final = frozenset(get_args(Control))
 TYPES: Final[dict[str, type]] = MESSAGE_TYPES | {kind.__name__: kind for kind in get_args(Control)}
 """The closed registry that maps each type tag to its class."""
 
-FROM_CALLERS: Final = frozenset((Command, *get_args(Query), *get_args(SessionCall)))
+USER_INPUT_TYPES: Final = frozenset((Command, *get_args(Query), *get_args(SessionCall)))
 """Message types that contain user-supplied values.
 
 Their field types are validated before sending, because the receiver could not respond to a message
@@ -156,7 +156,7 @@ that it cannot decode.
 """
 
 
-def _payload_field(kind: type) -> str:
+def _find_payload_field(kind: type) -> str:
     """Return the name of a message type's payload field, or "" if it has none."""
     names = payload_fields(kind)
     if len(names) > 1:
@@ -164,7 +164,9 @@ def _payload_field(kind: type) -> str:
     return names[0] if names else ""
 
 
-PAYLOAD_FIELDS: Final[dict[type, str]] = {kind: _payload_field(kind) for kind in TYPES.values()}
+PAYLOAD_FIELDS: Final[dict[type, str]] = {
+    kind: _find_payload_field(kind) for kind in TYPES.values()
+}
 
 if len(TYPES) != len(get_args(Message)) + len(get_args(Control)):
     raise TypeError("two message classes have the same name")

@@ -49,13 +49,15 @@ class Faults:
     """Minimum and maximum delay, both inclusive."""
 
     def __attrs_post_init__(self) -> None:
-        if not all(0.0 <= chance <= 1.0 for chance in (self.loss, self.duplicate, self.reorder)):
+        if not all(
+            0.0 <= probability <= 1.0 for probability in (self.loss, self.duplicate, self.reorder)
+        ):
             raise ValueError("probabilities must be between 0 and 1")
         if not 0 <= self.delay_ms[0] <= self.delay_ms[1] or self.reorder_ms < 0:
             raise ValueError("delays must be non-negative, with the minimum first")
 
 
-PERFECT = Faults()
+NO_FAULTS = Faults()
 
 
 @define(frozen=True)
@@ -92,8 +94,8 @@ class _Link:
     """The state of one direction of the link between two peers."""
 
     faults: Faults
-    chance: random.Random
-    latest_ms: int = 0
+    rng: random.Random
+    last_arrival_ms: int = 0
     """The earliest possible arrival time of the next in-order message."""
 
 
@@ -116,11 +118,11 @@ class Port:
         return [PeerUnreachable(peer) for peer in peers]
 
     @property
-    def has_news(self) -> bool:
+    def has_unreachable(self) -> bool:
         """Whether `unreachable` would return any peer."""
         return bool(self._unreachable)
 
-    def note_unreachable(self, peer: Peer) -> None:
+    def mark_unreachable(self, peer: Peer) -> None:
         self._unreachable[peer] = None
 
 
@@ -135,24 +137,26 @@ class InprocWire:
         self,
         *,
         seed: int = 0,
-        faults: Faults = PERFECT,
+        faults: Faults = NO_FAULTS,
         through_codec: bool = False,
         now_ms: int = 0,
         limits: Limits = LIMITS,
     ) -> None:
         self.now_ms = now_ms
         self.counters = InprocCounters()
-        self.held_back = 0
+        self.reordered = 0
         """Number of messages delayed for reordering (`Faults.reorder`)."""
         self._seed = seed
         self._faults = faults
         self._limits = limits
         self._ports: dict[str, Port] = {}
         self._links: dict[tuple[str, str], _Link] = {}
-        self._cuts: dict[tuple[str, str], None] = {}
+        self._partitions: dict[tuple[str, str], None] = {}
         self._heap: list[tuple[int, int, Delivery]] = []
-        self._number = 0
-        self._cross: Callable[[str, Any], Any] = _through_codec(limits) if through_codec else _as_is
+        self._sequence = 0
+        self._transcode: Callable[[str, Any], Any] = (
+            _make_round_trip(limits) if through_codec else _pass_through
+        )
 
     def port(self, name: str, handler: Handler | None = None) -> Port:
         """Register a peer and return its port.
@@ -177,7 +181,7 @@ class InprocWire:
 
     def set_faults(self, source: str, target: str, faults: Faults) -> None:
         """Override the faults of one direction of one link, from the next message on."""
-        self._link(source, target).faults = faults
+        self._get_link(source, target).faults = faults
 
     def set_all_faults(self, faults: Faults) -> None:
         """Set the faults of every link, replacing any overrides. `NO_FAULTS` disables them."""
@@ -190,30 +194,30 @@ class InprocWire:
 
         With `one_way`, block only the direction from `one` to `other`.
         """
-        self._cuts[one, other] = None
+        self._partitions[one, other] = None
         if not one_way:
-            self._cuts[other, one] = None
+            self._partitions[other, one] = None
 
     def hold(self, one: str, other: str, until_ms: int) -> None:
         """Delay new messages between two peers until `until_ms`, then deliver them all in order."""
-        for link in (self._link(one, other), self._link(other, one)):
-            link.latest_ms = max(link.latest_ms, until_ms)
+        for link in (self._get_link(one, other), self._get_link(other, one)):
+            link.last_arrival_ms = max(link.last_arrival_ms, until_ms)
 
     def heal(self, one: str, other: str) -> None:
         """End the partition between two peers, in both directions."""
-        self._cuts.pop((one, other), None)
-        self._cuts.pop((other, one), None)
+        self._partitions.pop((one, other), None)
+        self._partitions.pop((other, one), None)
 
     def heal_all(self) -> None:
-        self._cuts.clear()
+        self._partitions.clear()
 
-    def _link(self, source: str, target: str) -> _Link:
+    def _get_link(self, source: str, target: str) -> _Link:
         link = self._links.get((source, target))
         if link is None:
             # `random` hashes a string seed with SHA-512, so the result does not depend on
             # PYTHONHASHSEED.
-            chance = random.Random(f"{self._seed} {len(source)} {source} {target}")
-            link = self._links[source, target] = _Link(self._faults, chance)
+            rng = random.Random(f"{self._seed} {len(source)} {source} {target}")
+            link = self._links[source, target] = _Link(self._faults, rng)
         return link
 
     def send(self, source: str, target: str, message: Any) -> None:
@@ -224,67 +228,70 @@ class InprocWire:
         self.counters.sent += 1
         if target not in self._ports:
             self.counters.unreachable += 1
-            self._tell(source, target)
-        elif (source, target) in self._cuts:
+            self._report_unreachable(source, target)
+        elif (source, target) in self._partitions:
             self.counters.cut += 1
         else:
-            link = self._link(source, target)
+            link = self._get_link(source, target)
             # Draw every random number for every message, so that changing one fault's probability
             # does not shift the random sequence of the others.
-            lost, twice = (
-                link.chance.random() < link.faults.loss,
-                link.chance.random() < link.faults.duplicate,
+            is_lost, is_duplicated = (
+                link.rng.random() < link.faults.loss,
+                link.rng.random() < link.faults.duplicate,
             )
-            first, second = self._arrival(link), self._arrival(link)
-            if lost:
+            first, second = self._draw_arrival(link), self._draw_arrival(link)
+            if is_lost:
                 self.counters.lost += 1
             else:
-                self._fly(first, source, target, message)
-                if twice:
+                self._schedule_delivery(first, source, target, message)
+                if is_duplicated:
                     self.counters.duplicated += 1
-                    self._fly(second, source, target, message)
+                    self._schedule_delivery(second, source, target, message)
 
-    def _arrival(self, link: _Link) -> tuple[int, bool]:
+    def _draw_arrival(self, link: _Link) -> tuple[int, bool]:
         """Return a message's arrival time and whether it stays in order, using three random draws.
 
         Only `random()` is used, because no other method is stable across Python versions.
         """
         faults = link.faults
-        least, most = faults.delay_ms
-        delay = least + int(link.chance.random() * (most - least + 1))
-        late, by = link.chance.random() < faults.reorder, link.chance.random()
-        if late:
-            return self.now_ms + delay + 1 + int(by * faults.reorder_ms), False
+        min_ms, max_ms = faults.delay_ms
+        delay = min_ms + int(link.rng.random() * (max_ms - min_ms + 1))
+        is_reordered, fraction = link.rng.random() < faults.reorder, link.rng.random()
+        if is_reordered:
+            return self.now_ms + delay + 1 + int(fraction * faults.reorder_ms), False
         return self.now_ms + delay, True
 
-    def _fly(self, arrival: tuple[int, bool], source: str, target: str, message: Any) -> None:
+    def _schedule_delivery(
+        self, arrival: tuple[int, bool], source: str, target: str, message: Any
+    ) -> None:
         if len(self._heap) >= self._limits.in_flight_max:
             self.counters.refused_full += 1
-            self._tell(source, target)
+            self._report_unreachable(source, target)
             return
         at_ms, in_order = arrival
         if in_order:
             link = self._links[source, target]
-            at_ms = link.latest_ms = max(at_ms, link.latest_ms)
+            at_ms = link.last_arrival_ms = max(at_ms, link.last_arrival_ms)
         else:
-            self.held_back += 1
-        self._number += 1
-        message = self._cross(source, message)
+            self.reordered += 1
+        self._sequence += 1
+        message = self._transcode(source, message)
         heappush(
-            self._heap, (at_ms, self._number, Delivery(at_ms, Peer(source), Peer(target), message))
+            self._heap,
+            (at_ms, self._sequence, Delivery(at_ms, Peer(source), Peer(target), message)),
         )
 
-    def _tell(self, source: str, target: str) -> None:
+    def _report_unreachable(self, source: str, target: str) -> None:
         port = self._ports.get(source)
         if port is not None:
-            port.note_unreachable(Peer(target))
+            port.mark_unreachable(Peer(target))
 
     @property
     def in_flight(self) -> int:
         return len(self._heap)
 
     @property
-    def next_ms(self) -> int | None:
+    def next_arrival_ms(self) -> int | None:
         """The next arrival time, or None if no message is in flight.
 
         A partition may still drop that message.
@@ -299,20 +306,20 @@ class InprocWire:
         while self._heap and (by_ms is None or self._heap[0][0] <= by_ms):
             at_ms, _, delivery = heappop(self._heap)
             self.now_ms = max(self.now_ms, at_ms)
-            if (delivery.source, delivery.target) in self._cuts:
+            if (delivery.source, delivery.target) in self._partitions:
                 self.counters.cut += 1
                 continue
             self.counters.delivered += 1
             return delivery
         return None
 
-    def due(self, now_ms: int) -> list[Delivery]:
+    def deliver_until(self, now_ms: int) -> list[Delivery]:
         """Advance time to `now_ms`, and return the deliveries up to then in order of arrival."""
         arrived = list(iter(lambda: self.deliver_next(now_ms), None))
         self.now_ms = max(self.now_ms, now_ms)
         return arrived
 
-    def pump(self, now_ms: int, deliveries_max: int = 1_000_000) -> int:
+    def dispatch_until(self, now_ms: int, deliveries_max: int = 1_000_000) -> int:
         """Pass each message that arrives by `now_ms` to its handler, and return their number.
 
         This includes messages that the handlers send. Raise `MisuseError` after `deliveries_max`
@@ -333,14 +340,14 @@ class InprocWire:
         return count
 
 
-def _as_is(source: str, message: Any) -> Any:
+def _pass_through(source: str, message: Any) -> Any:
     return message
 
 
-def _through_codec(limits: Limits) -> Callable[[str, Any], Any]:
-    from pinfold.transport.codec import decode, encode
+def _make_round_trip(limits: Limits) -> Callable[[str, Any], Any]:
+    from pinfold.transport.codec import decode_message, encode_message
 
-    def cross(source: str, message: Any) -> Any:
-        return decode(encode(message, source, limits=limits), limits=limits)[1]
+    def round_trip(source: str, message: Any) -> Any:
+        return decode_message(encode_message(message, source, limits=limits), limits=limits)[1]
 
-    return cross
+    return round_trip

@@ -32,26 +32,26 @@ DIRECTORY: Final = "directory"
 """The role of a directory's key. Nodes trust only their configured address for this key."""
 
 
-def text_of(raw: bytes) -> str:
+def encode_key(raw: bytes) -> str:
     return urlsafe_b64encode(raw).decode().rstrip("=")
 
 
-def raw_of(key: str) -> bytes:
+def decode_key(key: str) -> bytes:
     """Decode a key into its 32 bytes. Raise ValueError if it is invalid."""
     raw = urlsafe_b64decode(f"{key}=")
-    if len(raw) != 32 or text_of(raw) != key:
+    if len(raw) != 32 or encode_key(raw) != key:
         raise ValueError(f"{key!r} is not a valid access key")
     return raw
 
 
-def key_of(peer: str) -> str:
+def public_key_of(peer: str) -> str:
     """Return the public key in a peer's name, or "" if the name has none."""
-    _, mark, key = peer.rpartition("#")
-    return key if mark and len(key) == KEY_CHARS else ""
+    _, separator, key = peer.rpartition("#")
+    return key if separator and len(key) == KEY_CHARS else ""
 
 
-def without_key(peer: str) -> str:
-    return peer[: -KEY_CHARS - 1] if key_of(peer) else peer
+def strip_key(peer: str) -> str:
+    return peer[: -KEY_CHARS - 1] if public_key_of(peer) else peer
 
 
 @define(frozen=True)
@@ -61,21 +61,21 @@ class KeyPair:
     public: str
     secret: str = field(repr=False)
 
-    def name(self, peer: str) -> str:
+    def make_peer_name(self, peer: str) -> str:
         """Return the peer name with this public key as its suffix."""
-        return f"{without_key(peer)}#{self.public}"
+        return f"{strip_key(peer)}#{self.public}"
 
 
-def identity_of(token: str, key: KeyPair | None) -> str:
+def make_client_identity(token: str, key: KeyPair | None) -> str:
     """Return a client's peer name, which shows operators its host and process ID.
 
     The name ends in the public key, unless `key` is None.
     """
     name = f"client/{os.uname().nodename}:{os.getpid()}:{token}"
-    return name if key is None else key.name(name)
+    return name if key is None else key.make_peer_name(name)
 
 
-class Guests:
+class Allowlist:
     """The access keys that a server admits, with the role of each.
 
     `read` returns the list if it has changed, and otherwise None. A server without `read` requests
@@ -88,30 +88,30 @@ class Guests:
         directories: Sequence[str] = (),
     ) -> None:
         self._read = read
-        self._fixed = {key_of(directory): DIRECTORY for directory in directories}
-        self.teller = Peer(directories[0]) if directories else None
+        self._directory_roles = {public_key_of(directory): DIRECTORY for directory in directories}
+        self.upstream = Peer(directories[0]) if directories else None
         """The directory from which the list is requested, or None if there is none."""
-        self.roles: dict[str, str] = dict(self._fixed)
+        self.roles: dict[str, str] = dict(self._directory_roles)
         self.version = ""
         """A hash of the current list, or "" until a list is loaded."""
-        self.look()
+        self.reload()
 
-    def look(self) -> bool:
+    def reload(self) -> bool:
         """Read the list again, and return whether it has changed.
 
         Errors of `read` propagate, and leave the previous list in effect.
         """
-        found = self._read() if self._read is not None else None
-        return found is not None and self.take(found)
+        roles = self._read() if self._read is not None else None
+        return roles is not None and self.replace_roles(roles)
 
-    def take(self, roles: Mapping[str, str]) -> bool:
+    def replace_roles(self, roles: Mapping[str, str]) -> bool:
         """Replace the list, and return whether it has changed."""
-        lines = sorted(roles.items())
-        version = blake2b(repr(lines).encode(), digest_size=16).hexdigest()
+        entries = sorted(roles.items())
+        version = blake2b(repr(entries).encode(), digest_size=16).hexdigest()
         if version == self.version:
             return False
         self.version = version
-        self.roles = dict(lines) | self._fixed
+        self.roles = dict(entries) | self._directory_roles
         return True
 
     def is_server(self, peer: str) -> bool:
@@ -120,4 +120,4 @@ class Guests:
 
     def role_of(self, peer: str) -> str:
         """Return the role of a peer's key, or "" if the key is not on the allowlist."""
-        return self.roles.get(key_of(peer), "")
+        return self.roles.get(public_key_of(peer), "")

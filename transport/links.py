@@ -21,13 +21,13 @@ from pinfold.core.ids import Peer
 from pinfold.transport.base import IdentityTaken, Limits
 from pinfold.transport.direct import Pipe
 from pinfold.transport.envelope import Hello, Reject
-from pinfold.transport.queues import Outbox, Total
-from pinfold.transport.resolver import Lookup
+from pinfold.transport.queues import Outbox, QueuedTotal
+from pinfold.transport.resolver import DnsLookup
 
 
 class LinkState(IntEnum):
     CONNECTING = 0
-    GREETING = 1
+    HANDSHAKING = 1
     UP = 2
     SILENT = 3
     """Connected, but the server did not answer a handshake in time."""
@@ -35,77 +35,77 @@ class LinkState(IntEnum):
     REJECTED = 5
 
 
-_USABLE: Final = (LinkState.CONNECTING, LinkState.GREETING, LinkState.UP)
+_USABLE_STATES: Final = (LinkState.CONNECTING, LinkState.HANDSHAKING, LinkState.UP)
 
 
 class Link:
     """The state of one outgoing connection. Times are in milliseconds on the caller's clock."""
 
-    def __init__(self, endpoint: Peer, limits: Limits, total: Total, now_ms: int) -> None:
+    def __init__(self, endpoint: Peer, limits: Limits, total: QueuedTotal, now_ms: int) -> None:
         self.endpoint = endpoint
         # The name that the server reports for itself. `endpoint` may be an alias of this name.
-        self.name = ""
+        self.server_name = ""
         self.state = LinkState.CONNECTING
         self.outbox = Outbox(limits, total)
-        self.used_ms = now_ms
-        self.lookup: Lookup | None = None
-        self.near: Pipe | None = None
+        self.last_used_ms = now_ms
+        self.lookup: DnsLookup | None = None
+        self.direct: Pipe | None = None
         """The direct socket, or None. While it exists, ZeroMQ carries only handshakes."""
-        self.near_ms = 0
+        self.direct_since_ms = 0
         """When the direct socket was opened."""
-        self.plain_fails = False
+        self.is_tcp_blocked = False
         """Whether the server's direct TCP port has proved unreachable."""
         self._limits = limits
         self.was_lost = False
         """Whether the link has failed since the last `Welcome`."""
         self._nonce = ""  # of the current connection's handshake; "" if disconnected
-        self._greet_ms = 0
+        self._next_hello_ms = 0
         # None while no response is awaited.
-        self._overdue_ms: int | None = now_ms + limits.connect_ms
-        self._taken_ms: int | None = None  # time of the first `IdentityTaken`
+        self._deadline_ms: int | None = now_ms + limits.connect_ms
+        self._taken_since_ms: int | None = None  # time of the first `IdentityTaken`
 
     @property
-    def usable(self) -> bool:
+    def is_usable(self) -> bool:
         """Whether the link accepts messages for sending."""
-        return self.state in _USABLE
+        return self.state in _USABLE_STATES
 
-    def made(self, nonce: str, now_ms: int) -> None:
+    def on_connected(self, nonce: str, now_ms: int) -> None:
         """Start the handshake of a new connection, which replaces any earlier one."""
         self._nonce = nonce
-        self._greet_ms = now_ms
-        self._overdue_ms = now_ms + self._limits.connect_ms
-        self.state = LinkState.GREETING
+        self._next_hello_ms = now_ms
+        self._deadline_ms = now_ms + self._limits.connect_ms
+        self.state = LinkState.HANDSHAKING
 
-    def hello(self, identity: str, now_ms: int) -> Hello | None:
+    def take_due_hello(self, identity: str, now_ms: int) -> Hello | None:
         """Return a `Hello` if a handshake or liveness probe is due, otherwise None."""
-        if not self._nonce or now_ms < self._greet_ms:
+        if not self._nonce or now_ms < self._next_hello_ms:
             return None
-        limits, again_ms = self._limits, self._limits.connect_ms
-        if self.state is LinkState.GREETING:
-            again_ms = limits.greet_again_ms
+        limits, interval_ms = self._limits, self._limits.connect_ms
+        if self.state is LinkState.HANDSHAKING:
+            interval_ms = limits.greet_again_ms
         elif self.state is LinkState.UP:
-            again_ms = limits.heartbeat_ms
-            if self._overdue_ms is None:
-                self._overdue_ms = now_ms + limits.heartbeat_timeout_ms
-        self._greet_ms = now_ms + again_ms
+            interval_ms = limits.heartbeat_ms
+            if self._deadline_ms is None:
+                self._deadline_ms = now_ms + limits.heartbeat_timeout_ms
+        self._next_hello_ms = now_ms + interval_ms
         return Hello(identity, self._nonce)
 
-    def heard(self, now_ms: int) -> None:
+    def on_activity(self, now_ms: int) -> None:
         """Postpone the next liveness probe of an UP link, because the server has responded."""
         if self.state is LinkState.UP:
-            self._greet_ms = now_ms + self._limits.heartbeat_ms
-            self._overdue_ms = None
+            self._next_hello_ms = now_ms + self._limits.heartbeat_ms
+            self._deadline_ms = None
 
-    def welcomed(self, nonce: str, now_ms: int) -> bool:
+    def on_welcome(self, nonce: str, now_ms: int) -> bool:
         """Mark the link UP and return True, if `nonce` belongs to the current handshake."""
         if nonce != self._nonce or not nonce:
             return False
         self.state = LinkState.UP
-        self._taken_ms = None
-        self.heard(now_ms)
+        self._taken_since_ms = None
+        self.on_activity(now_ms)
         return True
 
-    def rejected(self, reject: Reject, now_ms: int) -> LinkState | None:
+    def on_reject(self, reject: Reject, now_ms: int) -> LinkState | None:
         """Return the link's failure state after a `Reject`, or None to keep trying.
 
         The handshake continues if the `Reject` is stale, or if a taken identity may soon be free.
@@ -114,31 +114,31 @@ class Link:
             return None
         if reject.reason != IdentityTaken.__name__:
             return LinkState.REJECTED
-        if self._taken_ms is None:
-            self._taken_ms = now_ms
-        until_ms = self._taken_ms + self._limits.clash_patience_ms
+        if self._taken_since_ms is None:
+            self._taken_since_ms = now_ms
+        until_ms = self._taken_since_ms + self._limits.clash_patience_ms
         if now_ms >= until_ms:
             return LinkState.REJECTED
-        self.state = LinkState.GREETING
-        self._overdue_ms = until_ms + self._limits.connect_ms
+        self.state = LinkState.HANDSHAKING
+        self._deadline_ms = until_ms + self._limits.connect_ms
         return None
 
-    def overdue(self, now_ms: int) -> LinkState | None:
+    def detect_timeout(self, now_ms: int) -> LinkState | None:
         """Return the link's failure state if it has timed out, otherwise None."""
-        if self._overdue_ms is None or now_ms < self._overdue_ms:
+        if self._deadline_ms is None or now_ms < self._deadline_ms:
             return None
         if self.state is LinkState.CONNECTING:
             return LinkState.DOWN
-        return LinkState.SILENT if self.usable else None
+        return LinkState.SILENT if self.is_usable else None
 
-    def lose(self, state: LinkState) -> tuple[int, bool]:
+    def mark_failed(self, state: LinkState) -> tuple[int, bool]:
         """Enter a failure state and clear the outbox.
 
         Return the number of dropped messages, and whether to report the peer as unreachable.
         """
-        given_up = self.outbox.clear()
-        news = self.usable or given_up > 0
+        dropped = self.outbox.clear()
+        should_report = self.is_usable or dropped > 0
         if state is LinkState.DOWN:
             self._nonce = ""
         self.state, self.was_lost = state, True
-        return given_up, news
+        return dropped, should_report

@@ -27,9 +27,9 @@ from pinfold.transport.base import (
     WireBusy,
     WireClosed,
 )
-from pinfold.transport.codec import compose
+from pinfold.transport.codec import encode_envelope
 from pinfold.transport.envelope import VERSION
-from pinfold.transport.queues import Shot, labelled
+from pinfold.transport.queues import OutgoingFrame, build_payload_frames
 
 
 def monotonic_ms() -> int:
@@ -48,16 +48,16 @@ class PolledBase(ABC):
         self.store_id = store_id
         self.limits = limits
         self.counters = Counters()
-        self._news = False  # an event, such as an unreachable peer, should end the poll
+        self._has_events = False  # an event, such as an unreachable peer, should end the poll
         self._woken = False
         self._unreachable: dict[Peer, None] = {}
         self._problems: deque[Problem] = deque(maxlen=limits.problems_max)
         self._message_number = 0
-        self._owner = threading.get_ident()
-        self._process = os.getpid()
+        self._owner_thread = threading.get_ident()
+        self._pid = os.getpid()
         self._lock = threading.Lock()  # guards the attributes below
         self._posts: deque[tuple[str, Any]] = deque()
-        self._knocked = False
+        self._wake_requested = False
         self._wake_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._closing = False
         self._closed = False
@@ -95,7 +95,7 @@ class PolledBase(ABC):
 
         Raise `WireBusy` if the queue is full, and `WireClosed` if the transport is closed.
         """
-        self._check_process()
+        self._check_not_forked()
         with self._lock:
             if self._closing or self._closed:
                 raise WireClosed("the transport is closed; the message was not queued")
@@ -109,25 +109,25 @@ class PolledBase(ABC):
 
     def wake(self) -> None:
         """Interrupt a waiting `poll`. Do nothing if the transport is closed."""
-        self._check_process()
+        self._check_not_forked()
         with self._lock:
             if not self._closed:
-                self._knocked = True
+                self._wake_requested = True
                 os.eventfd_write(self._wake_fd, 1)
 
-    def _check(self) -> None:
+    def _check_owner(self) -> None:
         """Raise `WireClosed` after closing, and `MisuseError` outside the owner thread."""
         if self._closed:
             raise WireClosed("the transport is closed")
-        self._check_process()
-        if threading.get_ident() != self._owner:
+        self._check_not_forked()
+        if threading.get_ident() != self._owner_thread:
             raise MisuseError(
                 "a transport belongs to the thread that created it; other threads may only "
                 "post(), wake() or close()"
             )
 
-    def _check_process(self) -> None:
-        if os.getpid() != self._process:
+    def _check_not_forked(self) -> None:
+        if os.getpid() != self._pid:
             raise MisuseError(
                 "a transport cannot be used after a fork: create a new one in the child"
             )
@@ -139,7 +139,7 @@ class PolledBase(ABC):
         """
         with self._lock:
             posts, self._posts = list(self._posts), deque()
-            self._woken, self._knocked = self._woken or self._knocked, False
+            self._woken, self._wake_requested = self._woken or self._wake_requested, False
             with suppress(BlockingIOError):  # no thread has signaled since the last read
                 os.eventfd_read(self._wake_fd)
         return posts
@@ -149,28 +149,28 @@ class PolledBase(ABC):
             try:
                 self.send(target, message)
             except MisuseError as error:  # the posting thread's bug must not stop the loop
-                self._note(target, "MisuseError", str(error))
+                self._record_problem(target, "MisuseError", str(error))
 
-    def _end(self) -> int:
+    def _close_posts(self) -> int:
         """Stop accepting posts from other threads, and return the number of posts discarded."""
         with self._lock:
             self._closed = True
-            left = len(self._posts)
+            unsent = len(self._posts)
             self._posts.clear()
             os.close(self._wake_fd)
-        return left
+        return unsent
 
-    def _note(self, peer: str, kind: str, detail: str) -> None:
+    def _record_problem(self, peer: str, kind: str, detail: str) -> None:
         self.counters.problems[kind] = self.counters.problems.get(kind, 0) + 1
         self._problems.append(Problem(peer, kind, detail))
 
-    def _tell_unreachable(self, peer: str) -> None:
+    def _mark_unreachable(self, peer: str) -> None:
         self._unreachable[Peer(peer)] = None
-        self._news = True
+        self._has_events = True
 
-    def _pack(
+    def _encode_outgoing(
         self, target: str, message: Any, version: int = VERSION
-    ) -> tuple[bytes, list[Shot], int] | None:
+    ) -> tuple[bytes, list[OutgoingFrame], int] | None:
         """Return a message's encoded envelope, its payload frames and its total size in bytes.
 
         If the message exceeds a limit, record a problem and return None. A server must not exit
@@ -178,7 +178,7 @@ class PolledBase(ABC):
         """
         number = self._message_number = self._message_number + 1
         try:
-            envelope, payload = compose(
+            envelope, payload = encode_envelope(
                 message,
                 self.name,
                 store=self.store_id,
@@ -188,21 +188,21 @@ class PolledBase(ABC):
             )
         except Oversize as error:
             self.counters.refused_oversize += 1
-            self._note(target, "Oversize", str(error))
+            self._record_problem(target, "Oversize", str(error))
             return None
         if not payload:
             return envelope, [], len(envelope)
-        frames = labelled(payload, number, version)
+        frames = build_payload_frames(payload, number, version)
         return envelope, frames, sum(map(len, frames), len(envelope))
 
-    def _accept(self, size: int) -> None:
+    def _count_accepted(self, size: int) -> None:
         self.counters.accepted += 1
         self.counters.bytes_sent += size
 
-    def _refuse_full(self, peer: str) -> None:
+    def _refuse_queue_full(self, peer: str) -> None:
         self.counters.refused_full += 1
-        self._tell_unreachable(peer)
+        self._mark_unreachable(peer)
 
     def _refuse_unreachable(self, peer: str) -> None:
         self.counters.refused_unreachable += 1
-        self._tell_unreachable(peer)
+        self._mark_unreachable(peer)

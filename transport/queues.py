@@ -19,12 +19,12 @@ from typing import Any, Final, Protocol
 from attrs import define, field
 
 from pinfold.transport.base import BadBytes, Counters, Limits, Oversize, is_endpoint
-from pinfold.transport.codec import Block, finish, parcel
+from pinfold.transport.codec import Block, attach_payload, pack_batch
 from pinfold.transport.envelope import PREFIXES, VERSION, Envelope
 
 
 @define(eq=False)
-class Lent:
+class BorrowedFrame:
     """A payload frame, with its header, whose blocks still belong to the caller.
 
     It must be sent immediately or copied.
@@ -37,13 +37,13 @@ class Lent:
         return self.size
 
 
-Shot = bytes | memoryview | Lent
+OutgoingFrame = bytes | memoryview | BorrowedFrame
 """One outgoing ZeroMQ message: a batch of envelopes, or a payload frame with its header."""
 
 
-def owned(shot: Shot) -> bytes | memoryview:
+def copy_if_borrowed(frame: OutgoingFrame) -> bytes | memoryview:
     """Return a frame that does not borrow the caller's buffers, copying them if necessary."""
-    return b"".join(shot.parts) if isinstance(shot, Lent) else shot
+    return b"".join(frame.parts) if isinstance(frame, BorrowedFrame) else frame
 
 
 _PARTS_MAX: Final = 512
@@ -53,54 +53,57 @@ The kernel accepts 1,024 buffers per call, and copying small blocks is cheaper t
 """
 
 PART_MAGIC: Final = b"PP"
-_PART: Final = struct.Struct(">2sBxIQ")
+_PART_HEADER: Final = struct.Struct(">2sBxIQ")
 """A payload frame's header: magic, version, frame index (from 1) and message number."""
-PART_BYTES: Final = _PART.size
+PART_HEADER_BYTES: Final = _PART_HEADER.size
 
 
-def pack_part(index: int, number: int, version: int = VERSION) -> bytes:
-    return _PART.pack(PART_MAGIC, version, index, number)
+def pack_part_header(index: int, number: int, version: int = VERSION) -> bytes:
+    return _PART_HEADER.pack(PART_MAGIC, version, index, number)
 
 
-def unpack_part(shot: memoryview) -> tuple[int, int, memoryview] | None:
+def parse_payload_frame(frame: memoryview) -> tuple[int, int, memoryview] | None:
     """Split a payload frame into `(index, number, payload)`.
 
     Return None for any other frame. Raise `BadBytes` if the header is invalid.
     """
-    if bytes(shot[:2]) != PART_MAGIC:
+    if bytes(frame[:2]) != PART_MAGIC:
         return None
-    if len(shot) < PART_BYTES or shot[2] not in PREFIXES:
+    if len(frame) < PART_HEADER_BYTES or frame[2] not in PREFIXES:
         raise BadBytes("a payload frame has an invalid header")
-    _, _, index, number = _PART.unpack(shot[:PART_BYTES])
-    return index, number, shot[PART_BYTES:]
+    _, _, index, number = _PART_HEADER.unpack(frame[:PART_HEADER_BYTES])
+    return index, number, frame[PART_HEADER_BYTES:]
 
 
-def labelled(payload: list[list[Block]], number: int, version: int = VERSION) -> list[Shot]:
+def build_payload_frames(
+    payload: list[list[Block]], number: int, version: int = VERSION
+) -> list[OutgoingFrame]:
     """Return the frames of a large payload, each with its header."""
     return [
-        _behind(pack_part(index, number, version), frame) for index, frame in enumerate(payload, 1)
+        _prepend_header(pack_part_header(index, number, version), frame)
+        for index, frame in enumerate(payload, 1)
     ]
 
 
-def _behind(label: bytes, frame: list[Block]) -> Shot:
+def _prepend_header(header: bytes, blocks: list[Block]) -> OutgoingFrame:
     """Prefix a frame's blocks with a header, without copying them if possible.
 
     If the blocks fill a private buffer that has `headroom`, the header is written into the headroom
     and the buffer is sent in place. The headroom can be used only once.
     """
-    whole = getattr(frame[0], "obj", None)
-    room = getattr(whole, "headroom", 0)
-    if whole is None or room < PART_BYTES or not whole.is_all(frame):
-        lent = Lent([label, *frame], sum(map(len, frame), PART_BYTES))
-        return lent if len(frame) < _PARTS_MAX else owned(lent)
-    whole.headroom = 0
-    shot = memoryview(whole)[room - PART_BYTES :]
-    shot[:PART_BYTES] = label
-    return shot
+    backing = getattr(blocks[0], "obj", None)
+    headroom = getattr(backing, "headroom", 0)
+    if backing is None or headroom < PART_HEADER_BYTES or not backing.is_all(blocks):
+        borrowed = BorrowedFrame([header, *blocks], sum(map(len, blocks), PART_HEADER_BYTES))
+        return borrowed if len(blocks) < _PARTS_MAX else copy_if_borrowed(borrowed)
+    backing.headroom = 0
+    buffer = memoryview(backing)[headroom - PART_HEADER_BYTES :]
+    buffer[:PART_HEADER_BYTES] = header
+    return buffer
 
 
 @define
-class Total:
+class QueuedTotal:
     """The number of bytes queued in all outboxes of one transport."""
 
     bytes: int = 0
@@ -109,25 +112,25 @@ class Total:
 class Outbox:
     """The ordered send queue of one peer, which accepts messages and emits frames."""
 
-    def __init__(self, limits: Limits, total: Total) -> None:
+    def __init__(self, limits: Limits, total: QueuedTotal) -> None:
         self._limits = limits
         self._total = total
         self._envelopes: list[bytes] = []  # the batch being built
         self._envelope_bytes = 0
-        self._ended: list[int] = []  # sizes of the messages that this batch completes
+        self._batch_sizes: list[int] = []  # sizes of the messages that this batch completes
         # Each with the sizes of the messages it completes.
-        self._shots: deque[tuple[Shot, list[int]]] = deque()
+        self._frames: deque[tuple[OutgoingFrame, list[int]]] = deque()
         self.version = VERSION
         """The protocol version of the peer."""
         self.messages = 0
         self.bytes = 0
 
     @property
-    def has_shots(self) -> bool:
+    def has_frames(self) -> bool:
         """Whether a finished frame is queued, as opposed to a batch that can still grow."""
-        return bool(self._shots)
+        return bool(self._frames)
 
-    def put(self, envelope: bytes, frames: list[Shot], size: int) -> bool:
+    def put(self, envelope: bytes, frames: list[OutgoingFrame], size: int) -> bool:
         """Queue a message of `size` bytes. Return False, with no change, if a limit is exceeded."""
         if (
             self.messages >= self._limits.outbox_messages_max
@@ -139,65 +142,65 @@ class Outbox:
             self._envelope_bytes + len(envelope) > limits.parcel_bytes
             or len(self._envelopes) >= limits.parcel_messages_max
         ):
-            self._close_parcel()
+            self._finish_batch()
         self._envelopes.append(envelope)
         self._envelope_bytes += len(envelope)
         if frames:
-            self._close_parcel()
-            self._shots.extend([(frame, []) for frame in frames[:-1]])
-            self._shots.append((frames[-1], [size]))
+            self._finish_batch()
+            self._frames.extend([(frame, []) for frame in frames[:-1]])
+            self._frames.append((frames[-1], [size]))
         else:
-            self._ended.append(size)
+            self._batch_sizes.append(size)
         self.messages += 1
         self.bytes += size
         self._total.bytes += size
         return True
 
-    def own(self, frames: int) -> None:
+    def copy_borrowed_frames(self, frame_count: int) -> None:
         """Copy the last message's unsent frames, so that the caller can reuse its buffers.
 
         `frame_count` is the number of payload frames in that message.
         """
-        shots = self._shots
-        for at in range(-min(frames, len(shots)), 0):
-            shots[at] = owned(shots[at][0]), shots[at][1]
+        queued = self._frames
+        for index in range(-min(frame_count, len(queued)), 0):
+            queued[index] = copy_if_borrowed(queued[index][0]), queued[index][1]
 
-    def _close_parcel(self) -> None:
+    def _finish_batch(self) -> None:
         if self._envelopes:
-            self._shots.append((parcel(self._envelopes, self.version), self._ended))
-            self._envelopes, self._envelope_bytes, self._ended = [], 0, []
+            self._frames.append((pack_batch(self._envelopes, self.version), self._batch_sizes))
+            self._envelopes, self._envelope_bytes, self._batch_sizes = [], 0, []
 
-    def pump(self, send: Callable[[Shot], bool]) -> None:
+    def flush(self, send: Callable[[OutgoingFrame], bool]) -> None:
         """Send the queued frames in order, until `send` returns False."""
-        while self._shots or self._envelopes:
-            if not self._shots:
-                self._close_parcel()
-            shot, ended = self._shots[0]
-            if not send(shot):
+        while self._frames or self._envelopes:
+            if not self._frames:
+                self._finish_batch()
+            frame, sizes = self._frames[0]
+            if not send(frame):
                 return
-            self._shots.popleft()
-            self.messages -= len(ended)
-            self.bytes -= sum(ended)
-            self._total.bytes -= sum(ended)
+            self._frames.popleft()
+            self.messages -= len(sizes)
+            self.bytes -= sum(sizes)
+            self._total.bytes -= sum(sizes)
 
     def clear(self) -> int:
         """Drop everything queued, and return the number of messages not completely sent."""
-        given_up = self.messages
-        self._close_parcel()
-        self._shots.clear()
+        dropped = self.messages
+        self._finish_batch()
+        self._frames.clear()
         self._total.bytes -= self.bytes
         self.messages = self.bytes = 0
-        return given_up
+        return dropped
 
 
-class Tracker(Protocol):
+class FrameTracker(Protocol):
     """ZeroMQ's handle for a zero-copy frame. `done` is true once ZeroMQ has released the frame."""
 
     @property
     def done(self) -> bool: ...
 
 
-class Untaken:
+class InFlightFrames:
     """A byte limit on the large frames that ZeroMQ holds for one connection.
 
     ZeroMQ limits only the number of frames, and each can have many MiB.
@@ -205,28 +208,28 @@ class Untaken:
 
     def __init__(self, limits: Limits) -> None:
         self._bytes_max = limits.untaken_bytes_max
-        self._frames: deque[tuple[Tracker, int]] = deque()
+        self._frames: deque[tuple[FrameTracker, int]] = deque()
         self._bytes = 0
 
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         while self._frames and self._frames[0][0].done:
             self._bytes -= self._frames.popleft()[1]
         return self._bytes < self._bytes_max
 
-    def add(self, tracker: Tracker, size: int) -> None:
+    def add(self, tracker: FrameTracker, size: int) -> None:
         self._frames.append((tracker, size))
         self._bytes += size
 
 
 @define(eq=False)
-class Seat:
+class InboundLink:
     """An admitted peer's incoming connection, with its identity and ZeroMQ routing ID."""
 
     identity: str
-    route: bytes
+    routing_id: bytes
     outbox: Outbox
-    untaken: Untaken
-    near: Any = None
+    in_flight: InFlightFrames
+    direct: Any = None
     """The peer's direct socket (`direct.Pipe`), or None."""
     nonce: str = ""
     """The nonce of the peer's last handshake.
@@ -235,7 +238,7 @@ class Seat:
     """
 
 
-class Seats:
+class InboundTable:
     """The admitted incoming connections, by routing ID and by client identity.
 
     A client identity has one connection. A server may have several, because responses go to its
@@ -245,26 +248,26 @@ class Seats:
     connection with a familiar routing ID is therefore a reconnection of the same process.
     """
 
-    def __init__(self, limits: Limits, total: Total) -> None:
+    def __init__(self, limits: Limits, total: QueuedTotal) -> None:
         self._limits = limits
         self._total = total
-        self._by_identity: dict[str, Seat] = {}
-        self._by_route: dict[bytes, Seat] = {}
+        self._by_identity: dict[str, InboundLink] = {}
+        self._by_routing_id: dict[bytes, InboundLink] = {}
 
     def __len__(self) -> int:
-        return len(self._by_route)
+        return len(self._by_routing_id)
 
-    def of(self, identity: str) -> Seat | None:
+    def find_by_identity(self, identity: str) -> InboundLink | None:
         return self._by_identity.get(identity)
 
-    def at(self, route: bytes) -> Seat | None:
-        return self._by_route.get(route)
+    def find_by_routing_id(self, routing_id: bytes) -> InboundLink | None:
+        return self._by_routing_id.get(routing_id)
 
-    def all(self) -> list[Seat]:
-        return list(self._by_route.values())
+    def list_links(self) -> list[InboundLink]:
+        return list(self._by_routing_id.values())
 
-    def admit(
-        self, identity: str, route: bytes, connected: Callable[[bytes], bool]
+    def admit_peer(
+        self, identity: str, routing_id: bytes, is_connected: Callable[[bytes], bool]
     ) -> tuple[str, str]:
         """Bind `identity` to the connection with this routing ID.
 
@@ -272,41 +275,41 @@ class Seats:
         whether a routing ID still has a connection. A disconnected holder of the identity is
         replaced.
         """
-        sitting = self._by_route.get(route)
-        if sitting is not None:
-            if sitting.identity == identity:
+        existing = self._by_routing_id.get(routing_id)
+        if existing is not None:
+            if existing.identity == identity:
                 return "", ""
             return (
                 "WrongSource",
-                f"this connection belongs to {sitting.identity} and cannot send as {identity}",
+                f"this connection belongs to {existing.identity} and cannot send as {identity}",
             )
         holder = self._by_identity.get(identity)
         if holder is not None:
-            if connected(holder.route):
+            if is_connected(holder.routing_id):
                 return "IdentityTaken", f"another client is connected as {identity}"
-            self.leave(holder)
+            self.remove_link(holder)
         if len(self) >= self._limits.clients_max:
-            for seat in self.all():
-                if not connected(seat.route):
-                    self.leave(seat)
+            for inbound in self.list_links():
+                if not is_connected(inbound.routing_id):
+                    self.remove_link(inbound)
             if len(self) >= self._limits.clients_max:
                 return "WireBusy", f"too many clients (clients_max is {self._limits.clients_max})"
-        seat = self._by_route[route] = Seat(
-            identity, route, Outbox(self._limits, self._total), Untaken(self._limits)
+        inbound = self._by_routing_id[routing_id] = InboundLink(
+            identity, routing_id, Outbox(self._limits, self._total), InFlightFrames(self._limits)
         )
         if not is_endpoint(identity):
-            self._by_identity[identity] = seat
+            self._by_identity[identity] = inbound
         return "", ""
 
-    def leave(self, seat: Seat) -> int:
+    def remove_link(self, inbound: InboundLink) -> int:
         """Remove a closed connection, and return the number of its queued messages."""
-        if self._by_route.pop(seat.route, None) is not None:
-            self._by_identity.pop(seat.identity, None)
-        return seat.outbox.clear()
+        if self._by_routing_id.pop(inbound.routing_id, None) is not None:
+            self._by_identity.pop(inbound.identity, None)
+        return inbound.outbox.clear()
 
 
 @define(eq=False)
-class _Partial:
+class _PartialMessage:
     envelope: Envelope
     source: str
     payload_bytes: int
@@ -326,12 +329,14 @@ class Assembler:
     def __init__(self, limits: Limits, counters: Counters) -> None:
         self._limits = limits
         self._counters = counters
-        self._partials: dict[Hashable, _Partial] = {}
+        self._partials: dict[Hashable, _PartialMessage] = {}
         self._bytes = 0
 
-    def begin(self, connection: Hashable, source: str, envelope: Envelope, now_ms: int) -> None:
+    def begin_message(
+        self, connection: Hashable, source: str, envelope: Envelope, now_ms: int
+    ) -> None:
         """Start collecting an envelope's payload. Raise `Oversize` above `assembly_bytes_max`."""
-        self.drop(connection)
+        self.drop_partial(connection)
         payload_bytes = sum(map(sum, envelope.groups))
         if self._bytes + payload_bytes > self._limits.assembly_bytes_max:
             raise Oversize(
@@ -339,11 +344,11 @@ class Assembler:
                 f"({self._limits.assembly_bytes_max})"
             )
         self._bytes += payload_bytes
-        self._partials[connection] = _Partial(
+        self._partials[connection] = _PartialMessage(
             envelope, source, payload_bytes, now_ms + self._limits.assembly_ms
         )
 
-    def add(
+    def add_frame(
         self, connection: Hashable, index: int, number: int, frame: memoryview
     ) -> tuple[str, Any] | None:
         """Add a payload frame. Return `(source, message)` if it was the last, otherwise None.
@@ -353,33 +358,33 @@ class Assembler:
         partial = self._partials.get(connection)
         if partial is None or (index, number) != (len(partial.frames) + 1, partial.envelope.number):
             self._counters.stray_parts += 1
-            self.drop(connection)
+            self.drop_partial(connection)
             return None
         announced = sum(partial.envelope.groups[len(partial.frames)])
         # Check the size before keeping the frame, because `assembly_bytes_max` counts declared
         # sizes.
         if frame.nbytes != announced:
-            self.drop(connection)
+            self.drop_partial(connection)
             raise BadBytes(f"expected a payload frame of {announced} bytes, got {frame.nbytes}")
         partial.frames.append(frame)
         if len(partial.frames) < len(partial.envelope.groups):
             return None
-        self._forget(connection)
-        finish(partial.envelope, partial.frames)
+        self._remove_partial(connection)
+        attach_payload(partial.envelope, partial.frames)
         return partial.source, partial.envelope.message
 
-    def drop(self, connection: Hashable) -> None:
+    def drop_partial(self, connection: Hashable) -> None:
         """Discard a connection's partial message, if any, and count it as incomplete."""
         if connection in self._partials:
             self._counters.incomplete += 1
-            self._forget(connection)
+            self._remove_partial(connection)
 
-    def sweep(self, now_ms: int) -> None:
+    def drop_expired(self, now_ms: int) -> None:
         """Drop the partial messages that have timed out."""
         for connection in [
-            c for c, partial in self._partials.items() if partial.until_ms <= now_ms
+            each for each, partial in self._partials.items() if partial.until_ms <= now_ms
         ]:
-            self.drop(connection)
+            self.drop_partial(connection)
 
-    def _forget(self, connection: Hashable) -> None:
+    def _remove_partial(self, connection: Hashable) -> None:
         self._bytes -= self._partials.pop(connection).payload_bytes

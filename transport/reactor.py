@@ -16,18 +16,18 @@ from pinfold.transport.base import (
     WrongStore,
     is_endpoint,
 )
-from pinfold.transport.codec import open_envelope, open_parcel, wrong_version
+from pinfold.transport.codec import decode_envelope, make_version_error, split_batch
 from pinfold.transport.direct import Pipe
 from pinfold.transport.envelope import MAGIC, VERSION, Envelope
 from pinfold.transport.polled import PolledBase, monotonic_ms
-from pinfold.transport.queues import Assembler, unpack_part
+from pinfold.transport.queues import Assembler, parse_payload_frame
 from pinfold.transport.sockets import Dealer, Router, Selector
 
-_CHORE_MS: Final = 50
+_TIMER_INTERVAL_MS: Final = 50
 _RETRY_MS: Final = 1
 """Retry interval for a backlog. A ROUTER socket cannot signal that one peer's queue has space."""
 
-Connection = str | bytes
+ConnectionKey = str | bytes
 """A connection's key: the endpoint if it is outgoing, or the routing ID if it is incoming."""
 
 
@@ -38,31 +38,31 @@ class Reactor(PolledBase):
         super().__init__(name, store_id, limits)
         self.ready_fds: tuple[int, ...] = ()
         """The readable descriptors among the `fds` of the last poll."""
-        self._version = VERSION  # protocol version of the batch being read
+        self._batch_version = VERSION  # protocol version of the batch being read
         self._assembler = Assembler(limits, self.counters)
         self._inbox: list[tuple[Peer, Any]] = []
         self._selector = Selector()
-        self._now_ms = self._chore_ms = 0
-        self._fatal: IdentityTaken | None = None
-        self._selector.listen(self._wake_fd, self._send_posts)
+        self._now_ms = self._next_timers_ms = 0
+        self._fatal_error: IdentityTaken | None = None
+        self._selector.register(self._wake_fd, self._send_posts)
 
     @abstractmethod
-    def _leave(self) -> bool:
+    def _flush_outboxes(self) -> bool:
         """Send the queued messages. Return True if some must be retried soon."""
 
     @abstractmethod
-    def _chores(self, now_ms: int) -> None:
+    def _run_timers(self, now_ms: int) -> None:
         """Handle timeouts and other periodic connection maintenance."""
 
     @abstractmethod
-    def _admit(self, connection: Connection, envelope: Envelope) -> Peer | None:
+    def _admit_envelope(self, connection: ConnectionKey, envelope: Envelope) -> Peer | None:
         """Return a message's sender, or None if the transport has consumed the message.
 
         Raise `PeerError` to refuse the message.
         """
 
     @abstractmethod
-    def _refuse(self, connection: Connection, error: PeerError) -> None:
+    def _on_peer_error(self, connection: ConnectionKey, error: PeerError) -> None:
         """Handle invalid input from a peer."""
 
     def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
@@ -70,107 +70,112 @@ class Reactor(PolledBase):
 
         Raise `IdentityTaken` once the identity conflict is certain, and `WireClosed` after a close.
         """
-        self._check()
-        self._selector.watch(tuple(fds))
+        self._check_owner()
+        self._selector.watch_descriptors(tuple(fds))
         self._now_ms = monotonic_ms()
         until_ms = self._now_ms + timeout_ms
         while True:
-            self._turn(until_ms)
+            self._run_once(until_ms)
             if self._closing:
                 self.close()
                 raise WireClosed("the transport was closed by another thread")
-            if self._fatal is not None:
-                raise self._fatal
+            if self._fatal_error is not None:
+                raise self._fatal_error
             if (
                 self._inbox
-                or self._news
+                or self._has_events
                 or self._woken
                 or self.ready_fds
                 or self._now_ms >= until_ms
             ):
                 break
-        self._news = self._woken = False
+        self._has_events = self._woken = False
         inbox, self._inbox = self._inbox, []
         self.counters.received += len(inbox)
         return inbox
 
-    def _turn(self, until_ms: int) -> None:
+    def _run_once(self, until_ms: int) -> None:
         """Run one iteration: flush the outboxes, wait, read each ready socket, and run the timers.
 
         Reading each socket takes a bounded time. The timers run last so that, after this process
         has stalled, it reads its peers' messages before it can consider the peers silent.
         """
-        retry = self._leave()
+        needs_retry = self._flush_outboxes()
         wait_ms = 0
-        if not (self._inbox or self._news or self._woken):
+        if not (self._inbox or self._has_events or self._woken):
             wait_ms = (
-                min(until_ms, self._chore_ms, self._now_ms + _RETRY_MS if retry else until_ms)
+                min(
+                    until_ms,
+                    self._next_timers_ms,
+                    self._now_ms + _RETRY_MS if needs_retry else until_ms,
+                )
                 - self._now_ms
             )
-        self.ready_fds = tuple(self._selector.turn(max(0, wait_ms)))
+        self.ready_fds = tuple(self._selector.run_once(max(0, wait_ms)))
         self._now_ms = monotonic_ms()
-        if self._now_ms >= self._chore_ms:
-            self._chore_ms = self._now_ms + _CHORE_MS
-            self._chores(self._now_ms)
+        if self._now_ms >= self._next_timers_ms:
+            self._next_timers_ms = self._now_ms + _TIMER_INTERVAL_MS
+            self._run_timers(self._now_ms)
 
-    def _read(self, ends: Dealer | Router | Pipe, take: Callable[[Any], None]) -> None:
+    def _read_socket(self, sock: Dealer | Router | Pipe, handle: Callable[[Any], None]) -> None:
         """Pass the input of one socket to `handle`, for a bounded time."""
         self._now_ms = monotonic_ms()
         until_ms = self._now_ms + self.limits.turn_ms
         for _ in range(self.limits.poll_batch):
-            got = ends.receive()
-            if got is None:
+            received = sock.receive()
+            if received is None:
                 break
-            take(got)
-            if not ends.waits():
+            handle(received)
+            if not sock.has_input():
                 break
             self._now_ms = monotonic_ms()
             if self._now_ms > until_ms:
                 break
-        if isinstance(ends, Pipe) and ends.waits():
+        if isinstance(sock, Pipe) and sock.has_input():
             # epoll will not report frames that are already in the pipe's read buffer.
-            self._selector.used(ends.fd)
+            self._selector.mark_for_recheck(sock.fd)
 
-    def _take(self, connection: Connection, frames: list[memoryview]) -> None:
+    def _on_frames(self, connection: ConnectionKey, frames: list[memoryview]) -> None:
         """Decode one ZeroMQ message.
 
         A refused envelope does not affect the other envelopes in its batch.
         """
         self.counters.bytes_received += sum(map(len, frames))
-        self._version = VERSION
+        self._batch_version = VERSION
         try:
             if len(frames) != 1:
                 raise BadBytes("unexpected multipart message")
-            part = unpack_part(frames[0])
+            part = parse_payload_frame(frames[0])
             if part is not None:
-                done = self._assembler.add(connection, *part)
-                if done is not None:
-                    self._inbox.append((Peer(done[0]), done[1]))
+                completed = self._assembler.add_frame(connection, *part)
+                if completed is not None:
+                    self._inbox.append((Peer(completed[0]), completed[1]))
                 return
-            envelopes = open_parcel(frames[0], limits=self.limits)
-            self._version = frames[0][len(MAGIC)]
+            envelopes = split_batch(frames[0], limits=self.limits)
+            self._batch_version = frames[0][len(MAGIC)]
         except PeerError as error:
-            self._refuse(connection, error)
+            self._on_peer_error(connection, error)
             return
         for data in envelopes:
             try:
-                self._open(connection, open_envelope(data, limits=self.limits))
+                self._on_envelope(connection, decode_envelope(data, limits=self.limits))
             except PeerError as error:
-                self._refuse(connection, error)
+                self._on_peer_error(connection, error)
 
-    def _open(self, connection: Connection, envelope: Envelope) -> None:
-        if self._version != VERSION and is_endpoint(envelope.source):  # only clients may be older
-            raise wrong_version(self._version)
+    def _on_envelope(self, connection: ConnectionKey, envelope: Envelope) -> None:
+        # Only clients may be older.
+        if self._batch_version != VERSION and is_endpoint(envelope.source):
+            raise make_version_error(self._batch_version)
         if self.store_id and envelope.store not in ("", self.store_id):
             raise WrongStore(
                 f"the peer belongs to store {envelope.store}, expected {self.store_id}: check the "
                 "address. If the directory has lost its metadata, stop it and run `pinfold "
                 "restore` with a backup or --from-nodes"
             )
-        source = self._admit(connection, envelope)
+        source = self._admit_envelope(connection, envelope)
         if source is None:
             return
         if envelope.groups:
-            self._assembler.begin(connection, source, envelope, self._now_ms)
+            self._assembler.begin_message(connection, source, envelope, self._now_ms)
         else:
             self._inbox.append((source, envelope.message))

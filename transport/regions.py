@@ -16,7 +16,7 @@ from itertools import count
 from typing import Any, Final
 
 from pinfold.transport.base import BadBytes
-from pinfold.transport.buffers import address_of
+from pinfold.transport.buffers import buffer_address
 
 REGIONS_MAX: Final = 64
 """Maximum regions per connection. Blocks in further regions are sent through the socket."""
@@ -25,14 +25,14 @@ REGIONS_MAX: Final = 64
 _ADD_SEALS, _GET_SEALS, _SEAL_SHRINK, _CLOEXEC_AND_SEALABLE = 1033, 1034, 2, 3
 
 
-class Region(mmap.mmap):
+class SharedRegion(mmap.mmap):
     number: int
     descriptor: int
     address: int
 
 
-LIVE: Final[weakref.WeakValueDictionary[int, Region]] = weakref.WeakValueDictionary()
-_numbers = count(1)
+LIVE_REGIONS: Final[weakref.WeakValueDictionary[int, SharedRegion]] = weakref.WeakValueDictionary()
+_region_numbers = count(1)
 
 
 def shared_buffer(size_bytes: int) -> memoryview:
@@ -56,39 +56,39 @@ def shared_buffer(size_bytes: int) -> memoryview:
     try:
         os.ftruncate(descriptor, size_bytes)
         fcntl.fcntl(descriptor, _ADD_SEALS, _SEAL_SHRINK)
-        region = Region(descriptor, 0)
+        region = SharedRegion(descriptor, 0)
     except BaseException:
         os.close(descriptor)
         raise
     weakref.finalize(region, os.close, descriptor)
     region.number, region.descriptor, region.address = (
-        next(_numbers),
+        next(_region_numbers),
         descriptor,
-        address_of(region),
+        buffer_address(region),
     )
-    LIVE[region.number] = region
+    LIVE_REGIONS[region.number] = region
     return memoryview(region)
 
 
-def locate(block: Any) -> tuple[Region, int] | None:
+def find_region(block: Any) -> tuple[SharedRegion, int] | None:
     """Return the shared region that contains a flat buffer and the offset in it, or None."""
-    address = address_of(block)
-    for reference in LIVE.valuerefs():
+    address = buffer_address(block)
+    for reference in LIVE_REGIONS.valuerefs():
         region = reference()
         if region is not None and 0 <= address - region.address <= len(region) - len(block):
             return region, address - region.address
     return None
 
 
-def map_region(descriptor: int, own: int) -> memoryview:
+def map_region(descriptor: int, own_memfd: int) -> memoryview:
     """Map a client's region read-only and close its descriptor.
 
     `own_memfd` is any memfd of this process. Raise `BadBytes` if the region is unsafe to map.
     """
     try:
         # Accept only an ordinary memfd, because reading a hole in huge pages can raise SIGBUS.
-        is_plain = os.fstat(descriptor).st_dev == os.fstat(own).st_dev
-        if not (is_plain and fcntl.fcntl(descriptor, _GET_SEALS) & _SEAL_SHRINK):
+        is_ordinary_memfd = os.fstat(descriptor).st_dev == os.fstat(own_memfd).st_dev
+        if not (is_ordinary_memfd and fcntl.fcntl(descriptor, _GET_SEALS) & _SEAL_SHRINK):
             raise BadBytes("shared memory must be a memfd sealed against shrinking")
         return memoryview(mmap.mmap(descriptor, 0, mmap.MAP_SHARED, mmap.PROT_READ))
     except (OSError, ValueError) as error:

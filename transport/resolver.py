@@ -15,7 +15,7 @@ from typing import Final
 
 REFRESH_MS: Final = 500
 """Minimum interval between DNS lookups of an unreachable server."""
-_NAMED: Final = re.compile(r"tcp://(?![\d.]+:)(\w[\w.-]*):(\d+)")
+_HOSTNAME_ADDRESS: Final = re.compile(r"tcp://(?![\d.]+:)(\w[\w.-]*):(\d+)")
 
 
 class Resolver:
@@ -26,15 +26,15 @@ class Resolver:
 
     current: Resolver
 
-    def lookup_for(self, address: str) -> Callable[[], str] | None:
+    def make_lookup(self, address: str) -> Callable[[], str] | None:
         """Return a blocking function that resolves `address` to numeric form or raises OSError.
 
         Return None if the address needs no lookup.
         """
-        named = _NAMED.fullmatch(address)
-        if named is None:
+        match = _HOSTNAME_ADDRESS.fullmatch(address)
+        if match is None:
             return None
-        host, port = named.groups()
+        host, port = match.groups()
 
         def resolve_address() -> str:
             results = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
@@ -42,7 +42,7 @@ class Resolver:
 
         return resolve_address
 
-    def direct_sockets(self, address: str, name: str, port: str) -> tuple[str, str]:
+    def choose_direct_sockets(self, address: str, name: str, port: str) -> tuple[str, str]:
         """Return the Unix socket name and TCP port to use, given those that a server offers."""
         return name, port
 
@@ -50,7 +50,7 @@ class Resolver:
 Resolver.current = Resolver()
 
 
-class Lookup:
+class DnsLookup:
     """Repeated background DNS lookups of one server, at most one at a time.
 
     `address` is the last successful result, or "" before the first.
@@ -66,11 +66,11 @@ class Lookup:
     def refresh(self, now_ms: int) -> None:
         if now_ms >= self._due_ms and not self._thread.is_alive():
             self._due_ms = now_ms + REFRESH_MS
-            self._thread = Thread(target=self._run, name="pinfold-dns", daemon=True)
+            self._thread = Thread(target=self._run_lookup, name="pinfold-dns", daemon=True)
             with suppress(RuntimeError):  # out of threads: retried at the next refresh
                 self._thread.start()
 
-    def _run(self) -> None:
+    def _run_lookup(self) -> None:
         with suppress(OSError, UnicodeError):
             address = self._resolve()
             if address != self.address:

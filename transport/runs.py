@@ -18,7 +18,13 @@ from pinfold.transport.base import MIB, BadBytes, Limits, Oversize
 from pinfold.transport.codec import Block
 from pinfold.transport.direct import Pipe
 from pinfold.transport.envelope import RunItem, WriteRun
-from pinfold.transport.regions import LIVE, REGIONS_MAX, Region, locate, map_region
+from pinfold.transport.regions import (
+    LIVE_REGIONS,
+    REGIONS_MAX,
+    SharedRegion,
+    find_region,
+    map_region,
+)
 
 RUN_WRITES_MAX: Final = 128
 HOLD_MS: Final = 50
@@ -51,7 +57,7 @@ has waited.
 """
 
 
-def private_buffers(
+def allocate_private_buffers(
     source: Peer, write: Write, sizes: Sequence[int], waited_ms: int
 ) -> Destination:
     """Allocate a new buffer for each block of a write. This is the default `Sink`."""
@@ -65,23 +71,23 @@ class RunSender:
     def __init__(self, pipe: Pipe) -> None:
         self.pipe = pipe
         self._regions: list[int] = []  # numbers of the regions that the node has mapped
-        self._attached: list[Region] = []  # keeps their descriptors open until they are sent
+        self._attached: list[SharedRegion] = []  # keeps their descriptors open until they are sent
         # For each write's token, the number of bytes that follow the write in the last `WriteRun`.
-        self._behind: dict[str, int] = {}
+        self._bytes_after: dict[str, int] = {}
 
     def has_freed_regions(self) -> bool:
         if not self.pipe.is_full:
             self._attached = []
-        return any(number not in LIVE for number in self._regions)
+        return any(number not in LIVE_REGIONS for number in self._regions)
 
     def is_sending(self, token: str) -> bool:
-        return token in self._behind and self.pipe.unsent > self._behind[token]
+        return token in self._bytes_after and self.pipe.unsent > self._bytes_after[token]
 
     def reclaim(self, token: str) -> None:
         """Stop using the caller's buffers for the write with this token."""
         if self.is_sending(token):
-            self.pipe.own()
-            self._behind = {}
+            self.pipe.copy_unsent()
+            self._bytes_after = {}
 
     def send(
         self,
@@ -94,31 +100,40 @@ class RunSender:
 
         If `encode` raises, the error propagates and nothing is sent.
         """
-        regions = [number for number in self._regions if number in LIVE]
-        items, stream, attached, ends, total = [], list[Block](), list[Region](), {}, 0
+        regions = [number for number in self._regions if number in LIVE_REGIONS]
+        items, stream, attached, ends, total = [], list[Block](), list[SharedRegion](), {}, 0
         for write, blocks in writes:
             sizes = tuple(map(len, blocks))
-            found = (
-                [place for block in blocks if (place := locate(block))] if share and LIVE else []
+            locations = (
+                [location for block in blocks if (location := find_region(block))]
+                if share and LIVE_REGIONS
+                else []
             )
-            new = {region.number: region for region, _ in found if region.number not in regions}
-            if len(found) == len(blocks) and len(regions) + len(new) <= REGIONS_MAX:
-                regions += new
-                attached += new.values()
+            new_regions = {
+                region.number: region for region, _ in locations if region.number not in regions
+            }
+            if len(locations) == len(blocks) and len(regions) + len(new_regions) <= REGIONS_MAX:
+                regions += new_regions
+                attached += new_regions.values()
                 items.append(
                     RunItem(
-                        write, sizes, tuple([(region.number, offset) for region, offset in found])
+                        write,
+                        sizes,
+                        tuple([(region.number, offset) for region, offset in locations]),
                     )
                 )
             else:
                 items.append(RunItem(write, sizes))
                 stream += blocks
                 ends[write.token] = total = total + sum(sizes)
-        head = encode(WriteRun(tuple(items), tuple(regions)))
-        self._regions, self._behind = regions, {token: total - end for token, end in ends.items()}
-        self.pipe.stream(head, stream, [region.descriptor for region in attached])
+        header = encode(WriteRun(tuple(items), tuple(regions)))
+        self._regions, self._bytes_after = (
+            regions,
+            {token: total - end for token, end in ends.items()},
+        )
+        self.pipe.send_with_payload(header, stream, [region.descriptor for region in attached])
         self._attached = attached
-        return len(head) + total
+        return len(header) + total
 
 
 class RunReceiver:
@@ -140,9 +155,9 @@ class RunReceiver:
         self._regions: dict[int, memoryview] = {}
         self._destination: Destination | None = None
         self._complete: list[Write] = []
-        self._delivered_ms = self._begun_ms = 0
+        self._delivered_ms = self._started_ms = 0
 
-    def begin(self, run: WriteRun, now_ms: int) -> None:
+    def begin_run(self, run: WriteRun, now_ms: int) -> None:
         """Validate a `WriteRun` header and start receiving its writes.
 
         Raise `BadBytes` or `Oversize` for an invalid header, after which the socket is unusable.
@@ -154,7 +169,7 @@ class RunReceiver:
                 f"a run is limited to {RUN_WRITES_MAX} writes and {REGIONS_MAX} shared regions"
             )
         self._regions = {
-            number: self._regions.get(number) or self._map_next() for number in run.regions
+            number: self._regions.get(number) or self._map_next_region() for number in run.regions
         }
         for item in run.items:
             if (
@@ -178,46 +193,50 @@ class RunReceiver:
                 ):
                     raise BadBytes("a block lies outside the client's shared memory")
         self.items.extend(run.items)
-        self.active_ms = self._delivered_ms = self._begun_ms = now_ms
+        self.active_ms = self._delivered_ms = self._started_ms = now_ms
 
-    def _map_next(self) -> memoryview:
+    def _map_next_region(self) -> memoryview:
         if not self.pipe.descriptors:
             raise BadBytes("a shared region arrived without its descriptor")
         return map_region(self.pipe.descriptors.pop(0), self._memory)
 
     def receive(self, sink: Sink, now_ms: int) -> list[Write]:
         """Read the bytes that have arrived, and return the writes that are due for delivery."""
-        while self.items and self._receive(self.items[0], sink, now_ms):
+        while self.items and self._receive_payload(self.items[0], sink, now_ms):
             self._complete.append(self.items.popleft().write)
         if self.items and not self.is_paused and now_ms - self._delivered_ms < HOLD_MS:
             return []
         complete, self._complete, self._delivered_ms = self._complete, [], now_ms
         return complete
 
-    def _receive(self, item: RunItem, sink: Sink, now_ms: int) -> bool:
+    def _receive_payload(self, item: RunItem, sink: Sink, now_ms: int) -> bool:
         """Continue receiving one write's payload, and return whether it is complete."""
         if item.shared:
-            places = zip(item.shared, item.sizes, strict=True)
+            locations = zip(item.shared, item.sizes, strict=True)
             item.write.data = tuple(
-                [self._regions[number][at : at + size] for (number, at), size in places]
+                [
+                    self._regions[number][offset : offset + size]
+                    for (number, offset), size in locations
+                ]
             )
             return True
-        to = self._destination
-        if to is None:
-            to = self._destination = sink(
-                self.source, item.write, item.sizes, now_ms - self._begun_ms
+        destination = self._destination
+        if destination is None:
+            destination = self._destination = sink(
+                self.source, item.write, item.sizes, now_ms - self._started_ms
             )
-            self.is_paused, self.active_ms = to is None, now_ms
-            if to is None:
+            self.is_paused, self.active_ms = destination is None, now_ms
+            if destination is None:
                 return False
-        elif not to.is_valid():
-            left = sum(map(len, to.views))
-            to = self._destination = Destination(
-                [_DISCARD[: left - at] for at in range(0, left, len(_DISCARD))], ()
+        elif not destination.is_valid():
+            remaining = sum(map(len, destination.views))
+            destination = self._destination = Destination(
+                [_DISCARD[: remaining - offset] for offset in range(0, remaining, len(_DISCARD))],
+                (),
             )
-        if self.pipe.read_into(to.views):
+        if self.pipe.read_into(destination.views):
             self.active_ms = now_ms
-        if to.views:
+        if destination.views:
             return False
-        item.write.data, self._destination = to.data, None
+        item.write.data, self._destination = destination.data, None
         return True

@@ -11,9 +11,9 @@ from pinfold.transport.direct import Pipe
 from pinfold.transport.envelope import Envelope, WriteRun
 from pinfold.transport.listener import Listener
 from pinfold.transport.polled import monotonic_ms
-from pinfold.transport.queues import Seat
-from pinfold.transport.reactor import Connection
-from pinfold.transport.runs import RunReceiver, Sink, private_buffers
+from pinfold.transport.queues import InboundLink
+from pinfold.transport.reactor import ConnectionKey
+from pinfold.transport.runs import RunReceiver, Sink, allocate_private_buffers
 
 STALL_MS = 2_000
 """How long a stalled sender keeps its connection and buffer while other senders need a buffer."""
@@ -26,7 +26,7 @@ class ServerWire(Listener):
     """
 
     sink: Sink | None = None
-    reports_sending = False
+    wakes_on_send = False
     """Whether `poll` also returns after responses were sent, so that the loop can produce more."""
 
     @cached_property
@@ -34,111 +34,116 @@ class ServerWire(Listener):
         return {}
 
     @cached_property
-    def _paused(self) -> dict[Pipe, Seat]:
+    def _paused_pipes(self) -> dict[Pipe, InboundLink]:
         return {}
 
     @cached_property
-    def _sending(self) -> dict[str, Seat]:
+    def _sending_clients(self) -> dict[str, InboundLink]:
         return {}
 
-    def unsent(self) -> dict[str, int]:
+    def unsent_bytes(self) -> dict[str, int]:
         """Return the size of the unsent responses of each client."""
         sizes = {
-            name: seat.outbox.bytes + (seat.near.unsent if seat.near else 0)
-            for name, seat in self._sending.items()
+            name: inbound.outbox.bytes + (inbound.direct.unsent_bytes if inbound.direct else 0)
+            for name, inbound in self._sending_clients.items()
         }
         for name in [name for name, size in sizes.items() if not size]:
-            del self._sending[name]
+            del self._sending_clients[name]
         return sizes
 
-    def receiving(self) -> dict[Peer, str]:
+    def incoming_writes(self) -> dict[Peer, str]:
         """Return the token of the write that each client is currently sending."""
         return {
-            each.source: each.items[0].write.token
-            for each in self._receivers.values()
-            if each.items
+            receiver.source: receiver.items[0].write.token
+            for receiver in self._receivers.values()
+            if receiver.items
         }
 
-    def shed(self, client: str) -> None:
+    def drop_responses(self, client: str) -> None:
         """Drop the queued responses of a client that `unsent_bytes` lists."""
-        seat = self._sending.pop(client)
-        self.counters.abandoned += seat.outbox.clear()
-        if seat.near is not None:
-            self._leave_seat(seat, seat.near)
+        inbound = self._sending_clients.pop(client)
+        self.counters.abandoned += inbound.outbox.clear()
+        if inbound.direct is not None:
+            self._detach_direct_socket(inbound, inbound.direct)
 
-    def _pump_seat(self, seat: Seat) -> None:
-        before = seat.outbox.bytes
-        super()._pump_seat(seat)
-        if self.sink is not None and (seat.outbox.bytes or (seat.near and seat.near.unsent)):
-            self._sending[seat.identity] = seat
-        if self.reports_sending and (seat.outbox.bytes < before or not before):
-            self._news = True
+    def _flush_inbound(self, inbound: InboundLink) -> None:
+        bytes_before = inbound.outbox.bytes
+        super()._flush_inbound(inbound)
+        if self.sink is not None and (
+            inbound.outbox.bytes or (inbound.direct and inbound.direct.unsent_bytes)
+        ):
+            self._sending_clients[inbound.identity] = inbound
+        if self.wakes_on_send and (inbound.outbox.bytes < bytes_before or not bytes_before):
+            self._has_events = True
 
-    def _admit(self, connection: Connection, envelope: Envelope) -> Peer | None:
-        source = super()._admit(connection, envelope)
+    def _admit_envelope(self, connection: ConnectionKey, envelope: Envelope) -> Peer | None:
+        source = super()._admit_envelope(connection, envelope)
         if source is None or not isinstance(envelope.message, WriteRun):
             return source
-        seat = self._seats.at(connection) if isinstance(connection, bytes) else None
-        if seat is None or seat.near is None:
+        inbound = (
+            self._inbound.find_by_routing_id(connection) if isinstance(connection, bytes) else None
+        )
+        if inbound is None or inbound.direct is None:
             raise BadBytes("a run of writes needs a direct socket")
-        pipe = seat.near
+        pipe = inbound.direct
         if pipe not in self._receivers:
             self._receivers[pipe] = RunReceiver(pipe, source, self.limits, self._memory)
         try:
-            self._receivers[pipe].begin(envelope.message, self._now_ms)
+            self._receivers[pipe].begin_run(envelope.message, self._now_ms)
         except PeerError:
-            self._leave_seat(seat, pipe)
+            self._detach_direct_socket(inbound, pipe)
             raise
         self.counters.bytes_received += sum(
             [sum(item.sizes) for item in envelope.message.items if not item.shared]
         )
-        self._receive_run(seat, pipe)
+        self._receive_write_run(inbound, pipe)
         return None
 
-    def _receive_run(self, seat: Seat, pipe: Pipe) -> None:
+    def _receive_write_run(self, inbound: InboundLink, pipe: Pipe) -> None:
         receiver = self._receivers[pipe]
         self._inbox += [
             (receiver.source, write)
-            for write in receiver.receive(self.sink or private_buffers, monotonic_ms())
+            for write in receiver.receive(self.sink or allocate_private_buffers, monotonic_ms())
         ]
         pipe.is_raw = bool(receiver.items)
         if receiver.is_paused:
-            self._paused[pipe] = seat
+            self._paused_pipes[pipe] = inbound
         else:
-            self._paused.pop(pipe, None)
-        self._selector.pause(pipe.fd, receiver.is_paused)
+            self._paused_pipes.pop(pipe, None)
+        self._selector.set_paused(pipe.fd, receiver.is_paused)
 
-    def _read_seat(self, seat: Seat, pipe: Pipe) -> None:
+    def _read_inbound_pipe(self, inbound: InboundLink, pipe: Pipe) -> None:
         if pipe.is_raw:
-            self._receive_run(seat, pipe)
-        super()._read_seat(seat, pipe)
+            self._receive_write_run(inbound, pipe)
+        super()._read_inbound_pipe(inbound, pipe)
 
-    def _leave(self) -> bool:
-        for pipe, seat in list(self._paused.items()):
-            left = len(self._receivers[pipe].items)
-            self._read_seat(seat, pipe)
-            if pipe in self._paused and len(self._receivers[pipe].items) != left:
-                self._paused[pipe] = self._paused.pop(pipe)  # move to the end, for round-robin
-        return super()._leave()
+    def _flush_outboxes(self) -> bool:
+        for pipe, inbound in list(self._paused_pipes.items()):
+            remaining = len(self._receivers[pipe].items)
+            self._read_inbound_pipe(inbound, pipe)
+            if pipe in self._paused_pipes and len(self._receivers[pipe].items) != remaining:
+                # Move to the end, for round-robin.
+                self._paused_pipes[pipe] = self._paused_pipes.pop(pipe)
+        return super()._flush_outboxes()
 
-    def _chores(self, now_ms: int) -> None:
-        super()._chores(now_ms)
+    def _run_timers(self, now_ms: int) -> None:
+        super()._run_timers(now_ms)
         for pipe, receiver in list(self._receivers.items()):
             if receiver.items:
                 # The next read delivers a stalled run's complete writes.
-                self._selector.used(pipe.fd)
+                self._selector.mark_for_recheck(pipe.fd)
                 if now_ms - receiver.active_ms >= (
-                    STALL_MS if self._paused else self.limits.assembly_ms
+                    STALL_MS if self._paused_pipes else self.limits.assembly_ms
                 ):
-                    pipe.over = True
+                    pipe.is_closed = True
 
-    def _end_near(self, pipe: Pipe) -> None:
+    def _close_pipe(self, pipe: Pipe) -> None:
         self.counters.incomplete += pipe.is_raw
         self._receivers.pop(pipe, None)
-        self._paused.pop(pipe, None)
-        super()._end_near(pipe)
+        self._paused_pipes.pop(pipe, None)
+        super()._close_pipe(pipe)
 
-    def _close_more(self) -> int:
+    def _close_inbound(self) -> int:
         self.sink = None
         self._receivers.clear()
-        return super()._close_more()
+        return super()._close_inbound()

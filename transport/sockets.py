@@ -34,12 +34,17 @@ from typing import Any, Final
 
 import zmq
 from zmq.utils.monitor import recv_monitor_message
-from zmq.utils.z85 import decode as of_z85
+from zmq.utils.z85 import decode as decode_z85
 
 from pinfold.core.errors import WorldError
 from pinfold.transport.base import CannotBind, CannotConnect, Limits
-from pinfold.transport.keys import KeyPair, key_of, raw_of, text_of, without_key
-from pinfold.transport.queues import PART_BYTES, Shot, Untaken, owned
+from pinfold.transport.keys import KeyPair, decode_key, encode_key, public_key_of, strip_key
+from pinfold.transport.queues import (
+    PART_HEADER_BYTES,
+    InFlightFrames,
+    OutgoingFrame,
+    copy_if_borrowed,
+)
 
 _Socket = zmq.Socket[bytes]
 
@@ -53,7 +58,7 @@ class NoRoute(Exception):
     """The connection with this routing ID no longer exists. Internal to this package."""
 
 
-class _Contexts:
+class _SharedContext:
     """A reference-counted ZeroMQ context, shared by the transports of one process.
 
     Terminating the context waits a bounded time for lingering messages.
@@ -61,7 +66,7 @@ class _Contexts:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._process = 0
+        self._pid = 0
         self._users = 0
         self._context: zmq.Context[_Socket] | None = None
         # Contexts inherited through a fork. They must never be used or garbage-collected.
@@ -69,10 +74,10 @@ class _Contexts:
 
     def acquire(self) -> zmq.Context[_Socket]:
         with self._lock:
-            if self._context is None or self._process != os.getpid():
+            if self._context is None or self._pid != os.getpid():
                 if self._context is not None:
                     self._inherited.append(self._context)
-                self._context, self._process, self._users = zmq.Context(), os.getpid(), 0
+                self._context, self._pid, self._users = zmq.Context(), os.getpid(), 0
                 # The default limit is 1,023 sockets, and connecting to 20 nodes already takes 60.
                 self._context.set(zmq.MAX_SOCKETS, self._context.get(zmq.SOCKET_LIMIT))
             self._users += 1
@@ -89,31 +94,31 @@ class _Contexts:
             last.term()
 
 
-_contexts = _Contexts()
+_default_context = _SharedContext()
 
 
-def new_key() -> KeyPair:
+def generate_key_pair() -> KeyPair:
     """Generate a random key pair. Raise WorldError if ZeroMQ was built without CURVE."""
     if not zmq.has("curve"):
         raise WorldError("authentication needs CURVE, but this ZeroMQ was built without it")
     public, secret = zmq.curve_keypair()
-    return KeyPair(text_of(of_z85(public)), text_of(of_z85(secret)))
+    return KeyPair(encode_key(decode_z85(public)), encode_key(decode_z85(secret)))
 
 
 _ZAP_DOMAIN: Final = b"pinfold"
-MayCome = Callable[[str, str, int], bool | None]
+Authorizer = Callable[[str, str, int], bool | None]
 
 
-def _lock(socket: _Socket, key: KeyPair, server_key: str = "") -> None:
+def _enable_curve(socket: _Socket, key: KeyPair, server_key: str = "") -> None:
     """Require CURVE encryption on a socket.
 
     With `server_key`, the socket connects to that server. Without it, the socket acts as a server
     and accepts the peers that the `ZapHandler` authorizes.
     """
-    socket.setsockopt(zmq.CURVE_PUBLICKEY, raw_of(key.public))
-    socket.setsockopt(zmq.CURVE_SECRETKEY, raw_of(key.secret))
+    socket.setsockopt(zmq.CURVE_PUBLICKEY, decode_key(key.public))
+    socket.setsockopt(zmq.CURVE_SECRETKEY, decode_key(key.secret))
     if server_key:
-        socket.setsockopt(zmq.CURVE_SERVERKEY, raw_of(server_key))
+        socket.setsockopt(zmq.CURVE_SERVERKEY, decode_key(server_key))
     else:
         socket.setsockopt(zmq.CURVE_SERVER, 1)
         socket.setsockopt(zmq.ZAP_DOMAIN, _ZAP_DOMAIN)
@@ -121,7 +126,7 @@ def _lock(socket: _Socket, key: KeyPair, server_key: str = "") -> None:
         socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)
 
 
-class Gate:
+class ZapHandler:
     """Answers ZeroMQ's authentication requests (ZAP 1.0, RFC 27).
 
     ZeroMQ asks only once per connection, when it opens. A context can have only one handler, so a
@@ -132,14 +137,14 @@ class Gate:
     it again.
     """
 
-    def __init__(self, contexts: _Contexts, may_come: MayCome) -> None:
-        self._contexts = contexts
-        self._may_come = may_come
-        self._open: list[tuple[list[bytes], tuple[str, str, int]]] = []
-        self.socket: _Socket = contexts.acquire().socket(zmq.ROUTER)
+    def __init__(self, shared_context: _SharedContext, authorize: Authorizer) -> None:
+        self._shared_context = shared_context
+        self._authorize = authorize
+        self._pending: list[tuple[list[bytes], tuple[str, str, int]]] = []
+        self.socket: _Socket = shared_context.acquire().socket(zmq.ROUTER)
         self.socket.bind("inproc://zeromq.zap.01")
 
-    def answer(self, now_ms: int) -> None:
+    def answer_requests(self, now_ms: int) -> None:
         """Read new authentication requests, and answer those that can be decided.
 
         An accepted key is returned as the user ID, which ZeroMQ attaches to each message of that
@@ -147,34 +152,40 @@ class Gate:
         """
         while True:
             try:
-                route, _, version, number, _, address, _, mechanism, *keys = (
+                routing_id, _, version, request_id, _, address, _, mechanism, *keys = (
                     self.socket.recv_multipart(zmq.NOBLOCK)
                 )
             except zmq.Again:
                 break
-            key = text_of(keys[0]) if mechanism == b"CURVE" else ""
-            self._open.append(([route, b"", version, number], (key, address.decode(), now_ms)))
-        asked, self._open = self._open, []
-        for head, guest in asked:
-            comes = self._may_come(*guest)
-            if comes is None:
-                self._open.append((head, guest))
+            key = encode_key(keys[0]) if mechanism == b"CURVE" else ""
+            self._pending.append(
+                ([routing_id, b"", version, request_id], (key, address.decode(), now_ms))
+            )
+        pending, self._pending = self._pending, []
+        for header, request in pending:
+            is_allowed = self._authorize(*request)
+            if is_allowed is None:
+                self._pending.append((header, request))
             else:
-                said = (b"200", b"", guest[0].encode()) if comes else (b"400", b"unknown key", b"")
-                self.socket.send_multipart([*head, *said, b""])
+                response = (
+                    (b"200", b"", request[0].encode())
+                    if is_allowed
+                    else (b"400", b"unknown key", b"")
+                )
+                self.socket.send_multipart([*header, *response, b""])
 
     def close(self) -> None:
         self.socket.close(0)
-        self._contexts.release()
+        self._shared_context.release()
 
 
-def _configure(socket: _Socket, limits: Limits) -> None:
+def _configure_socket(socket: _Socket, limits: Limits) -> None:
     """Set the options that all sockets share. Call this before binding or connecting."""
     for option, value in (
         (zmq.LINGER, limits.linger_ms),
         (zmq.SNDHWM, limits.socket_frames),
         (zmq.RCVHWM, limits.socket_frames),
-        (zmq.MAXMSGSIZE, limits.frame_bytes_max + PART_BYTES),
+        (zmq.MAXMSGSIZE, limits.frame_bytes_max + PART_HEADER_BYTES),
         (zmq.HANDSHAKE_IVL, limits.handshake_ms),
         (zmq.TCP_MAXRT, limits.untaken_ms),
         (zmq.TCP_KEEPALIVE, 1),
@@ -194,39 +205,43 @@ def is_ipv6(endpoint: str) -> bool:
     return endpoint.startswith("tcp://[")
 
 
-class _Ends:
+class _ZmqSocket:
     """The common base of `Dealer` and `Router`."""
 
     def __init__(
-        self, kind: int, limits: Limits, failure: type[WorldError], contexts: _Contexts = _contexts
+        self,
+        kind: int,
+        limits: Limits,
+        error_type: type[WorldError],
+        shared_context: _SharedContext = _default_context,
     ) -> None:
-        self._contexts = contexts
+        self._shared_context = shared_context
         try:
-            self.socket: _Socket = contexts.acquire().socket(kind)
+            self.socket: _Socket = shared_context.acquire().socket(kind)
         except zmq.ZMQError as error:
-            contexts.release()
-            raise failure(f"cannot create a socket: {error}") from error
-        _configure(self.socket, limits)
+            shared_context.release()
+            raise error_type(f"cannot create a socket: {error}") from error
+        _configure_socket(self.socket, limits)
         self.monitor: _Socket | None = None
-        self.used: Callable[[Any], object] = id
+        self.on_send: Callable[[Any], object] = id
         """Called with the socket at each send, because the `Selector` must then recheck it."""
 
-    def waits(self) -> bool:
+    def has_input(self) -> bool:
         """Return whether another message is waiting. This costs a quarter of a failed read."""
         return bool(int(self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
 
-    def happenings(self) -> list[tuple[int, int]]:
+    def read_monitor_events(self) -> list[tuple[int, int]]:
         """Return the connection events since the last call, as ZeroMQ `(event, value)` pairs."""
-        happened: list[tuple[int, int]] = []
+        events: list[tuple[int, int]] = []
         while self.monitor is not None:
             try:
                 event = recv_monitor_message(self.monitor, zmq.NOBLOCK)
             except zmq.Again:
                 break
-            happened.append((event["event"], event["value"]))
-        return happened
+            events.append((event["event"], event["value"]))
+        return events
 
-    def _receive(self) -> list[zmq.Frame]:
+    def _receive_frames(self) -> list[zmq.Frame]:
         """Return the frames of one ZeroMQ message, without copying or blocking.
 
         Raise `zmq.Again` if no message is waiting.
@@ -239,24 +254,29 @@ class _Ends:
                 frames.append(frame)
         return frames
 
-    def _send(self, shot: Shot, route: bytes = b"", untaken: Untaken | None = None) -> bool:
+    def _send_frame(
+        self, frame: OutgoingFrame, routing_id: bytes = b"", in_flight: InFlightFrames | None = None
+    ) -> bool:
         """Send one ZeroMQ message without blocking. Return False if the socket is full."""
-        large = len(shot) >= _COPY_BELOW
-        if large and untaken is not None and not untaken.has_room():
+        is_large = len(frame) >= _COPY_BELOW
+        if is_large and in_flight is not None and not in_flight.has_capacity():
             return False
-        self.used(self.socket)
+        self.on_send(self.socket)
         try:
-            if route:
-                self.socket.send(route, zmq.NOBLOCK | zmq.SNDMORE)
+            if routing_id:
+                self.socket.send(routing_id, zmq.NOBLOCK | zmq.SNDMORE)
             tracker = self.socket.send(
-                owned(shot), zmq.NOBLOCK, copy=not large, track=large and untaken is not None
+                copy_if_borrowed(frame),
+                zmq.NOBLOCK,
+                copy=not is_large,
+                track=is_large and in_flight is not None,
             )
         except zmq.Again:
             # Only the first frame can fail, because ZeroMQ accepts a message entirely or not at
             # all.
             return False
-        if tracker is not None and untaken is not None:
-            untaken.add(tracker, len(shot))
+        if tracker is not None and in_flight is not None:
+            in_flight.add(tracker, len(frame))
         return True
 
     def close(self) -> None:
@@ -267,14 +287,14 @@ class _Ends:
         if self.monitor is not None:
             # Drain the events first. If their queue is full, ZeroMQ's I/O thread is blocked, and
             # `disable_monitor` would deadlock with it.
-            self.happenings()
+            self.read_monitor_events()
             self.socket.disable_monitor()
             self.monitor.close(0)
         self.socket.close()
-        self._contexts.release()
+        self._shared_context.release()
 
 
-class Dealer(_Ends):
+class Dealer(_ZmqSocket):
     """A connection to one server, which connects and reconnects in the background.
 
     The constructor raises `CannotConnect` on failure.
@@ -290,7 +310,7 @@ class Dealer(_Ends):
         | zmq.EVENT_HANDSHAKE_FAILED_AUTH
     )
 
-    _REFUSED: Final[dict[int, str]] = {
+    _REFUSAL_REASONS: Final[dict[int, str]] = {
         zmq.EVENT_HANDSHAKE_FAILED_AUTH: (
             "authentication failed: the server rejected the access key"
         ),
@@ -302,11 +322,11 @@ class Dealer(_Ends):
     def __init__(
         self,
         endpoint: str,
-        route: bytes,
+        routing_id: bytes,
         limits: Limits,
         key: KeyPair | None = None,
         *,
-        later: bool = False,
+        defer_connect: bool = False,
     ) -> None:
         """Create the socket and start connecting, or with `defer_connect` wait for `connect_to`.
 
@@ -314,13 +334,13 @@ class Dealer(_Ends):
         if `key` is given.
         """
         super().__init__(zmq.DEALER, limits, CannotConnect)
-        self.address = "" if later else without_key(endpoint)
+        self.address = "" if defer_connect else strip_key(endpoint)
         self.host = ""
         """The server's IP address, or "" until a message has arrived."""
-        self.refused = ""
+        self.refusal_reason = ""
         """Why the server refused the connection, or "". ZeroMQ does not retry after a refusal."""
         if key is not None:
-            _lock(self.socket, key, key_of(endpoint))
+            _enable_curve(self.socket, key, public_key_of(endpoint))
         for option, value in (
             (zmq.IPV6, is_ipv6(endpoint)),
             (zmq.IMMEDIATE, 1),
@@ -329,7 +349,7 @@ class Dealer(_Ends):
             (zmq.CONNECT_TIMEOUT, limits.connect_ms),
         ):
             self.socket.setsockopt(option, value)
-        self.socket.setsockopt(zmq.ROUTING_ID, route)
+        self.socket.setsockopt(zmq.ROUTING_ID, routing_id)
         try:
             self.monitor = self.socket.get_monitor_socket(self._EVENTS)
             if self.address:
@@ -338,7 +358,7 @@ class Dealer(_Ends):
             self.close()
             raise CannotConnect(f"can't connect to {endpoint}: {error}") from error
 
-    def connect_anew(self) -> None:
+    def reconnect(self) -> None:
         """Replace the connection with a new one, which recovers faster from a partition.
 
         With TCP's backoff, an old connection can stay idle for as long again as the outage lasted.
@@ -348,38 +368,38 @@ class Dealer(_Ends):
             self.connect_to(self.address)
 
     def connect_to(self, address: str) -> None:
-        before, self.address = self.address, address
+        previous, self.address = self.address, address
         with suppress(zmq.ZMQError):  # after a refusal, there is nothing to disconnect
-            if before:
-                self.socket.disconnect(before)
+            if previous:
+                self.socket.disconnect(previous)
             self.socket.connect(address)
 
-    def send(self, shot: Shot) -> bool:
-        return self._send(shot)
+    def send(self, frame: OutgoingFrame) -> bool:
+        return self._send_frame(frame)
 
     def receive(self) -> list[memoryview] | None:
         """Return the frames of one message, or None if no message is waiting."""
         try:
-            frames = self._receive()
+            frames = self._receive_frames()
         except zmq.Again:
             return None
         if not self.host:
             self.host = str(frames[0].get("Peer-Address"))
         return [frame.buffer for frame in frames]
 
-    def changes(self) -> list[bool]:
+    def take_state_changes(self) -> list[bool]:
         """Return the connection's state changes since the last call.
 
         True means connected, including ZeroMQ's handshake. False means lost, refused or failed.
         """
-        happened = self.happenings()
-        for event, _ in happened:
-            self.refused = self._REFUSED.get(event, self.refused)
+        events = self.read_monitor_events()
+        for event, _ in events:
+            self.refusal_reason = self._REFUSAL_REASONS.get(event, self.refusal_reason)
             self.host = ""  # the host name may now resolve to another address
-        return [event == zmq.EVENT_HANDSHAKE_SUCCEEDED for event, _ in happened]
+        return [event == zmq.EVENT_HANDSHAKE_SUCCEEDED for event, _ in events]
 
 
-class Router(_Ends):
+class Router(_ZmqSocket):
     """A listening socket, whose `address` is the address actually bound.
 
     The constructor raises `CannotBind` on failure.
@@ -393,24 +413,26 @@ class Router(_Ends):
         bind: str,
         limits: Limits,
         key: KeyPair | None = None,
-        may_come: MayCome = lambda *_: False,
+        authorize: Authorizer = lambda *_: False,
     ) -> None:
-        super().__init__(zmq.ROUTER, limits, CannotBind, _contexts if key is None else _Contexts())
-        self.gate: Gate | None = None
+        super().__init__(
+            zmq.ROUTER, limits, CannotBind, _default_context if key is None else _SharedContext()
+        )
+        self.zap_handler: ZapHandler | None = None
         if key is not None:
-            self.gate = Gate(self._contexts, may_come)
-            _lock(self.socket, key)
+            self.zap_handler = ZapHandler(self._shared_context, authorize)
+            _enable_curve(self.socket, key)
         self._lock_fd = -1
-        self._last: zmq.Frame | None = None
+        self._last_frame: zmq.Frame | None = None
         # Accept times of the connections without a handshake, by file descriptor.
-        self._strangers: dict[int, int] = {}
-        self._greeted: dict[int, bytes] = {}  # routing IDs after the handshake, by descriptor
+        self._unidentified: dict[int, int] = {}
+        self._identified: dict[int, bytes] = {}  # routing IDs after the handshake, by descriptor
         self.socket.setsockopt(zmq.ROUTER_MANDATORY, 1)
         self.socket.setsockopt(zmq.ROUTER_HANDOVER, 1)
         self.socket.setsockopt(zmq.IPV6, is_ipv6(bind))
         try:
             if bind.startswith("ipc://"):
-                self._lock_path(bind.removeprefix("ipc://"))
+                self._lock_ipc_path(bind.removeprefix("ipc://"))
             self.monitor = self.socket.get_monitor_socket(self._EVENTS)
             self.socket.bind(bind)
         except (zmq.ZMQError, OSError) as error:
@@ -418,7 +440,7 @@ class Router(_Ends):
             raise CannotBind(f"can't listen at {bind}: {error}") from error
         self.address: str = self.socket.getsockopt_string(zmq.LAST_ENDPOINT)
 
-    def _lock_path(self, path: str) -> None:
+    def _lock_ipc_path(self, path: str) -> None:
         """Lock an IPC path, or ZeroMQ would replace the socket file of a running server."""
         self._lock_fd = os.open(f"{path}.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -426,16 +448,16 @@ class Router(_Ends):
         except BlockingIOError as error:
             raise OSError(errno.EADDRINUSE, "the address is in use by another server") from error
 
-    def accepted(self, now_ms: int) -> None:
+    def track_connections(self, now_ms: int) -> None:
         """Record the connections that were accepted or closed since the last call."""
-        for event, fd in self.happenings():
+        for event, fd in self.read_monitor_events():
             if event == zmq.EVENT_ACCEPTED:
-                self._strangers[fd] = now_ms
+                self._unidentified[fd] = now_ms
             else:
-                self._strangers.pop(fd, None)
-                self._greeted.pop(fd, None)
+                self._unidentified.pop(fd, None)
+                self._identified.pop(fd, None)
 
-    def why_full(self) -> str:
+    def probe_accept_error(self) -> str:
         """Return why another connection cannot be accepted, or "" if it can."""
         try:
             os.close(os.dup(self.socket.fileno()))
@@ -446,39 +468,41 @@ class Router(_Ends):
     def receive(self) -> tuple[bytes, list[memoryview]] | None:
         """Return the routing ID and frames of one message, or None if no message is waiting."""
         try:
-            route = self.socket.recv(zmq.NOBLOCK)
+            routing_id = self.socket.recv(zmq.NOBLOCK)
         except zmq.Again:
             return None
-        frames = self._receive()
-        self._last = frames[0]
-        return route, [frame.buffer for frame in frames]
+        frames = self._receive_frames()
+        self._last_frame = frames[0]
+        return routing_id, [frame.buffer for frame in frames]
 
-    def greeted(self, route: bytes, now_ms: int) -> None:
+    def mark_identified(self, routing_id: bytes, now_ms: int) -> None:
         """Mark the connection of the last received message as having completed its handshake."""
         # Process pending events first, or an unread accept event would mark the connection as
         # unidentified again.
-        self.accepted(now_ms)
+        self.track_connections(now_ms)
         with suppress(zmq.ZMQError):  # the peer uses an old ZeroMQ protocol, or none
-            fd = int(self._last.get(zmq.SRCFD)) if self._last else -1
-            self._strangers.pop(fd, None)
-            self._greeted[fd] = route
+            fd = int(self._last_frame.get(zmq.SRCFD)) if self._last_frame else -1
+            self._unidentified.pop(fd, None)
+            self._identified[fd] = routing_id
 
-    def last_key(self) -> str:
+    def last_sender_key(self) -> str:
         """Return the authenticated key of the connection that delivered the last message."""
-        return str(self._last.get("User-Id")) if self._last else ""
+        return str(self._last_frame.get("User-Id")) if self._last_frame else ""
 
-    def estrange(self, route: bytes) -> None:
+    def expire_connections(self, routing_id: bytes) -> None:
         """Mark a peer's connections as unidentified and overdue, for `close_unidentified`."""
-        self._strangers |= {fd: 0 for fd, known in self._greeted.items() if known == route}
+        self._unidentified |= {
+            fd: 0 for fd, other_id in self._identified.items() if other_id == routing_id
+        }
 
-    def hang_up(self, before_ms: int) -> int:
+    def close_unidentified(self, before_ms: int) -> int:
         """Close the connections accepted by `before_ms` that have sent no handshake.
 
         Return their number.
         """
-        silent = [fd for fd, since_ms in self._strangers.items() if since_ms <= before_ms]
-        for fd in silent:
-            del self._strangers[fd]
+        overdue = [fd for fd, since_ms in self._unidentified.items() if since_ms <= before_ms]
+        for fd in overdue:
+            del self._unidentified[fd]
             with (
                 suppress(OSError),
                 socket.fromfd(fd, socket.AF_INET, socket.SOCK_STREAM) as connection,
@@ -486,23 +510,25 @@ class Router(_Ends):
                 # This raises if the descriptor is not a connection: ZeroMQ may have just closed it.
                 connection.getpeername()
                 connection.shutdown(socket.SHUT_RDWR)
-        return len(silent)
+        return len(overdue)
 
-    def send(self, route: bytes, shot: Shot, untaken: Untaken | None = None) -> bool:
+    def send(
+        self, routing_id: bytes, frame: OutgoingFrame, in_flight: InFlightFrames | None = None
+    ) -> bool:
         """Send one frame to a peer. Return False if the socket is full.
 
         Raise `NoRoute` if the connection is gone.
         """
         try:
-            return self._send(shot, route, untaken)
+            return self._send_frame(frame, routing_id, in_flight)
         except zmq.ZMQError as error:
             if error.errno == zmq.EHOSTUNREACH:
                 raise NoRoute from None
             raise
 
     def close(self) -> None:
-        if self.gate is not None:
-            self.gate.close()
+        if self.zap_handler is not None:
+            self.zap_handler.close()
         super().close()
         if self._lock_fd >= 0:
             os.close(self._lock_fd)
@@ -522,12 +548,12 @@ class Selector:
         self._handlers: dict[Any, Callable[[], None]] = {}
         self._sockets: dict[int, Any] = {}  # ZeroMQ sockets, by notification descriptor
         # Sockets used since their last query, and descriptors whose handler left input unprocessed.
-        self._unsure: dict[Any, None] = {}
-        self._roomy: set[Any] = set()
+        self._to_recheck: dict[Any, None] = {}
+        self._wants_write: set[Any] = set()
         self._paused: set[int] = set()
         self._watched: tuple[int, ...] = ()
 
-    def listen(self, key: Any, handler: Callable[[], None]) -> None:
+    def register(self, key: Any, handler: Callable[[], None]) -> None:
         """Call `handler` whenever `key`, a ZeroMQ socket or a file descriptor, is ready."""
         self._handlers[key] = handler
         if isinstance(key, int):
@@ -536,13 +562,13 @@ class Selector:
             fd = key.getsockopt(zmq.FD)
             self._sockets[fd] = key
             self._epoll.register(fd, select.EPOLLIN)
-            self._unsure[key] = None
+            self._to_recheck[key] = None
 
-    def used(self, key: Any) -> None:
+    def mark_for_recheck(self, key: Any) -> None:
         """Recheck a socket after a send, or a descriptor whose handler left input unprocessed."""
-        self._unsure[key] = None
+        self._to_recheck[key] = None
 
-    def watch(self, fds: tuple[int, ...]) -> None:
+    def watch_descriptors(self, fds: tuple[int, ...]) -> None:
         """Watch the caller's descriptors for readability, replacing the previous set."""
         if fds != self._watched:
             for fd in self._watched:
@@ -552,38 +578,38 @@ class Selector:
                 self._epoll.register(fd, select.EPOLLIN)
             self._watched = fds
 
-    def want_room(self, key: Any, wanted: bool) -> None:
+    def set_write_interest(self, key: Any, wanted: bool) -> None:
         """Set whether a socket's handler is also called when the socket is writable."""
-        if wanted != (key in self._roomy):
-            (self._roomy.add if wanted else self._roomy.discard)(key)
+        if wanted != (key in self._wants_write):
+            (self._wants_write.add if wanted else self._wants_write.discard)(key)
             if isinstance(key, int):
-                self._modify(key)
+                self._update_event_mask(key)
             else:
-                self._unsure[key] = None
+                self._to_recheck[key] = None
 
-    def pause(self, fd: int, paused: bool) -> None:
+    def set_paused(self, fd: int, paused: bool) -> None:
         """Set whether input on a descriptor is ignored."""
         if paused != (fd in self._paused):
             self._paused ^= {fd}
-            self._modify(fd)
+            self._update_event_mask(fd)
 
-    def _modify(self, fd: int) -> None:
+    def _update_event_mask(self, fd: int) -> None:
         # A hangup cannot be masked, so use edge triggering to report it only once.
         reading = select.EPOLLET if fd in self._paused else select.EPOLLIN
-        self._epoll.modify(fd, reading | (select.EPOLLOUT if fd in self._roomy else 0))
+        self._epoll.modify(fd, reading | (select.EPOLLOUT if fd in self._wants_write else 0))
 
-    def forget(self, key: Any) -> None:
+    def unregister(self, key: Any) -> None:
         fd = key if isinstance(key, int) else key.getsockopt(zmq.FD)
         self._epoll.unregister(fd)
         self._sockets.pop(fd, None)
-        self._unsure.pop(key, None)
-        self._roomy.discard(key)
+        self._to_recheck.pop(key, None)
+        self._wants_write.discard(key)
         self._paused.discard(fd)
         del self._handlers[key]
 
-    def turn(self, wait_ms: int) -> list[int]:
+    def run_once(self, wait_ms: int) -> list[int]:
         """Wait for events, call the handlers, and return the readable watched descriptors."""
-        ready = [socket for socket in list(self._unsure) if self._is_ready(socket)]
+        ready = [socket for socket in list(self._to_recheck) if self._is_ready(socket)]
         readable: list[int] = []
         for fd, _ in self._epoll.poll(0 if ready else wait_ms / 1_000):
             socket = self._sockets.get(fd)
@@ -597,15 +623,15 @@ class Selector:
             if handler is not None:  # otherwise an earlier handler has closed the socket
                 handler()
                 if not isinstance(key, int) and key in self._handlers:
-                    self._unsure[key] = None
+                    self._to_recheck[key] = None
         return readable
 
     def _is_ready(self, socket: Any) -> bool:
         if isinstance(socket, int):
-            del self._unsure[socket]
+            del self._to_recheck[socket]
             return True
         events = socket.getsockopt(zmq.EVENTS)
-        if events & (zmq.POLLIN | zmq.POLLOUT if socket in self._roomy else zmq.POLLIN):
+        if events & (zmq.POLLIN | zmq.POLLOUT if socket in self._wants_write else zmq.POLLIN):
             return True
-        self._unsure.pop(socket, None)
+        self._to_recheck.pop(socket, None)
         return False

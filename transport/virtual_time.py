@@ -19,33 +19,33 @@ class VirtualTime(ABC):
 
     now = 0
     steps = 0
-    _begun = 0
+    _steps_at_settle = 0
 
     @abstractmethod
-    def _round(self) -> bool:
+    def _run_due_events(self) -> bool:
         """Run the events that are due now, and return whether there were any."""
 
     @abstractmethod
-    def _instants(self) -> Iterable[int]:
+    def _scheduled_times(self) -> Iterable[int]:
         """Return the times at which events are scheduled."""
 
     def settle(self) -> None:
         """Run until no message, completion or alarm is due at the current time."""
-        self._begun = self.steps
-        while self._round():
+        self._steps_at_settle = self.steps
+        while self._run_due_events():
             pass
 
     def count_step(self) -> None:
         """Count one state machine step. Raise `InvariantViolation` (LIVE-1) on a livelock."""
         self.steps += 1
-        if self.steps - self._begun > self.STEPS_MAX:
+        if self.steps - self._steps_at_settle > self.STEPS_MAX:
             raise InvariantViolation(
                 "LIVE-1", f"livelock: {self.STEPS_MAX} steps without time advancing"
             )
 
     def next_ms(self) -> int | None:
         """Return the time of the next future event, or None if none is scheduled."""
-        return min((at for at in self._instants() if at > self.now), default=None)
+        return min((at for at in self._scheduled_times() if at > self.now), default=None)
 
     def advance(self, ms: int) -> None:
         """Advance the clock by `ms`, running each event at its scheduled time."""

@@ -23,12 +23,12 @@ from typing import Any, Final
 from attrs import frozen
 
 from pinfold.backends.base import MetadataStore, StoreForeign, StoreIdentity
-from pinfold.core.directory.state import OWN, Meta, Restored
+from pinfold.core.directory.state import SELF_KEY, Meta, Restored
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import MARKS, META, PURGES, RESTORED, TENANTS, Write
 from pinfold.core.evolve import evolve
 
-AHEAD: Final = 2**18
+CEILING_HEADROOM: Final = 2**18
 """The minimum distance from the current revision to a new ceiling.
 
 The first ceiling of a term is this far ahead. A later one is ahead by the number of revisions that
@@ -36,15 +36,15 @@ the term has used, if that is more. So a long-running term can survive a long di
 restart skips few revisions.
 """
 
-Beside = Callable[[Callable[[], Outcome]], "Future[Outcome]"]
+BackgroundRunner = Callable[[Callable[[], Outcome]], "Future[Outcome]"]
 
 
 @frozen
-class _Writing:
+class _CeilingWrite:
     """A write of a new ceiling to the inner store that is in flight."""
 
     ceiling: int
-    kept: dict[tuple[str, Any], Write]
+    writes: dict[tuple[str, Any], Write]
     outcome: Future[Outcome]
 
 
@@ -59,27 +59,27 @@ class CeilingStore(MetadataStore):
         self,
         inner: MetadataStore,
         *,
-        tell: Callable[[str], object],
-        ahead: int = AHEAD,
-        beside: Beside | None = None,
+        on_error: Callable[[str], object],
+        headroom: int = CEILING_HEADROOM,
+        run_in_background: BackgroundRunner | None = None,
     ) -> None:
         self._inner = inner
-        self._tell = tell
-        self._ahead = ahead
-        self._thread = ThreadPoolExecutor(1, "ceiling")
-        self._beside = beside or self._thread.submit
-        self._claimed = 0
+        self._on_error = on_error
+        self._headroom = headroom
+        self._executor = ThreadPoolExecutor(1, "ceiling")
+        self._run_in_background = run_in_background or self._executor.submit
+        self._last_term = 0
         self._meta = Meta("", 0, 1, 0, 0, 0)
         """The most recently committed meta record."""
-        self._begun = 0
+        self._start_revision = 0
         """The revision at which the current term started."""
         self._ceiling = -1
         """The highest ceiling known to be durable, or -1 before the first commit of a term."""
-        self._next = 0
+        self._renew_at_revision = 0
         """The revision at which to start writing the next ceiling."""
-        self._kept: dict[tuple[str, Any], Write] = {}
+        self._pending_writes: dict[tuple[str, Any], Write] = {}
         """Marks, purges and tenant limits that have not been sent to the inner store yet."""
-        self._writing: _Writing | None = None
+        self._in_flight: _CeilingWrite | None = None
         """The ceiling write in flight, or None.
 
         A write with an unknown outcome stays here, because the inner store must be reopened.
@@ -96,10 +96,10 @@ class CeilingStore(MetadataStore):
         The last term seen is valid only under an exclusive lock, so a store that several
         directories share raises StoreUncertain instead.
         """
-        self._look()
-        if self._inner.shared or self._writing is None or not self._writing.outcome.done():
-            self._claimed = self._inner.term
-        return self._claimed
+        self._poll_ceiling_write()
+        if self._inner.shared or self._in_flight is None or not self._in_flight.outcome.done():
+            self._last_term = self._inner.term
+        return self._last_term
 
     @property
     def tables(self) -> tuple[str, ...]:
@@ -115,83 +115,89 @@ class CeilingStore(MetadataStore):
             if write[0] == META:
                 self._meta = write[2]
             elif write[0] in (MARKS, PURGES, TENANTS):
-                self._kept[write[:2]] = write
-                self._next = 0
-        self._look()
-        while purges := [kept for kept in self._kept if kept[0] != MARKS]:
-            if (outcome := self._settle(self._write())) is not Outcome.DONE:
-                for kept in purges:
-                    self._kept.pop(kept, None)
+                self._pending_writes[write[:2]] = write
+                self._renew_at_revision = 0
+        self._poll_ceiling_write()
+        while urgent_keys := [key for key in self._pending_writes if key[0] != MARKS]:
+            if (
+                outcome := self._await_ceiling_write(self._start_ceiling_write())
+            ) is not Outcome.DONE:
+                for key in urgent_keys:
+                    self._pending_writes.pop(key, None)
                 return outcome
         while self._meta.revision > self._ceiling:
-            if (outcome := self._settle(self._write())) is not Outcome.DONE:
+            if (
+                outcome := self._await_ceiling_write(self._start_ceiling_write())
+            ) is not Outcome.DONE:
                 return outcome
-        if self._meta.revision >= self._next:
-            self._write()
+        if self._meta.revision >= self._renew_at_revision:
+            self._start_ceiling_write()
         return Outcome.DONE
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
         """Yield the persisted records from which the next term starts."""
-        if self._writing is not None:
-            self._settle(self._writing)
+        if self._in_flight is not None:
+            self._await_ceiling_write(self._in_flight)
         for table, key, record in self._inner.scan():
             if table not in (META, MARKS, RESTORED, PURGES, TENANTS):
-                what = (
+                problem = (
                     f"store {self.identity.store_id} has records, which the in-memory metadata "
                     "backend cannot use"
                 )
                 raise StoreForeign(
-                    f"{what}: run `pinfold restore --from-nodes` to set them aside and rebuild"
+                    f"{problem}: run `pinfold restore --from-nodes` to set them aside and rebuild"
                 )
             yield table, key, record
 
     def fence(self, term: int) -> None:
         self._inner.fence(term)
-        self._claimed, self._ceiling = term, -1
+        self._last_term, self._ceiling = term, -1
 
     def close(self) -> None:
-        self._thread.shutdown()
+        self._executor.shutdown()
         self._inner.close()
 
-    def _write(self) -> _Writing:
+    def _start_ceiling_write(self) -> _CeilingWrite:
         """Start writing the next ceiling unless a write is in flight, and return the write."""
-        if self._writing is None:
+        if self._in_flight is None:
             meta = self._meta
             if self._ceiling < 0:
-                self._begun = meta.revision
-            ceiling = meta.revision + max(self._ahead, meta.revision - self._begun)
-            kept, self._kept = self._kept, {}
-            above = (
+                self._start_revision = meta.revision
+            ceiling = meta.revision + max(self._headroom, meta.revision - self._start_revision)
+            pending, self._pending_writes = self._pending_writes, {}
+            writes = (
                 (META, META, evolve(meta, revision=ceiling)),
-                (RESTORED, OWN, Restored(ceiling)),
-                *kept.values(),
+                (RESTORED, SELF_KEY, Restored(ceiling)),
+                *pending.values(),
             )
-            self._writing = _Writing(ceiling, kept, self._beside(lambda: self._inner.commit(above)))
-        return self._writing
+            self._in_flight = _CeilingWrite(
+                ceiling, pending, self._run_in_background(lambda: self._inner.commit(writes))
+            )
+        return self._in_flight
 
-    def _look(self) -> None:
+    def _poll_ceiling_write(self) -> None:
         """Process the result of the ceiling write if it has finished."""
-        if self._writing is not None and self._writing.outcome.done():
-            self._settle(self._writing)
+        if self._in_flight is not None and self._in_flight.outcome.done():
+            self._await_ceiling_write(self._in_flight)
 
-    def _settle(self, writing: _Writing) -> Outcome:
+    def _await_ceiling_write(self, write: _CeilingWrite) -> Outcome:
         """Wait for a ceiling write to finish, and return its outcome.
 
         After a failure, the next attempt starts halfway between the current revision and the
         ceiling.
         """
-        outcome = writing.outcome.result()
+        outcome = write.outcome.result()
         self.failure = self._inner.failure
         if outcome is Outcome.DONE:
-            self._ceiling = writing.ceiling
+            self._ceiling = write.ceiling
         else:
-            self._tell(
+            self._on_error(
                 f"{self.failure}; the current revision range allows "
                 f"{max(0, self._ceiling - self._meta.revision)} more changes"
             )
-            self._kept = writing.kept | self._kept
+            self._pending_writes = write.writes | self._pending_writes
         if outcome is not Outcome.UNKNOWN:
-            self._writing = None
-        news = self._kept and outcome is Outcome.DONE
-        self._next = 0 if news else (self._meta.revision + self._ceiling) // 2
+            self._in_flight = None
+        has_pending = self._pending_writes and outcome is Outcome.DONE
+        self._renew_at_revision = 0 if has_pending else (self._meta.revision + self._ceiling) // 2
         return outcome

@@ -12,16 +12,16 @@ import os
 import time
 from typing import Final
 
-from pinfold.backends.metadata.etcd_client import Etcd, View
+from pinfold.backends.metadata.etcd_client import EtcdClient, EtcdView
 from pinfold.backends.metadata.etcd_journal import CONTROL, TERM
 
 LEADER: Final = b"c/leader"
 STANDBYS: Final = b"c/standby/"
-RENEWALS: Final = 6
+RENEWALS_PER_LEASE: Final = 6
 """The number of times that the leader renews its lease per lease period."""
 
 
-def clock_s() -> float:
+def boot_time_s() -> float:
     """Return monotonic time in seconds, including time during which the host was suspended."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
@@ -32,87 +32,93 @@ class Election:
     One thread calls `step`. Any thread may read the state.
     """
 
-    def __init__(self, etcd: Etcd, name: str, lease_s: float) -> None:
+    def __init__(self, etcd: EtcdClient, name: str, lease_s: float) -> None:
         self.name = name
         self.leading = False
         self.lags_ms: dict[str, int] = {}
         """The replication lag that each live standby reports, by name."""
         self._etcd, self._lease_s = etcd, lease_s
         self._value = f"{round(1_000 * lease_s)} {os.urandom(12).hex()} {name}".encode()
-        self.condition = etcd.equals(LEADER, self._value)
-        self._seen: dict[bytes, tuple[int, float]] = {}
-        self._written_s = float("-inf")
-        self._proof = (0, 0.0)
+        self.condition = etcd.if_equal(LEADER, self._value)
+        self._first_seen: dict[bytes, tuple[int, float]] = {}
+        self._last_write_s = float("-inf")
+        self._valid_lease = (0, 0.0)
 
-    def vouches_for(self, term_revision: int) -> bool:
+    def has_valid_lease(self, term_revision: int) -> bool:
         """Return whether this term's lease is so recent that no standby can have taken over."""
-        revision, until_s = self._proof
-        return revision == term_revision and clock_s() < until_s
+        revision, until_s = self._valid_lease
+        return revision == term_revision and boot_time_s() < until_s
 
     def step(self, *, candidate: bool, lag_ms: int | None = None) -> None:
         """Renew the lease, take over as leader, or resign.
 
         A standby publishes `lag_ms`, unless it is None. Raises StoreError.
         """
-        etcd, timeout_s, own = self._etcd, self._lease_s / 4, STANDBYS + self.name.encode()
+        etcd, timeout_s, standby_key = self._etcd, self._lease_s / 4, STANDBYS + self.name.encode()
         # After an error, the observation of every lease starts over.
-        before, self._seen = self._seen, {}
-        view = etcd.view(CONTROL, timeout_s)
-        now, leader = clock_s(), view[LEADER]
+        previously_seen, self._first_seen = self._first_seen, {}
+        view = etcd.read_view(CONTROL, timeout_s)
+        now, leader = boot_time_s(), view[LEADER]
         seen = {key: (each.mod_revision, now) for key, each in view.items()}
-        seen |= {key: first for key, first in before.items() if first[0] == view[key].mod_revision}
-        dead = [
+        seen |= {
+            key: first
+            for key, first in previously_seen.items()
+            if first[0] == view[key].mod_revision
+        }
+        dead_standbys = [
             key
             for key in view
             if key.startswith(STANDBYS) and now - seen[key][1] > 2 * self._lease_s
         ]
         self.lags_ms = {
-            key[len(STANDBYS) :].decode(): view.number(key)
+            key[len(STANDBYS) :].decode(): view.get_int(key)
             for key in view
             if key.startswith(STANDBYS)
         }
         self.leading = candidate and leader.value == self._value
-        is_vacant = LEADER not in view or now - seen[LEADER][1] >= view.number(LEADER) / 1_000
+        is_vacant = LEADER not in view or now - seen[LEADER][1] >= view.get_int(LEADER) / 1_000
         is_due, unchanged = (
-            now - self._written_s >= self._lease_s / RENEWALS,
-            etcd.unchanged(LEADER, leader.mod_revision),
+            now - self._last_write_s >= self._lease_s / RENEWALS_PER_LEASE,
+            etcd.if_unchanged(LEADER, leader.mod_revision),
         )
         if candidate and (is_vacant or (self.leading and is_due)):
             writes = [
-                etcd.put(LEADER, self._value),
-                *[etcd.delete(key) for key in {own, *dead[:16]}],
+                etcd.make_put(LEADER, self._value),
+                *[etcd.make_delete(key) for key in {standby_key, *dead_standbys[:16]}],
             ]
             self.leading = bool(
-                etcd.txn([self.condition if self.leading else unchanged], writes, timeout_s)
+                etcd.run_transaction(
+                    [self.condition if self.leading else unchanged], writes, timeout_s
+                )
             )
-            self._written_s = now
-            self._proof = (
+            self._last_write_s = now
+            self._valid_lease = (
                 view[TERM].mod_revision,
                 now + self._lease_s / 2 if self.leading else 0.0,
             )
         elif leader.value == self._value and not candidate:
-            self._proof = (0, 0.0)
-            etcd.txn([unchanged], [etcd.delete(LEADER)], timeout_s)
+            self._valid_lease = (0, 0.0)
+            etcd.run_transaction([unchanged], [etcd.make_delete(LEADER)], timeout_s)
         elif is_due and lag_ms is not None:
-            etcd.txn([], [etcd.put(own, b"%d" % lag_ms)], timeout_s)
-            self._written_s = now
-        self._seen = seen
+            etcd.run_transaction([], [etcd.make_put(standby_key, b"%d" % lag_ms)], timeout_s)
+            self._last_write_s = now
+        self._first_seen = seen
 
 
-def is_in_use(etcd: Etcd, lease_s: float) -> bool:
+def is_store_in_use(etcd: EtcdClient, lease_s: float) -> bool:
     """Return whether any directory is running on the store. May watch etcd for up to one lease."""
 
-    def signs(view: View) -> dict[bytes, int]:
+    def heartbeat_revisions(view: EtcdView) -> dict[bytes, int]:
         return {
             key: each.mod_revision
             for key, each in view.items()
             if key.startswith((LEADER, STANDBYS))
         }
 
-    first = etcd.view(CONTROL)
-    until = clock_s() + max(lease_s, first.number(LEADER) / 1_000)
-    while signs(first) and clock_s() < until:
-        time.sleep(lease_s / RENEWALS)
-        if signs(etcd.view(CONTROL)) != signs(first):
+    first_view = etcd.read_view(CONTROL)
+    deadline = boot_time_s() + max(lease_s, first_view.get_int(LEADER) / 1_000)
+    while heartbeat_revisions(first_view) and boot_time_s() < deadline:
+        time.sleep(lease_s / RENEWALS_PER_LEASE)
+        if heartbeat_revisions(etcd.read_view(CONTROL)) != heartbeat_revisions(first_view):
             return True
     return False

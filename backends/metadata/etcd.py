@@ -39,7 +39,7 @@ from pinfold.backends.base import (
 )
 from pinfold.backends.metadata import etcd_journal as journal
 from pinfold.backends.metadata.election import Election
-from pinfold.backends.metadata.etcd_client import Etcd, Operation, View, end_of
+from pinfold.backends.metadata.etcd_client import EtcdClient, EtcdView, Operation, prefix_range_end
 from pinfold.backends.metadata.etcd_journal import CONTROL, FOLD_BYTES, FOLDED, HEAD, ID, TERM
 from pinfold.backends.metadata.records import RecordCodec
 from pinfold.backends.metadata.validation import Schema
@@ -50,12 +50,12 @@ BACKPRESSURE_S: Final = 0.25
 """The longest time that a commit waits when journal folding has fallen behind."""
 
 
-def _stamped(number: int) -> bytes:
+def _encode_with_nonce(number: int) -> bytes:
     """Encode `number` with a random nonce, so that no other request writes the same value."""
     return b"%d %s" % (number, os.urandom(12).hex().encode())
 
 
-def _identity_bytes(identity: StoreIdentity, cluster_id: int) -> bytes:
+def _encode_identity(identity: StoreIdentity, cluster_id: int) -> bytes:
     return json.dumps(
         [STORE_FORMAT, identity.store_id, identity.shard, identity.owner, cluster_id]
     ).encode()
@@ -73,7 +73,7 @@ class EtcdStore(MetadataStore):
 
     def __init__(
         self,
-        etcd: Etcd,
+        etcd: EtcdClient,
         schema: Schema,
         *,
         owner: str | None = None,
@@ -85,36 +85,41 @@ class EtcdStore(MetadataStore):
         versions: int | Mapping[str, int] = 1,
         election: Election | None = None,
         history_s: float = 120,
-        tell: Callable[[str], object] = str,
+        on_error: Callable[[str], object] = str,
     ) -> None:
         self.etcd = etcd
         self._codec = RecordCodec(schema, check=check, versions=versions)
-        self._election, self._history_s, self._tell = election, history_s, tell
-        self._term = self._unfolded = self._applied = 0
+        self._election, self._history_s, self._on_error = election, history_s, on_error
+        self._term = self._unfolded_bytes = self._last_applied = 0
         self._uncertain = False
         self._closed = Event()
         self._replica: dict[str, dict[Any, Any]] | None = None
-        self._folder: Thread | None = None
-        self._compactor = Thread(target=self._compact, name="pinfold-compact", daemon=True)
-        view = etcd.view(CONTROL)
+        self._fold_thread: Thread | None = None
+        self._compact_thread = Thread(
+            target=self._compact_history, name="pinfold-compact", daemon=True
+        )
+        view = etcd.read_view(CONTROL)
         if create and ID not in view and TERM not in view:
-            fresh = _identity_bytes(
+            new_identity = _encode_identity(
                 StoreIdentity(store_id or os.urandom(16).hex(), shard or 0, owner or ""),
                 etcd.cluster_id,
             )
-            etcd.txn([etcd.unchanged(TERM, 0)], [etcd.put(ID, fresh), etcd.put(TERM, b"0")])
-            view = etcd.view(CONTROL)
-        found = self._identity = self._identify(view, copied)
-        if owner not in (None, found.owner) or shard not in (None, found.shard):
+            etcd.run_transaction(
+                [etcd.if_unchanged(TERM, 0)],
+                [etcd.make_put(ID, new_identity), etcd.make_put(TERM, b"0")],
+            )
+            view = etcd.read_view(CONTROL)
+        identity = self._identity = self._read_identity(view, copied)
+        if owner not in (None, identity.owner) or shard not in (None, identity.shard):
             raise StoreForeign(
-                f"the store {etcd.name} belongs to {found.owner!r}, shard {found.shard}; use "
+                f"the store {etcd.name} belongs to {identity.owner!r}, shard {identity.shard}; use "
                 "another etcd.prefix"
             )
         self._id_revision = view[ID].mod_revision
-        self._term_revision = 0 if view.number(TERM) else view[TERM].mod_revision
-        self._head, self._head_revision = view.number(HEAD), view[HEAD].mod_revision
+        self._term_revision = 0 if view.get_int(TERM) else view[TERM].mod_revision
+        self._head, self._head_revision = view.get_int(HEAD), view[HEAD].mod_revision
 
-    def _identify(self, view: View, copied: bool) -> StoreIdentity:
+    def _read_identity(self, view: EtcdView, copied: bool) -> StoreIdentity:
         name = self.etcd.name
         if TERM not in view:
             raise StoreMissing(f"there is no metadata store {name}")
@@ -142,21 +147,21 @@ class EtcdStore(MetadataStore):
 
     @property
     def term(self) -> int:
-        self._check()
+        self._check_usable()
         if (
             self._term
             and self._election is not None
-            and self._election.vouches_for(self._term_revision)
+            and self._election.has_valid_lease(self._term_revision)
         ):
             return self._term
-        return self._view().number(TERM)
+        return self._read_control_keys().get_int(TERM)
 
     @property
     def tables(self) -> tuple[str, ...]:
-        return self._codec.shapes.tables
+        return self._codec.validator.tables
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
-        self._check()
+        self._check_usable()
         codec, etcd = self._codec, self.etcd
         last = {codec.encode_key(table, key): (table, record) for table, key, record in writes}
         changes = [
@@ -165,32 +170,32 @@ class EtcdStore(MetadataStore):
         ]
         if not changes:
             return Outcome.DONE
-        parts = journal.parts(self._head + 1, changes)
+        parts = journal.encode_commit(self._head + 1, changes)
         for count, (key, value) in enumerate(parts, 1):
             guard = [
-                etcd.unchanged(TERM, self._term_revision),
-                etcd.unchanged(HEAD, self._head_revision),
+                etcd.if_unchanged(TERM, self._term_revision),
+                etcd.if_unchanged(HEAD, self._head_revision),
             ]
             try:
-                self._head_revision = self._swap(
-                    guard, HEAD, self._head + (count == len(parts)), etcd.put(key, value)
+                self._head_revision = self._compare_and_swap(
+                    guard, HEAD, self._head + (count == len(parts)), etcd.make_put(key, value)
                 )
             except StoreFenced:
                 raise
             except StoreError as error:
                 self.failure = error
                 return Outcome.UNKNOWN if self._uncertain else Outcome.NOT_DONE
-            self._unfolded += len(value)
+            self._unfolded_bytes += len(value)
         self._head, self.failure = self._head + 1, None
-        self._fold_if_due()
+        self._fold_journal_if_due()
         return Outcome.DONE
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
-        return self._codec.decode(journal.records(self.etcd, self._view()))
+        return self._codec.decode(journal.read_records(self.etcd, self._read_control_keys()))
 
     def fence(self, term: int) -> None:
-        view, etcd = self._view(), self.etcd
-        stored = view.number(TERM)
+        view, etcd = self._read_control_keys(), self.etcd
+        stored = view.get_int(TERM)
         if 0 < term == self._term == stored:
             return
         if term <= stored:
@@ -199,12 +204,15 @@ class EtcdStore(MetadataStore):
                 f"{etcd.name}"
             )
         elected = [] if self._election is None else [self._election.condition]
-        revision = self._swap([etcd.unchanged(TERM, view[TERM].mod_revision), *elected], TERM, term)
-        view = self._view()  # Reread the head, because the previous term could commit until now.
+        revision = self._compare_and_swap(
+            [etcd.if_unchanged(TERM, view[TERM].mod_revision), *elected], TERM, term
+        )
+        # Reread the head, because the previous term could commit until now.
+        view = self._read_control_keys()
         self._term, self._term_revision = term, revision
-        self._head, self._head_revision = view.number(HEAD), view[HEAD].mod_revision
-        if self._compactor.ident is None:
-            self._compactor.start()
+        self._head, self._head_revision = view.get_int(HEAD), view[HEAD].mod_revision
+        if self._compact_thread.ident is None:
+            self._compact_thread.start()
 
     def load(self) -> dict[str, dict[Any, Any]]:
         """Return all records.
@@ -213,7 +221,7 @@ class EtcdStore(MetadataStore):
         """
         if self._replica is not None:
             with suppress(ScanInterrupted):
-                self.follow()
+                self.update_replica()
         replica, self._replica = self._replica, None
         return replica or super().load()
 
@@ -221,73 +229,79 @@ class EtcdStore(MetadataStore):
         self._closed.set()
         self._replica = None
 
-    def follow(self) -> None:
+    def update_replica(self) -> None:
         """Apply new commits to a standby's in-memory replica.
 
         After ScanInterrupted, the next call reads all records again.
         """
-        view, codec, replica = self._view(), self._codec, self._replica
+        view, codec, replica = self._read_control_keys(), self._codec, self._replica
         if replica is None:
             replica = {table: {} for table in self.tables}
-            for table, key, record in codec.decode(journal.records(self.etcd, view)):
+            for table, key, record in codec.decode(journal.read_records(self.etcd, view)):
                 replica[table][key] = record
-            self._replica, self._applied = replica, view.number(HEAD)
-            view = self._view()
+            self._replica, self._last_applied = replica, view.get_int(HEAD)
+            view = self._read_control_keys()
         try:
-            for changes in journal.commits(self.etcd, view, self._applied):
+            for changes in journal.read_commits(self.etcd, view, self._last_applied):
                 for table, key in [
-                    codec.shapes.unkey(key) for key, value in changes if value is None
+                    codec.validator.decode_full_key(key) for key, value in changes if value is None
                 ]:
                     replica[table].pop(key, None)
                 for table, key, record in codec.decode(
                     [(key, value) for key, value in changes if value is not None]
                 ):
                     replica[table][key] = record
-                self._applied += 1
+                self._last_applied += 1
         except ScanInterrupted:
             self._replica = None
             raise
 
-    def retire(self) -> None:
+    def mark_outdated(self) -> None:
         """Mark the store as an outdated copy, so that no directory starts on it."""
-        self.etcd.txn([], [self.etcd.put(ID, _identity_bytes(self._identity, 0))])
+        self.etcd.run_transaction([], [self.etcd.make_put(ID, _encode_identity(self._identity, 0))])
 
-    def _check(self) -> None:
+    def _check_usable(self) -> None:
         if self._closed.is_set():
             raise StoreClosed("this store has been closed")
         if self._uncertain:
             raise StoreUncertain("the outcome of an earlier commit is unknown: reopen the store")
 
-    def _view(self) -> View:
-        self._check()
-        view = self.etcd.view(CONTROL)
+    def _read_control_keys(self) -> EtcdView:
+        self._check_usable()
+        view = self.etcd.read_view(CONTROL)
         if view[ID].mod_revision != self._id_revision:
             raise StoreFenced(f"the store {self.etcd.name} was replaced while it was open")
         return view
 
-    def _swap(self, guard: list[Operation], key: bytes, number: int, *more: Operation) -> int:
+    def _compare_and_swap(
+        self, guard: list[Operation], key: bytes, number: int, *extra_operations: Operation
+    ) -> int:
         """Set `key` under a guard that this write invalidates, and return the new revision.
 
         If etcd rejects the transaction, the key is read back: an earlier attempt may have
         succeeded, and etcd may apply the request that exceeds its quota.
         """
-        etcd, value, unanswered = self.etcd, _stamped(number), self.etcd.unanswered
-        self._uncertain, why_full = True, ""
+        etcd, value, unanswered = (
+            self.etcd,
+            _encode_with_nonce(number),
+            self.etcd.unanswered_requests,
+        )
+        self._uncertain, quota_error = True, ""
         try:
-            revision = etcd.txn(guard, [*more, etcd.put(key, value)])
+            revision = etcd.run_transaction(guard, [*extra_operations, etcd.make_put(key, value)])
         except StoreFull as error:
-            revision, why_full = 0, str(error)
+            revision, quota_error = 0, str(error)
         except StoreUnreachable as error:
             raise StoreUncertain(str(error)) from None
         except StoreError:
             self._uncertain = False
             raise
         if not revision:
-            found = etcd.view(CONTROL)[key]
-            if found.value == value:
-                revision = found.mod_revision
-            elif etcd.unchanged(key, found.mod_revision) not in guard and (
-                etcd.unanswered > unanswered or why_full
+            stored = etcd.read_view(CONTROL)[key]
+            if stored.value == value:
+                revision = stored.mod_revision
+            elif etcd.if_unchanged(key, stored.mod_revision) not in guard and (
+                etcd.unanswered_requests > unanswered or quota_error
             ):
                 raise StoreUncertain(
                     "another directory took over during a commit, whose outcome is unknown"
@@ -295,54 +309,63 @@ class EtcdStore(MetadataStore):
         self._uncertain = False
         if revision:
             return revision
-        if why_full:
-            raise StoreFull(why_full)
+        if quota_error:
+            raise StoreFull(quota_error)
         raise StoreFenced(
             f"another directory has claimed the store {etcd.name}, superseding term {self._term}"
         )
 
-    def _fold_if_due(self) -> None:
-        if self._folder is not None and self._unfolded > 2 * FOLD_BYTES:
-            self._folder.join(BACKPRESSURE_S)
-        if self._unfolded > FOLD_BYTES and (self._folder is None or not self._folder.is_alive()):
-            self._unfolded, self._folder = (
+    def _fold_journal_if_due(self) -> None:
+        if self._fold_thread is not None and self._unfolded_bytes > 2 * FOLD_BYTES:
+            self._fold_thread.join(BACKPRESSURE_S)
+        if self._unfolded_bytes > FOLD_BYTES and (
+            self._fold_thread is None or not self._fold_thread.is_alive()
+        ):
+            self._unfolded_bytes, self._fold_thread = (
                 0,
-                Thread(target=self._fold, name="pinfold-fold", daemon=True),
+                Thread(target=self._fold_journal, name="pinfold-fold", daemon=True),
             )
-            self._folder.start()
+            self._fold_thread.start()
 
-    def _fold(self) -> None:
+    def _fold_journal(self) -> None:
         try:
-            while not self._closed.is_set() and journal.fold(self.etcd, self._term_revision):
+            while not self._closed.is_set() and journal.fold_journal(
+                self.etcd, self._term_revision
+            ):
                 pass
         except StoreError as error:  # the journal keeps these commits for the next attempt
-            self._tell(str(error))
+            self._on_error(str(error))
 
-    def _compact(self) -> None:
-        seen: deque[tuple[float, int]] = deque()
+    def _compact_history(self) -> None:
+        revisions: deque[tuple[float, int]] = deque()
         while not self._closed.wait(self._history_s / 4):
             try:
-                seen.append((time.monotonic(), self.etcd.view(HEAD).revision))
-                if time.monotonic() - seen[0][0] >= self._history_s:
+                revisions.append((time.monotonic(), self.etcd.read_view(HEAD).revision))
+                if time.monotonic() - revisions[0][0] >= self._history_s:
                     with suppress(ScanInterrupted):  # etcd has already compacted this revision
-                        self.etcd.call("Compact", 5.0, revision=seen.popleft()[1])
+                        self.etcd.call_with_retry("Compact", 5.0, revision=revisions.popleft()[1])
             except StoreError as error:
-                self._tell(str(error))
+                self._on_error(str(error))
 
 
-def replace(etcd: Etcd, source: MetadataStore, codec: RecordCodec) -> None:
+def replace_store(etcd: EtcdClient, source: MetadataStore, codec: RecordCodec) -> None:
     """Replace the store in etcd with a copy of `source`, including its identity and term.
 
     The store cannot be opened until the copy is complete.
     """
-    view, term = etcd.view(CONTROL), _stamped(source.term)
+    view, term = etcd.read_view(CONTROL), _encode_with_nonce(source.term)
     wipe = [
-        etcd.delete(prefix, end_of(prefix)) for prefix in (ID, HEAD, FOLDED, b"j/", b"r/", b"x/")
+        etcd.make_delete(prefix, prefix_range_end(prefix))
+        for prefix in (ID, HEAD, FOLDED, b"j/", b"r/", b"x/")
     ]
-    etcd.txn([etcd.unchanged(TERM, view[TERM].mod_revision)], [*wipe, etcd.put(TERM, term)])
-    guard = [etcd.equals(TERM, term), etcd.unchanged(ID, 0)]
+    etcd.run_transaction(
+        [etcd.if_unchanged(TERM, view[TERM].mod_revision)], [*wipe, etcd.make_put(TERM, term)]
+    )
+    guard = [etcd.if_equal(TERM, term), etcd.if_unchanged(ID, 0)]
     keyed = ((codec.encode_key(table, key), table, record) for table, key, record in source.scan())
     journal.write_records(
         etcd, guard, ((key, codec.encode_value(key, table, record)) for key, table, record in keyed)
     )
-    etcd.txn(guard, [etcd.put(ID, _identity_bytes(source.identity, etcd.cluster_id))])
+    etcd.run_transaction(
+        guard, [etcd.make_put(ID, _encode_identity(source.identity, etcd.cluster_id))]
+    )

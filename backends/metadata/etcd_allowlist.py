@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from threading import RLock
 from typing import Final
 
-from pinfold.backends.metadata.etcd_client import Etcd
+from pinfold.backends.metadata.etcd_client import EtcdClient
 
 ALLOWED: Final = b"k/allowed"
 Roles = dict[str, str]
@@ -21,7 +21,7 @@ Roles = dict[str, str]
 class SharedAllowlist:
     """The role of each public key, stored in etcd. `roles` is the result of the last `read`."""
 
-    def __init__(self, etcd: Etcd) -> None:
+    def __init__(self, etcd: EtcdClient) -> None:
         self.roles: Roles = {}
         self.revision = 0
         """The etcd revision of the allowlist, or 0 until one exists."""
@@ -29,8 +29,8 @@ class SharedAllowlist:
 
     def read(self) -> Roles:
         with self._lock:
-            for found in self._etcd.view(ALLOWED, min_mod_revision=self.revision + 1).values():
-                self.roles, self.revision = json.loads(found.value), found.mod_revision
+            for entry in self._etcd.read_view(ALLOWED, min_mod_revision=self.revision + 1).values():
+                self.roles, self.revision = json.loads(entry.value), entry.mod_revision
             return self.roles
 
     def update(self, change: Callable[[Roles], Mapping[str, str]]) -> None:
@@ -38,30 +38,33 @@ class SharedAllowlist:
         etcd = self._etcd
         with self._lock:
             while (wanted := change(self.read())) != self.roles:
-                etcd.txn(
-                    [etcd.unchanged(ALLOWED, self.revision)],
-                    [etcd.put(ALLOWED, json.dumps(wanted).encode())],
+                etcd.run_transaction(
+                    [etcd.if_unchanged(ALLOWED, self.revision)],
+                    [etcd.make_put(ALLOWED, json.dumps(wanted).encode())],
                 )
 
     def merge_file(self, directory: str, file: Roles) -> None:
         """Apply the edits made to the allowlist file of `directory` since the last merge."""
         etcd, key = self._etcd, f"k/file/{directory}/".encode()
-        stored = etcd.view(key)[key]
+        stored = etcd.read_view(key)[key]
 
-        def change(roles: Roles) -> Roles:
+        def apply_file_edits(roles: Roles) -> Roles:
             if not self.revision:
                 return file
             base = json.loads(stored.value) if stored.value else file
             kept = {
-                public: role
-                for public, role in roles.items()
-                if public in file or public not in base
+                public_key: role
+                for public_key, role in roles.items()
+                if public_key in file or public_key not in base
             }
             return kept | {
-                public: role for public, role in file.items() if base.get(public) != role
+                public_key: role
+                for public_key, role in file.items()
+                if base.get(public_key) != role
             }
 
-        self.update(change)
-        etcd.txn(
-            [etcd.unchanged(key, stored.mod_revision)], [etcd.put(key, json.dumps(file).encode())]
+        self.update(apply_file_edits)
+        etcd.run_transaction(
+            [etcd.if_unchanged(key, stored.mod_revision)],
+            [etcd.make_put(key, json.dumps(file).encode())],
         )

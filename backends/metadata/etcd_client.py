@@ -31,8 +31,8 @@ except ImportError:
         "etcd support needs grpcio and protobuf: pip install 'pinfold[etcd]'"
     ) from None
 
-REQUEST_S: Final = 1.0
-PATIENCE_S: Final = 8.0
+REQUEST_TIMEOUT_S: Final = 1.0
+RETRY_PERIOD_S: Final = 8.0
 """How long a request is retried. etcd elects a new leader in 1 to 2 s."""
 PAGE_BYTES: Final = 500_000
 PAGE_KEYS: Final = 4_000
@@ -74,7 +74,7 @@ _SERVICES: Final = {
     "Status": "Maintenance",
     "Authenticate": "Auth",
 }
-_OPTIONS: Final = (
+_CHANNEL_OPTIONS: Final = (
     ("grpc.max_receive_message_length", -1),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 500),
@@ -85,7 +85,7 @@ _OPTIONS: Final = (
 )
 
 
-def _message_classes() -> dict[str, Any]:
+def _build_message_classes() -> dict[str, Any]:
     file = descriptor_pb2.FileDescriptorProto(name="pinfold_etcd.proto")
     for name, fields in _SCHEMA.items():
         message = file.message_type.add(name=name)
@@ -104,23 +104,23 @@ def _message_classes() -> dict[str, Any]:
     return message_factory.GetMessages([file])
 
 
-_CLASSES: Final = _message_classes()
+_MESSAGE_CLASSES: Final = _build_message_classes()
 
 
-def end_of(prefix: bytes) -> bytes:
+def prefix_range_end(prefix: bytes) -> bytes:
     """Return the first key that sorts after all keys that start with `prefix`."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1])
 
 
-def _read(file: str) -> bytes | None:
+def _read_credentials(file: str) -> bytes | None:
     try:
         return Path(file).expanduser().read_bytes() if file else None
     except OSError as error:
         raise StoreDenied(f"cannot read the etcd credentials in {file}: {error.strerror}") from None
 
 
-class Etcd:
+class EtcdClient:
     """A connection to an etcd cluster, for the keys under `prefix`.
 
     `endpoints` are `http://HOST:PORT` or `https://HOST:PORT`. Without a scheme, TLS is enabled if a
@@ -137,23 +137,27 @@ class Etcd:
         key_file: str = "",
         user: str = "",
         password_file: str = "",
-        patience_s: float = PATIENCE_S,
+        retry_period_s: float = RETRY_PERIOD_S,
     ) -> None:
         self.name = f"{prefix} in etcd at {','.join(endpoints)}"
-        self.patience_s = patience_s
-        self.cluster_id = self.unanswered = 0
+        self.retry_period_s = retry_period_s
+        self.cluster_id = self.unanswered_requests = 0
         self._prefix = prefix.encode() + b"/"
         self._login = {
             "name": user,
-            "password": (_read(password_file) or b"").decode("utf-8-sig", "replace").rstrip("\r\n"),
+            "password": (_read_credentials(password_file) or b"")
+            .decode("utf-8-sig", "replace")
+            .rstrip("\r\n"),
         }
         self._token = ""
         self._member = self._revision = 0
-        tls = grpc.ssl_channel_credentials(_read(ca_file), _read(key_file), _read(cert_file))
+        tls = grpc.ssl_channel_credentials(
+            _read_credentials(ca_file), _read_credentials(key_file), _read_credentials(cert_file)
+        )
         self._channels = [
-            grpc.secure_channel(target, tls, _OPTIONS)
+            grpc.secure_channel(target, tls, _CHANNEL_OPTIONS)
             if scheme == "https" or ca_file or cert_file
-            else grpc.insecure_channel(target, _OPTIONS)
+            else grpc.insecure_channel(target, _CHANNEL_OPTIONS)
             for scheme, _, target in (
                 each.lower().rstrip("/").rpartition("://") for each in endpoints
             )
@@ -170,23 +174,23 @@ class Etcd:
         for channel in self._channels:
             channel.close()
 
-    def attempt(self, method: str, timeout_s: float, **fields: Any) -> Message:
+    def call_once(self, method: str, timeout_s: float, **fields: Any) -> Message:
         """Send one request to one etcd member.
 
         After StoreUnreachable, the request may still take effect.
         """
         if self._login["name"] and not self._token and method != "Authenticate":
-            self._token = self.attempt("Authenticate", 3 * timeout_s, **self._login).token
+            self._token = self.call_once("Authenticate", 3 * timeout_s, **self._login).token
         member, token = self._member, self._token
         try:
-            request = _CLASSES[method](**fields).SerializeToString()
+            request = _MESSAGE_CLASSES[method](**fields).SerializeToString()
             reply = self._stubs[method][member](
                 request, timeout=timeout_s, metadata=(("token", token),) if token else None
             )
         except grpc.RpcError as error:
             code, detail = error.code().name, error.details() or ""
         else:
-            return _CLASSES[f"{method}Reply"].FromString(reply)
+            return _MESSAGE_CLASSES[f"{method}Reply"].FromString(reply)
         if "space exceeded" in detail:
             raise StoreFull(
                 "etcd has reached its quota: run `etcdctl defrag` on each member, then `etcdctl "
@@ -211,102 +215,112 @@ class Etcd:
             raise StoreError(f"etcd rejected a request: {detail}")
         else:
             self._member = (member + 1) % len(self._channels)
-        self.unanswered += 1
+        self.unanswered_requests += 1
         raise StoreUnreachable(f"cannot reach {self.name}: {detail}")
 
-    def call(self, method: str, timeout_s: float = REQUEST_S, **fields: Any) -> Message:
+    def call_with_retry(
+        self, method: str, timeout_s: float = REQUEST_TIMEOUT_S, **fields: Any
+    ) -> Message:
         """Send a request, and retry while etcd is unreachable.
 
         For a transaction, any error after an unanswered attempt also raises StoreUnreachable,
         because that attempt may have been applied.
         """
-        until, retried = time.monotonic() + self.patience_s, False
+        deadline, retried = time.monotonic() + self.retry_period_s, False
         while True:
-            begun = time.monotonic()
+            started = time.monotonic()
             try:
-                return self.attempt(method, timeout_s, **fields)
+                return self.call_once(method, timeout_s, **fields)
             except StoreUnreachable:
-                if time.monotonic() >= until:
+                if time.monotonic() >= deadline:
                     raise
             except StoreError as error:
                 if retried and method == "Txn":
                     raise StoreUnreachable(str(error)) from None
                 raise
-            retried, timeout_s = True, timeout_s + (time.monotonic() - begun) / 4
+            retried, timeout_s = True, timeout_s + (time.monotonic() - started) / 4
             time.sleep(0.05)
 
-    def txn(
+    def run_transaction(
         self, conditions: Sequence[Operation], operations: Sequence[Operation], once_s: float = 0
     ) -> int:
         """Run a transaction, and return its revision, or 0 if a condition failed.
 
         A nonzero `once_s` makes a single attempt with that timeout.
         """
-        reply = (self.attempt if once_s else self.call)(
-            "Txn", once_s or REQUEST_S, compare=conditions, success=operations
+        reply = (self.call_once if once_s else self.call_with_retry)(
+            "Txn", once_s or REQUEST_TIMEOUT_S, compare=conditions, success=operations
         )
         return int(reply.header.revision) if reply.succeeded else 0
 
-    def unchanged(self, key: bytes, revision: int) -> Operation:
+    def if_unchanged(self, key: bytes, revision: int) -> Operation:
         """Build the condition that `key` was last modified at `revision` (0: is absent)."""
         return {"target": 2, "key": self._prefix + key, "mod_revision": revision}
 
-    def equals(self, key: bytes, value: bytes) -> Operation:
+    def if_equal(self, key: bytes, value: bytes) -> Operation:
         return {"target": 3, "key": self._prefix + key, "value": value}
 
-    def put(self, key: bytes, value: bytes) -> Operation:
+    def make_put(self, key: bytes, value: bytes) -> Operation:
         return {"put": {"key": self._prefix + key, "value": value}}
 
-    def delete(self, key: bytes, end: bytes = b"") -> Operation:
+    def make_delete(self, key: bytes, end: bytes = b"") -> Operation:
         return {"delete": {"key": self._prefix + key, "range_end": end and self._prefix + end}}
 
-    def view(self, prefix: bytes, once_s: float = 0, **options: int) -> View:
+    def read_view(self, prefix: bytes, once_s: float = 0, **options: int) -> EtcdView:
         """Read the few keys under `prefix` in one linearizable request."""
-        start, seen = self._prefix + prefix, self._revision
-        send = self.attempt if once_s else self.call
-        reply = send("Range", once_s or REQUEST_S, key=start, range_end=end_of(start), **options)
-        if reply.header.revision < seen:
+        start, last_revision = self._prefix + prefix, self._revision
+        send = self.call_once if once_s else self.call_with_retry
+        reply = send(
+            "Range",
+            once_s or REQUEST_TIMEOUT_S,
+            key=start,
+            range_end=prefix_range_end(start),
+            **options,
+        )
+        if reply.header.revision < last_revision:
             raise StoreCopied(
                 f"{self.name} was rolled back; stop all directories and run `pinfold restore`"
             )
         self.cluster_id, self._revision = reply.header.cluster_id, reply.header.revision
-        view = View({each.key[len(self._prefix) :]: each for each in reply.kvs})
+        view = EtcdView({each.key[len(self._prefix) :]: each for each in reply.kvs})
         view.revision = options.get("revision") or reply.header.revision
         return view
 
-    def rows(
+    def read_range(
         self, prefix: bytes, revision: int, start: bytes = b"", limit: int = 4
     ) -> Iterator[tuple[bytes, bytes]]:
         """Yield the keys under `prefix` from `start` on, with their values at `revision`.
 
         Keys are read in pages and yielded in order.
         """
-        own, start = self._prefix, max(prefix, start)
+        root, start = self._prefix, max(prefix, start)
         while True:
-            page = self.call(
+            page = self.call_with_retry(
                 "Range",
                 3.0,
-                key=own + start,
-                range_end=end_of(own + prefix),
+                key=root + start,
+                range_end=prefix_range_end(root + prefix),
                 limit=limit,
                 revision=revision,
             )
             for each in page.kvs:
-                yield each.key[len(own) :], each.value
+                yield each.key[len(root) :], each.value
             if not page.more:
                 return
-            start = page.kvs[-1].key[len(own) :] + b"\0"
+            start = page.kvs[-1].key[len(root) :] + b"\0"
             limit = max(1, min(PAGE_KEYS, 8 * limit, limit * PAGE_BYTES // page.ByteSize()))
             if page.count > SPLIT_KEYS:
                 break
-        left = page.count - len(page.kvs)
+        remaining = page.count - len(page.kvs)
         for byte in range(start[len(prefix)], 256):
-            for row in self.rows(prefix + bytes([byte]), revision, start, limit) if left else ():
-                left -= 1
-                yield row
+            for entry in (
+                self.read_range(prefix + bytes([byte]), revision, start, limit) if remaining else ()
+            ):
+                remaining -= 1
+                yield entry
 
 
-class View(dict[bytes, Message]):
+class EtcdView(dict[bytes, Message]):
     """A snapshot of etcd keys at one revision.
 
     An absent key has an empty `value` and a `mod_revision` of 0.
@@ -315,8 +329,8 @@ class View(dict[bytes, Message]):
     revision = 0
 
     def __missing__(self, key: bytes) -> Message:
-        return _CLASSES["KeyValue"]()
+        return _MESSAGE_CLASSES["KeyValue"]()
 
-    def number(self, key: bytes) -> int:
+    def get_int(self, key: bytes) -> int:
         """Return the integer at the start of the key's value, or 0 if the key is absent."""
         return int(self[key].value.partition(b" ")[0] or 0)

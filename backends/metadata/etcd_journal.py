@@ -22,8 +22,8 @@ from hashlib import sha256
 from typing import Final
 
 from pinfold.backends.base import StoreDamaged, StoreFenced
-from pinfold.backends.metadata.etcd_client import Etcd, Operation, View, end_of
-from pinfold.backends.metadata.records import seal, unseal
+from pinfold.backends.metadata.etcd_client import EtcdClient, EtcdView, Operation, prefix_range_end
+from pinfold.backends.metadata.records import add_checksum, verify_checksum
 from pinfold.packing import Packer
 
 CONTROL: Final = b"c/"
@@ -41,45 +41,47 @@ _CHANGES: Final = Packer(tuple[Change, ...])
 _PART: Final = struct.Struct(">2sQI")
 
 
-def _pieces(data: bytes) -> list[bytes]:
+def _split_into_pieces(data: bytes) -> list[bytes]:
     return [data[start : start + PART_BYTES] for start in range(0, len(data), PART_BYTES)]
 
 
-def _large(key: bytes) -> bytes:
+def _large_record_prefix(key: bytes) -> bytes:
     return b"x/" + sha256(key).digest()
 
 
-def parts(number: int, changes: Iterable[Change]) -> list[tuple[bytes, bytes]]:
+def encode_commit(number: int, changes: Iterable[Change]) -> list[tuple[bytes, bytes]]:
     """Encode commit `number` as journal keys and values, one pair per part.
 
     The first byte of a value is 1 in the last part, and 0 otherwise.
     """
-    pieces = _pieces(seal(b"%d" % number, _CHANGES.encode(tuple(changes))))
+    pieces = _split_into_pieces(add_checksum(b"%d" % number, _CHANGES.encode(tuple(changes))))
     return [
         (_PART.pack(b"j/", number, n), bytes([n == len(pieces)]) + piece)
         for n, piece in enumerate(pieces, 1)
     ]
 
 
-def commits(etcd: Etcd, view: View, after: int) -> Iterator[tuple[Change, ...]]:
+def read_commits(etcd: EtcdClient, view: EtcdView, after: int) -> Iterator[tuple[Change, ...]]:
     """Yield the commits from number `after + 1` up to the head of `view`.
 
     Commits that have already been folded are read from etcd's history.
     """
     views = [view]
-    while views[-1].number(FOLDED) > after:
-        views.append(etcd.view(CONTROL, revision=views[-1][FOLDED].mod_revision - 1))
-    for each in reversed(views):
-        head, pieces = each.number(HEAD), []
+    while views[-1].get_int(FOLDED) > after:
+        views.append(etcd.read_view(CONTROL, revision=views[-1][FOLDED].mod_revision - 1))
+    for snapshot in reversed(views):
+        head, pieces = snapshot.get_int(HEAD), []
         for key, value in (
-            etcd.rows(b"j/", each.revision, _PART.pack(b"j/", after + 1, 0), 16)
+            etcd.read_range(b"j/", snapshot.revision, _PART.pack(b"j/", after + 1, 0), 16)
             if after < head
             else ()
         ):
             # Skip leftover parts of an interrupted commit.
             if _PART.unpack(key)[1] == after + 1 <= head:
                 pieces.append(value[1:])
-                if value[:1] == b"\1" and (body := unseal(b"%d" % (after + 1), b"".join(pieces))):
+                if value[:1] == b"\1" and (
+                    body := verify_checksum(b"%d" % (after + 1), b"".join(pieces))
+                ):
                     after, pieces = after + 1, []
                     yield _CHANGES.decode(body)
         if after < head:
@@ -88,17 +90,22 @@ def commits(etcd: Etcd, view: View, after: int) -> Iterator[tuple[Change, ...]]:
             )
 
 
-def records(etcd: Etcd, view: View) -> Iterator[tuple[bytes, bytes]]:
+def read_records(etcd: EtcdClient, view: EtcdView) -> Iterator[tuple[bytes, bytes]]:
     """Return all encoded records at the revision of `view`, in key order."""
     recent = {
-        key: value for changes in commits(etcd, view, view.number(FOLDED)) for key, value in changes
+        key: value
+        for changes in read_commits(etcd, view, view.get_int(FOLDED))
+        for key, value in changes
     }
     folded = (
         (
             key[2:],
-            value or b"".join(piece for _, piece in etcd.rows(_large(key[2:]), view.revision)),
+            value
+            or b"".join(
+                piece for _, piece in etcd.read_range(_large_record_prefix(key[2:]), view.revision)
+            ),
         )
-        for key, value in etcd.rows(b"r/", view.revision)
+        for key, value in etcd.read_range(b"r/", view.revision)
         if key[2:] not in recent
     )
     return heapq.merge(
@@ -106,60 +113,72 @@ def records(etcd: Etcd, view: View) -> Iterator[tuple[bytes, bytes]]:
     )
 
 
-def write_records(etcd: Etcd, guard: Sequence[Operation], changes: Iterable[Change]) -> None:
+def write_records(etcd: EtcdClient, guard: Sequence[Operation], changes: Iterable[Change]) -> None:
     """Write records under r/, in as many transactions as needed.
 
     Raises StoreFenced if `guard` fails.
     """
-    large = {key[:-1] for key in etcd.view(b"x/", keys_only=True)}
+    large = {key[:-1] for key in etcd.read_view(b"x/", keys_only=True)}
     batch: list[Operation] = []
     size = 0
 
-    def send(operations: list[Operation]) -> None:
-        if not etcd.txn(guard, operations):
+    def commit_batch(operations: list[Operation]) -> None:
+        if not etcd.run_transaction(guard, operations):
             raise StoreFenced(f"another writer has claimed the store {etcd.name}")
 
     for key, value in changes:
-        pieces = _pieces(value) if value and len(value) > PART_BYTES else []
+        pieces = _split_into_pieces(value) if value and len(value) > PART_BYTES else []
         for n, piece in enumerate(pieces):
-            send([etcd.put(_large(key) + bytes([n]), piece)])
-        if large and _large(key) in large:
-            batch.append(etcd.delete(_large(key) + bytes([len(pieces)]), end_of(_large(key))))
+            commit_batch([etcd.make_put(_large_record_prefix(key) + bytes([n]), piece)])
+        if large and _large_record_prefix(key) in large:
+            batch.append(
+                etcd.make_delete(
+                    _large_record_prefix(key) + bytes([len(pieces)]),
+                    prefix_range_end(_large_record_prefix(key)),
+                )
+            )
         batch.append(
-            etcd.delete(b"r/" + key)
+            etcd.make_delete(b"r/" + key)
             if value is None
-            else etcd.put(b"r/" + key, b"" if pieces else value)
+            else etcd.make_put(b"r/" + key, b"" if pieces else value)
         )
         size += len(key) + len(value or b"")
         if len(batch) >= TXN_OPERATIONS or size >= PART_BYTES:
-            send(batch)
+            commit_batch(batch)
             batch, size = [], 0
-    send(batch)
+    commit_batch(batch)
 
 
-def fold(etcd: Etcd, term_revision: int) -> bool:
+def fold_journal(etcd: EtcdClient, term_revision: int) -> bool:
     """Fold the oldest journal commits into r/, and return whether more remain.
 
     A delayed request cannot overwrite a newer record, because each request is conditional on
     c/folded, which every attempt rewrites first.
     """
-    view, in_term = etcd.view(CONTROL), etcd.unchanged(TERM, term_revision)
-    begun = etcd.txn(
-        [in_term, etcd.unchanged(FOLDED, view[FOLDED].mod_revision)],
-        [etcd.put(FOLDED, view[FOLDED].value)],
+    view, in_term = etcd.read_view(CONTROL), etcd.if_unchanged(TERM, term_revision)
+    start_revision = etcd.run_transaction(
+        [in_term, etcd.if_unchanged(FOLDED, view[FOLDED].mod_revision)],
+        [etcd.make_put(FOLDED, view[FOLDED].value)],
     )
-    if not begun:
+    if not start_revision:
         return False
-    number, size, guard = view.number(FOLDED), 0, [in_term, etcd.unchanged(FOLDED, begun)]
+    number, size, guard = (
+        view.get_int(FOLDED),
+        0,
+        [in_term, etcd.if_unchanged(FOLDED, start_revision)],
+    )
     latest: dict[bytes, bytes | None] = {}
-    for changes in commits(etcd, view, number):
+    for changes in read_commits(etcd, view, number):
         latest.update(changes)
         number, size = number + 1, size + sum([len(value or key) for key, value in changes])
         if size >= 4 * FOLD_BYTES:
             break
     write_records(etcd, guard, latest.items())
-    etcd.txn(
+    etcd.run_transaction(
         guard,
-        [etcd.delete(b"j/", _PART.pack(b"j/", number + 1, 0)), etcd.put(FOLDED, b"%d" % number)],
+        [
+            etcd.make_delete(b"j/", _PART.pack(b"j/", number + 1, 0)),
+            etcd.make_put(FOLDED, b"%d" % number),
+        ],
     )
-    return number < view.number(HEAD)
+    return number < view.get_int(HEAD)

@@ -36,21 +36,27 @@ from pinfold.backends.base import (
     StoreIdentity,
 )
 from pinfold.backends.locks import WriterLock
-from pinfold.backends.metadata.lmdb_database import Batch, Database, Overtaken, inspect, peek
+from pinfold.backends.metadata.lmdb_database import (
+    Batch,
+    Database,
+    Overtaken,
+    check_data_file,
+    peek_entry,
+)
 from pinfold.backends.metadata.lmdb_folder import (
     DATA_NAME,
-    expect,
-    from_os_error,
-    identity_bytes,
+    check_identity,
+    decode_identity,
+    encode_identity,
     is_locked,
-    lock,
-    prepare,
-    read_identity,
+    lock_folder,
+    prepare_folder,
     sync_folder,
+    translate_os_error,
 )
-from pinfold.backends.metadata.lmdb_journal import Journal, records
+from pinfold.backends.metadata.lmdb_journal import Journal, overlay_journal
 from pinfold.backends.metadata.lmdb_pages import LMDB_FORMAT
-from pinfold.backends.metadata.records import Migration, RecordCodec, seal, unseal
+from pinfold.backends.metadata.records import Migration, RecordCodec, add_checksum, verify_checksum
 from pinfold.backends.metadata.validation import Schema
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import Write
@@ -115,100 +121,103 @@ class LmdbStore(MetadataStore):
         migrations: Mapping[tuple[str, int], Migration] | None = None,
         journal: bool = False,
     ) -> None:
-        self._journals = journal
+        self._uses_journal = journal
         self._codec = RecordCodec(schema, check=check, versions=versions, migrations=migrations)
         self._path = Path(os.path.realpath(path))
         self._term = 0
-        self._opening_is_due = False
+        self._needs_opening_commit = False
         self._lock: WriterLock | None = None
-        has_data = prepare(self._path, create=create and not readonly)
+        has_data = prepare_folder(self._path, create=create and not readonly)
         try:
             if not readonly:
-                self._lock = lock(self._path)
-            found = self._look(verify=verify) if has_data else None
-            if found is not None:
-                expect(found, self._path, owner=owner, shard=shard)
-            fresh = StoreIdentity(
+                self._lock = lock_folder(self._path)
+            stored_identity = self._read_identity(verify=verify) if has_data else None
+            if stored_identity is not None:
+                check_identity(stored_identity, self._path, owner=owner, shard=shard)
+            new_identity = StoreIdentity(
                 store_id or os.urandom(16).hex(),
                 shard or 0,
                 owner or "",
                 medium=f"lmdb {LMDB_FORMAT}",
             )
-            self._identity = found or fresh
+            self._identity = stored_identity or new_identity
             self._database = Database(
                 self._path, map_bytes=map_bytes, map_bytes_max=map_bytes_max, readonly=readonly
             )
         except BaseException:
             if self._lock is not None:
-                self._lock.forget()
+                self._lock.release_and_remove()
             raise
         try:
             if not readonly:
-                self._begin(new=found is None, copied=copied)
+                self._commit_opening(new=stored_identity is None, copied=copied)
             # Reject a store with an unreadable term now, instead of at its first commit.
             _ = self.term
         except BaseException:
             self.close()
             raise
 
-    def _look(self, *, verify: bool) -> StoreIdentity | None:
+    def _read_identity(self, *, verify: bool) -> StoreIdentity | None:
         """Read the identity of an existing store without writing to it.
 
         Return None if the store's creation was interrupted.
         """
         readonly = self._lock is None
-        alive = readonly and is_locked(self._path)
+        has_writer = readonly and is_locked(self._path)
         # An active writer would change pages during the check, which bypasses LMDB's locking.
-        if not alive:
+        if not has_writer:
             try:
-                inspect(self._path, whole=verify)
+                check_data_file(self._path, all_pages=verify)
             except (StoreDamaged, StoreForeign):
-                alive = readonly and is_locked(self._path)  # a writer may have started meanwhile
-                if not alive:
+                # A writer may have started meanwhile.
+                has_writer = readonly and is_locked(self._path)
+                if not has_writer:
                     raise
-        value, entries = peek(self._path, IDENTITY_KEY, alive=alive)
+        value, entries = peek_entry(self._path, IDENTITY_KEY, has_writer=has_writer)
         if value is not None:
-            return read_identity(unseal(IDENTITY_KEY, value), self._path)
-        if entries == 0 and self._lock is not None and not self._lock.made:
+            return decode_identity(verify_checksum(IDENTITY_KEY, value), self._path)
+        if entries == 0 and self._lock is not None and not self._lock.created_file:
             return None  # only pinfold's lock file shows that this was to become a store
         raise StoreForeign(
             f"{self._path} holds an LMDB database that is not a pinfold store; use another folder"
         )
 
-    def _begin(self, *, new: bool, copied: bool) -> None:
+    def _commit_opening(self, *, new: bool, copied: bool) -> None:
         """Make the durable commit that every opening for writing starts with.
 
         An earlier writer may not have known whether its last commit was durable. This commit makes
         all visible data durable before the directory acts on it. On a full disk, an existing store
         opens for reading, and `fence` makes this commit later.
         """
-        file = self._file()
+        inode = self._read_inode()
         if self.is_copy and not copied:
-            what = f"the store in {self._path} is a copy and may be out of date"
-            raise StoreCopied(f"{what}; run `pinfold restore` before using it")
-        opens = unseal(OPENS_KEY, self._database.get(OPENS_KEY) or b"") or b"0"
+            problem = f"the store in {self._path} is a copy and may be out of date"
+            raise StoreCopied(f"{problem}; run `pinfold restore` before using it")
+        opens = verify_checksum(OPENS_KEY, self._database.get(OPENS_KEY) or b"") or b"0"
         batch: dict[bytes, bytes | None] = {
-            OPENS_KEY: seal(OPENS_KEY, b"%d" % (int(opens) + 1)),
-            FILE_KEY: seal(FILE_KEY, file),
+            OPENS_KEY: add_checksum(OPENS_KEY, b"%d" % (int(opens) + 1)),
+            FILE_KEY: add_checksum(FILE_KEY, inode),
         }
         if new:
-            batch[IDENTITY_KEY] = seal(IDENTITY_KEY, identity_bytes(self._identity))
-            batch[TERM_KEY] = _sealed_term(0)
-        stamp = seal(VERSIONS_KEY, self._codec.stamp)
+            batch[IDENTITY_KEY] = add_checksum(IDENTITY_KEY, encode_identity(self._identity))
+            batch[TERM_KEY] = _encode_term(0)
+        stamp = add_checksum(VERSIONS_KEY, self._codec.version_stamp)
         # Migrate in one transaction, so that a crash leaves all records old or all new.
         if self._database.get(VERSIONS_KEY) != stamp:
             batch[VERSIONS_KEY] = stamp
-            batch = dict(Journal(self._database).folding(batch))
-            batch.update(self._codec.migrated(self._rows()))
+            batch = dict(Journal(self._database).make_fold_transaction(batch))
+            batch.update(self._codec.migrated(self._scan_entries()))
         outcome, failure = self._database.write(batch)
-        self._opening_is_due, self.failure = outcome is not Outcome.DONE, failure
-        if self._opening_is_due and (new or not isinstance(failure, StoreFull) or not self.term):
+        self._needs_opening_commit, self.failure = outcome is not Outcome.DONE, failure
+        if self._needs_opening_commit and (
+            new or not isinstance(failure, StoreFull) or not self.term
+        ):
             raise failure or StoreError(f"cannot write to the store in {self._path}")
         self._journal = Journal(self._database)
         if new:
             sync_folder(self._path)
 
-    def _file(self) -> bytes:
+    def _read_inode(self) -> bytes:
         return b"%d" % (self._path / DATA_NAME).stat().st_ino
 
     @property
@@ -217,45 +226,47 @@ class LmdbStore(MetadataStore):
 
     @property
     def term(self) -> int:
-        body = unseal(TERM_KEY, self._database.get(TERM_KEY) or b"")
+        body = verify_checksum(TERM_KEY, self._database.get(TERM_KEY) or b"")
         if body is None or not body.isdigit():
             raise StoreDamaged(f"the store in {self._path} is damaged: its term cannot be read")
         return int(body)
 
     @property
     def tables(self) -> tuple[str, ...]:
-        return self._codec.shapes.tables
+        return self._codec.validator.tables
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
         self._database.check(writing=True)
-        batch = self._encode(writes)
+        batch = self._encode_writes(writes)
         if not batch:
             return Outcome.DONE
         outcome = Outcome.NOT_DONE
         for transaction in (
-            self._journal.transactions(batch) if self._journals else [self._journal.folding(batch)]
+            self._journal.candidate_transactions(batch)
+            if self._uses_journal
+            else [self._journal.make_fold_transaction(batch)]
         ):
             try:
                 outcome, self.failure = self._database.write(
-                    transaction, (TERM_KEY, _sealed_term(self._term))
+                    transaction, (TERM_KEY, _encode_term(self._term))
                 )
             except Overtaken:
-                theirs = f"term {self.term} has claimed the store in {self._path}"
-                raise StoreFenced(f"{theirs}; this handle has term {self._term}") from None
+                problem = f"term {self.term} has claimed the store in {self._path}"
+                raise StoreFenced(f"{problem}; this handle has term {self._term}") from None
             if outcome is Outcome.DONE:
-                self._journal.committed(batch, transaction)
+                self._journal.on_committed(batch, transaction)
             if outcome is not Outcome.NOT_DONE:
                 break
         return outcome
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
         self._database.check()
-        return self._codec.decode(self._rows())
+        return self._codec.decode(self._scan_entries())
 
     def fence(self, term: int) -> None:
         self._database.check(writing=True)
-        if self._opening_is_due:
-            self._begin(new=False, copied=True)
+        if self._needs_opening_commit:
+            self._commit_opening(new=False, copied=True)
             if self.failure is not None:
                 raise self.failure
         stored = self.term
@@ -269,7 +280,7 @@ class LmdbStore(MetadataStore):
             raise refusal
         try:
             outcome, self.failure = self._database.write(
-                {TERM_KEY: _sealed_term(term)}, (TERM_KEY, _sealed_term(stored))
+                {TERM_KEY: _encode_term(term)}, (TERM_KEY, _encode_term(stored))
             )
         except Overtaken:
             raise refusal from None
@@ -282,13 +293,16 @@ class LmdbStore(MetadataStore):
     def close(self) -> None:
         self._database.close()
         if self._lock is not None:
-            self._lock.let_go()
+            self._lock.release()
             self._lock = None
 
     @property
     def is_copy(self) -> bool:
         """Whether the data file is a copy, whose original may have newer state."""
-        return unseal(FILE_KEY, self._database.get(FILE_KEY) or b"") not in (None, self._file())
+        return verify_checksum(FILE_KEY, self._database.get(FILE_KEY) or b"") not in (
+            None,
+            self._read_inode(),
+        )
 
     def backup(self, path: str | os.PathLike[str]) -> None:
         """Write a consistent copy of the store to the new folder `path`, while commits continue.
@@ -303,34 +317,34 @@ class LmdbStore(MetadataStore):
             raise StoreForeign(f"{target} already exists; choose a new path for the backup")
         for attempt in range(1, LOAD_TRIES + 1):
             try:
-                self._backup(target)
+                self._write_backup(target)
             except ScanInterrupted:
                 if attempt == LOAD_TRIES:
                     raise
             except OSError as error:
-                raise from_os_error(error, target, "write") from error
+                raise translate_os_error(error, target, "write") from error
             else:
                 return
 
-    def _backup(self, target: Path) -> None:
+    def _write_backup(self, target: Path) -> None:
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = Path(tempfile.mkdtemp(prefix=f".{target.name}.", dir=target.parent))
         try:
             # Mark the backup explicitly, because `cp` over the original would keep the original's
             # inode.
-            marked = {FILE_KEY: seal(FILE_KEY, b"backup")}
+            marked = {FILE_KEY: add_checksum(FILE_KEY, b"backup")}
             self._database.copy_to(
-                partial, lambda key, value: unseal(key, value) is not None, marked
+                partial, lambda key, value: verify_checksum(key, value) is not None, marked
             )
             partial.rename(target)
             sync_folder(target.parent)
         finally:
             shutil.rmtree(partial, ignore_errors=True)
 
-    def _rows(self) -> Iterator[tuple[bytes, bytes]]:
-        return records(chain.from_iterable(self._database.batches()))
+    def _scan_entries(self) -> Iterator[tuple[bytes, bytes]]:
+        return overlay_journal(chain.from_iterable(self._database.batches()))
 
-    def _encode(self, writes: Sequence[Write]) -> Batch:
+    def _encode_writes(self, writes: Sequence[Write]) -> Batch:
         """Encode the last write to each key as a batch."""
         codec = self._codec
         last: dict[bytes, tuple[str, Any]] = {
@@ -342,5 +356,5 @@ class LmdbStore(MetadataStore):
         }
 
 
-def _sealed_term(term: int) -> bytes:
-    return seal(TERM_KEY, b"%d" % term)
+def _encode_term(term: int) -> bytes:
+    return add_checksum(TERM_KEY, b"%d" % term)

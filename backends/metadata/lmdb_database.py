@@ -33,16 +33,16 @@ from pinfold.backends.base import (
 )
 from pinfold.backends.metadata.lmdb_folder import (
     DATA_NAME,
-    DENIED,
-    NO_ROOM,
+    DENIED_ERRNOS,
+    NO_SPACE_ERRNOS,
     READERS_NAME,
     free_bytes,
-    from_os_error,
-    is_as_closed,
-    note_closed,
+    is_unchanged_since_close,
+    record_clean_close,
     sync_folder,
+    translate_os_error,
 )
-from pinfold.backends.metadata.lmdb_pages import check_length, read_header
+from pinfold.backends.metadata.lmdb_pages import check_file_length, read_meta_pages
 from pinfold.core.driver import Outcome
 
 try:
@@ -53,28 +53,28 @@ except ImportError:
         "the LMDB store needs py-lmdb 3.0 or newer: pip install 'pinfold[server]'"
     ) from None
 
-SCAN_ROWS: Final = 256
+SCAN_ENTRIES: Final = 256
 SCAN_BYTES: Final = 1024 * 1024
 """A snapshot is read in batches of about `SCAN_ENTRIES` entries or `SCAN_BYTES` bytes of values."""
-ROOM_BYTES: Final = 1024 * 1024
+FREE_BYTES_MIN: Final = 1024 * 1024
 """A failed write counts as a full disk if fewer bytes than this would remain free.
 
 The error code cannot tell, because a short write has none of its own.
 """
 
-READERS_BYTES: Final = 8_192
+READER_TABLE_BYTES: Final = 8_192
 """The free space required to create LMDB's reader table.
 
 LMDB maps the table without allocating it, so creating it on a full disk causes SIGBUS.
 """
 
-CLEARED_EVERY: Final = 1_024
+READER_CHECK_COMMITS: Final = 1_024
 """The number of commits between checks for dead readers.
 
 The pages of a dead reader's snapshot are never reused, so the file would keep growing.
 """
 
-LIBRARY: Final = 0
+LIB_VERSION: Final = 0
 """py-lmdb's `lib_version` for LMDB file format 0.9.
 
 It applies to new files. Existing files keep their own format.
@@ -92,15 +92,15 @@ class Overtaken(Exception):
         self.found = found
 
 
-def inspect(folder: Path, *, whole: bool) -> None:
+def check_data_file(folder: Path, *, all_pages: bool) -> None:
     """Validate the data file before LMDB opens it.
 
     With `all_pages`, check every page, unless the file is unchanged since a clean close. Raises
     StoreForeign, StoreVersion or StoreDamaged.
     """
     data = folder / DATA_NAME
-    header = read_header(data)
-    if not whole or is_as_closed(folder):
+    header = read_meta_pages(data)
+    if not all_pages or is_unchanged_since_close(folder):
         return
     verify: Callable[[str], list[str]] = lmdb.verify.verify
     try:
@@ -113,10 +113,10 @@ def inspect(folder: Path, *, whole: bool) -> None:
         raise StoreDamaged(
             f"the store in {folder} is damaged: {problems[0]} ({len(problems)} problems in total)"
         )
-    check_length(data, header)
+    check_file_length(data, header)
 
 
-def peek(folder: Path, key: bytes, *, alive: bool) -> tuple[bytes | None, int]:
+def peek_entry(folder: Path, key: bytes, *, has_writer: bool) -> tuple[bytes | None, int]:
     """Return the value of `key` (None if absent) and the number of entries, without writing.
 
     With `has_writer`, take part in LMDB's locking. Otherwise not even a lock file is created.
@@ -124,43 +124,43 @@ def peek(folder: Path, key: bytes, *, alive: bool) -> tuple[bytes | None, int]:
     try:
         with (
             lmdb.open(
-                str(folder), readonly=True, lock=alive, create=False, lib_version=LIBRARY
+                str(folder), readonly=True, lock=has_writer, create=False, lib_version=LIB_VERSION
             ) as env,
             env.begin() as reader,
         ):
             return reader.get(key), reader.stat()["entries"]
     except (lmdb.Error, OSError) as error:
-        raise translated(error, folder, "read") from error
+        raise translate_error(error, folder, "read") from error
 
 
-def translated(error: Exception, folder: Path, doing: str, size: int = 0) -> StoreError:
+def translate_error(error: Exception, folder: Path, action: str, size: int = 0) -> StoreError:
     """Translate an LMDB or OS error into a `StoreError`.
 
     `size` is the number of bytes that the failed operation tried to write.
     """
     if isinstance(error, OSError):
-        return from_os_error(error, folder, doing)
-    what = f"cannot {doing} the store in {folder}: {error}"
+        return translate_os_error(error, folder, action)
+    message = f"cannot {action} the store in {folder}: {error}"
     code = getattr(error, "code", 0)
     if "already open in this process" in str(error):
         return StoreBusy(
             f"the store in {folder} is already open in this process; reuse that handle"
         )
     if isinstance(error, lmdb.VersionMismatchError):
-        return StoreVersion(what)
+        return StoreVersion(message)
     if isinstance(error, lmdb.InvalidError):
-        return StoreForeign(what)
+        return StoreForeign(message)
     if isinstance(error, lmdb.CorruptedError | lmdb.PageNotFoundError | lmdb.PanicError):
-        return StoreDamaged(what)
-    if code in DENIED or isinstance(error, lmdb.ReadonlyError):
-        return StoreDenied(what)
+        return StoreDamaged(message)
+    if code in DENIED_ERRNOS or isinstance(error, lmdb.ReadonlyError):
+        return StoreDenied(message)
     if (
-        code in NO_ROOM
+        code in NO_SPACE_ERRNOS
         or isinstance(error, lmdb.MapFullError)
-        or free_bytes(folder) < size + ROOM_BYTES
+        or free_bytes(folder) < size + FREE_BYTES_MIN
     ):
-        return StoreFull(f"the disk is full: {what}")
-    return StoreError(what)
+        return StoreFull(f"the disk is full: {message}")
+    return StoreError(message)
 
 
 class _Reader:
@@ -168,9 +168,9 @@ class _Reader:
 
     def __init__(self, transaction: Any) -> None:
         self.transaction = transaction
-        self.rows = transaction.cursor().iternext()
+        self.entries = transaction.cursor().iternext()
         self.count = 0
-        self.cut = False
+        self.interrupted = False
 
 
 class Database:
@@ -188,13 +188,13 @@ class Database:
         self._readers: list[_Reader] = []
         # Reentrant, because the garbage collector may close an abandoned scan in the middle of a
         # commit.
-        self._gate = threading.RLock()
+        self._lock = threading.RLock()
         self._env: Any = None
         try:
             if (
                 not (folder / READERS_NAME).exists()
                 and not readonly
-                and free_bytes(folder) < READERS_BYTES
+                and free_bytes(folder) < READER_TABLE_BYTES
             ):
                 raise StoreFull(f"the disk is full: cannot create {folder / READERS_NAME}")
             self._env = lmdb.open(
@@ -204,13 +204,13 @@ class Database:
                 create=not readonly,
                 writemap=False,  # with a writable map, a full disk kills the process (C92)
                 mode=0o640,
-                lib_version=LIBRARY,
+                lib_version=LIB_VERSION,
             )
             # Clear the slots of dead readers, which would prevent the reuse of old pages.
             self._env.reader_check()
         except (lmdb.Error, OSError) as error:
             self.close()
-            raise translated(error, folder, "open") from error
+            raise translate_error(error, folder, "open") from error
 
     @property
     def map_bytes(self) -> int:
@@ -243,23 +243,23 @@ class Database:
         """
         if os.getpid() != self._pid:
             return
-        with self._gate:
-            self._end_readers()
+        with self._lock:
+            self._abort_readers()
             env, self._env = self._env, None
             if env is not None:
                 env.close()
                 if not self._readonly and not self._uncertain:
-                    note_closed(self.folder)
+                    record_clean_close(self.folder)
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None. Does not block while another thread commits."""
         self.check()
         try:
-            with self._begin() as transaction:
+            with self._begin_read_transaction() as transaction:
                 value: bytes | None = transaction.get(key)
                 return value
         except lmdb.Error as error:
-            raise translated(error, self.folder, "read") from error
+            raise translate_error(error, self.folder, "read") from error
 
     def write(
         self, batch: Batch, only_if: tuple[bytes, bytes] | None = None
@@ -269,25 +269,25 @@ class Database:
         DONE means durable. `only_if` is a key and the value that it must have in the same
         transaction. Raises Overtaken, StoreClosed or StoreUncertain.
         """
-        with self._gate:
+        with self._lock:
             self.check(writing=True)
             while True:
                 try:
-                    return self._write(batch, only_if)
+                    return self._write_transaction(batch, only_if)
                 except lmdb.MapResizedError:
                     self._env.set_mapsize(0)  # adopt the map size that another process set (C88)
                 except lmdb.MapFullError:
-                    if not self._grow():
+                    if not self._grow_map():
                         limit = f"{self.map_bytes} bytes (limit {self._map_bytes_max})"
                         return Outcome.NOT_DONE, StoreFull(
                             f"the map of the store in {self.folder} cannot grow from {limit}"
                         )
 
-    def _write(
+    def _write_transaction(
         self, batch: Batch, only_if: tuple[bytes, bytes] | None
     ) -> tuple[Outcome, StoreError | None]:
-        before = self._env.info()["last_txnid"]
-        if before % CLEARED_EVERY == 0:
+        last_txn_id = self._env.info()["last_txnid"]
+        if last_txn_id % READER_CHECK_COMMITS == 0:
             self._env.reader_check()
         try:
             transaction = self._env.begin(write=True)
@@ -306,16 +306,20 @@ class Database:
         except (lmdb.MapFullError, lmdb.MapResizedError):
             raise
         except lmdb.Error as error:
-            return Outcome.NOT_DONE, translated(error, self.folder, "write to")
+            return Outcome.NOT_DONE, translate_error(error, self.folder, "write to")
         try:
             transaction.commit()
         except lmdb.MapFullError:
             raise
         except lmdb.Error as error:
-            return self._judge(error, before, sum(len(value or b"") for value in batch.values()))
+            return self._classify_failed_commit(
+                error, last_txn_id, sum(len(value or b"") for value in batch.values())
+            )
         return Outcome.DONE, None
 
-    def _judge(self, error: Exception, before: int, size: int) -> tuple[Outcome, StoreError]:
+    def _classify_failed_commit(
+        self, error: Exception, last_txn_id: int, size: int
+    ) -> tuple[Outcome, StoreError]:
         """Decide whether a failed commit is NOT_DONE or UNKNOWN.
 
         LMDB writes the data pages, syncs them, and only then writes the meta page that commits
@@ -324,17 +328,17 @@ class Database:
         transactions, which distinguishes the two cases. The error code does not, because a full
         disk may cause a short write (EIO).
         """
-        failure = translated(error, self.folder, "write to", size)
+        failure = translate_error(error, self.folder, "write to", size)
         try:
             self._env.begin(write=True).abort()
-            if self._env.info()["last_txnid"] == before:
+            if self._env.info()["last_txnid"] == last_txn_id:
                 return Outcome.NOT_DONE, failure
         except lmdb.Error:
             pass  # LMDB rejects new transactions, so the meta page write failed
         self._uncertain = True
         return Outcome.UNKNOWN, StoreUncertain(f"the last commit may not be durable: {failure}")
 
-    def _grow(self) -> bool:
+    def _grow_map(self) -> bool:
         """Double the memory map, or return False if it is at its limit.
 
         No write transaction may be open. Open snapshots are ended, because the map moves.
@@ -343,8 +347,8 @@ class Database:
         if size >= self._map_bytes_max:
             return False
         for reader in self._readers:
-            reader.cut = True
-        self._end_readers()
+            reader.interrupted = True
+        self._abort_readers()
         try:
             self._env.reader_check()
             self._env.set_mapsize(min(2 * size, self._map_bytes_max))
@@ -358,56 +362,56 @@ class Database:
         Commits can proceed between lists. Raises ScanInterrupted if the map had to grow, or
         StoreDamaged if entries are missing.
         """
-        with self._gate:
-            reader = self._begin_reading()
+        with self._lock:
+            reader = self._open_snapshot()
         try:
             while True:
-                with self._gate:
+                with self._lock:
                     self.check()
-                    if reader.cut:
+                    if reader.interrupted:
                         raise ScanInterrupted(
                             f"the store in {self.folder} was resized during this scan; restart "
                             "the scan"
                         )
-                    batch = self._next_batch(reader)
+                    batch = self._read_next_batch(reader)
                 if not batch:
                     return
                 yield batch
         except lmdb.Error as error:
-            raise translated(error, self.folder, "read") from error
+            raise translate_error(error, self.folder, "read") from error
         finally:
             if os.getpid() == self._pid:
-                with self._gate:
+                with self._lock:
                     if reader in self._readers:
                         self._readers.remove(reader)
                         reader.transaction.abort()
 
-    def _begin_reading(self) -> _Reader:
+    def _open_snapshot(self) -> _Reader:
         self.check()
         used = self._env.info()["last_pgno"] * self._env.stat()["psize"]
         if not self._readonly and not self._readers and 2 * used > self.map_bytes:
-            self._grow()  # grow now, so that growth is unlikely to interrupt the snapshot
-        reader = _Reader(self._begin())
+            self._grow_map()  # grow now, so that growth is unlikely to interrupt the snapshot
+        reader = _Reader(self._begin_read_transaction())
         self._readers.append(reader)
         return reader
 
-    def _begin(self) -> Any:
+    def _begin_read_transaction(self) -> Any:
         try:
             return self._env.begin()
         except lmdb.MapResizedError:
             for reader in self._readers:
-                reader.cut = True
-            self._end_readers()
+                reader.interrupted = True
+            self._abort_readers()
             self._env.set_mapsize(0)
             return self._env.begin()
 
-    def _next_batch(self, reader: _Reader) -> list[tuple[bytes, bytes]]:
+    def _read_next_batch(self, reader: _Reader) -> list[tuple[bytes, bytes]]:
         batch: list[tuple[bytes, bytes]] = []
         size = 0
-        for row in reader.rows:
-            batch.append(row)
-            size += len(row[1])
-            if len(batch) >= SCAN_ROWS or size >= SCAN_BYTES:
+        for entry in reader.entries:
+            batch.append(entry)
+            size += len(entry[1])
+            if len(batch) >= SCAN_ENTRIES or size >= SCAN_BYTES:
                 break
         reader.count += len(batch)
         if not batch and reader.count != reader.transaction.stat()["entries"]:
@@ -417,7 +421,7 @@ class Database:
             )
         return batch
 
-    def _end_readers(self) -> None:
+    def _abort_readers(self) -> None:
         for reader in self._readers:
             reader.transaction.abort()
         self._readers.clear()
@@ -435,7 +439,11 @@ class Database:
         """
         try:
             with lmdb.open(
-                str(folder), map_size=self.map_bytes, mode=0o640, sync=False, lib_version=LIBRARY
+                str(folder),
+                map_size=self.map_bytes,
+                mode=0o640,
+                sync=False,
+                lib_version=LIB_VERSION,
             ) as env:
                 for batch in self.batches():
                     with env.begin(write=True) as transaction:
@@ -450,4 +458,4 @@ class Database:
             (folder / READERS_NAME).unlink(missing_ok=True)
             sync_folder(folder)
         except (lmdb.Error, OSError) as error:
-            raise translated(error, folder, "write to") from error
+            raise translate_error(error, folder, "write to") from error

@@ -37,7 +37,7 @@ LOCK_NAME: Final = "pinfold.lock"
 DATA_NAME: Final = "data.mdb"
 READERS_NAME: Final = "lock.mdb"
 CLOSED_NAME: Final = "closed"
-OURS: Final = frozenset((LOCK_NAME, DATA_NAME, READERS_NAME, CLOSED_NAME, "lost+found"))
+ALLOWED_NAMES: Final = frozenset((LOCK_NAME, DATA_NAME, READERS_NAME, CLOSED_NAME, "lost+found"))
 """Names that may already exist in the folder of a new store.
 
 These are the store's own files, left by an interrupted creation, and an empty disk's lost+found.
@@ -49,25 +49,25 @@ RESTORE_PREFIXES: Final = (".restoring", "before-")
 CLOSED_BYTES_MAX: Final = 2**31
 """A larger data file gets no clean-close marker, because hashing it takes seconds."""
 
-NO_ROOM: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
-DENIED: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
+NO_SPACE_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
+DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
 
 
-def from_os_error(error: OSError, path: Path, doing: str) -> StoreError:
+def translate_os_error(error: OSError, path: Path, action: str) -> StoreError:
     """Translate an OS error during `action` on `path` into a `StoreError`."""
-    what = f"cannot {doing} {path}: {error.strerror}"
-    if error.errno in NO_ROOM:
-        return StoreFull(f"the disk is full: {what}")
-    if error.errno in DENIED:
-        return StoreDenied(what)
+    message = f"cannot {action} {path}: {error.strerror}"
+    if error.errno in NO_SPACE_ERRNOS:
+        return StoreFull(f"the disk is full: {message}")
+    if error.errno in DENIED_ERRNOS:
+        return StoreDenied(message)
     if error.errno in (errno.ENOTDIR, errno.EEXIST):
-        return StoreForeign(what)
+        return StoreForeign(message)
     if error.errno == errno.ENOENT:
-        return StoreMissing(what)
-    return StoreError(what)
+        return StoreMissing(message)
+    return StoreError(message)
 
 
-def lock(folder: Path) -> WriterLock:
+def lock_folder(folder: Path) -> WriterLock:
     """Acquire the folder's writer lock without waiting.
 
     Raises StoreBusy (with the holder's process ID), StoreDenied or StoreFull.
@@ -76,12 +76,12 @@ def lock(folder: Path) -> WriterLock:
     try:
         return WriterLock(path, 0o640)
     except LockHeld as held:
-        whose = "this process" if str(held) == str(os.getpid()) else f"process {held}"
+        holder = "this process" if str(held) == str(os.getpid()) else f"process {held}"
         raise StoreBusy(
-            f"the store in {folder} is open for writing in {whose}; only one writer is allowed"
+            f"the store in {folder} is open for writing in {holder}; only one writer is allowed"
         ) from None
     except OSError as error:
-        raise from_os_error(error, path, "lock") from error
+        raise translate_os_error(error, path, "lock") from error
 
 
 def is_locked(folder: Path) -> bool:
@@ -90,32 +90,36 @@ def is_locked(folder: Path) -> bool:
     try:
         return WriterLock.is_held(path)
     except OSError as error:
-        raise from_os_error(error, path, "open") from error
+        raise translate_os_error(error, path, "open") from error
 
 
-def prepare(folder: Path, *, create: bool) -> bool:
+def prepare_folder(folder: Path, *, create: bool) -> bool:
     """Ensure that `folder` holds a store or can hold a new one, and return whether it has data.
 
     Creates nothing but the folder itself. Raises StoreMissing, StoreForeign, StoreDenied or
     StoreFull.
     """
     try:
-        if not _mode(folder):
+        if not _file_mode(folder):
             if not create:
                 raise StoreMissing(f"there is no store in {folder}")
             folder.mkdir(mode=0o750, parents=True)
             sync_folder(folder.parent)
-        if not stat.S_ISDIR(_mode(folder)):
+        if not stat.S_ISDIR(_file_mode(folder)):
             raise StoreForeign(f"{folder} is not a folder, so it holds no store")
         names = sorted(os.listdir(folder))
         data = folder / DATA_NAME
-        if _mode(data) and not stat.S_ISREG(_mode(data)):
+        if _file_mode(data) and not stat.S_ISREG(_file_mode(data)):
             raise StoreForeign(f"{data} is not a file, so {folder} holds no store")
-        if _mode(data) and data.stat().st_size > 0:
+        if _file_mode(data) and data.stat().st_size > 0:
             return True
     except OSError as error:
-        raise from_os_error(error, folder, "use") from error
-    foreign = [name for name in names if name not in OURS and not name.startswith(RESTORE_PREFIXES)]
+        raise translate_os_error(error, folder, "use") from error
+    foreign = [
+        name
+        for name in names
+        if name not in ALLOWED_NAMES and not name.startswith(RESTORE_PREFIXES)
+    ]
     if foreign:
         shown = ", ".join(foreign[:3]) + (", ..." if len(foreign) > 3 else "")
         raise StoreForeign(
@@ -126,7 +130,7 @@ def prepare(folder: Path, *, create: bool) -> bool:
     return False
 
 
-def _mode(path: Path) -> int:
+def _file_mode(path: Path) -> int:
     """Return the file mode of `path`, or 0 if it does not exist.
 
     `Path.exists` is unsuitable: since Python 3.14, it also returns False if access is denied.
@@ -140,10 +144,10 @@ def _mode(path: Path) -> int:
 def free_bytes(folder: Path) -> int:
     """Return the free bytes on the file system of `folder`, or a huge number if unknown."""
     try:
-        found = os.statvfs(folder)
+        stats = os.statvfs(folder)
     except OSError:
         return 1 << 62
-    return found.f_bavail * found.f_frsize
+    return stats.f_bavail * stats.f_frsize
 
 
 def sync_folder(folder: Path) -> None:
@@ -155,40 +159,40 @@ def sync_folder(folder: Path) -> None:
         os.close(descriptor)
 
 
-def note_closed(folder: Path) -> None:
+def record_clean_close(folder: Path) -> None:
     """Record the hash of the data file when its writer closes cleanly.
 
     If this fails, for example on a full disk, the next open verifies all pages.
     """
     with contextlib.suppress(OSError):
-        (folder / CLOSED_NAME).write_text(_digest(folder))
+        (folder / CLOSED_NAME).write_text(_hash_data_file(folder))
 
 
-def is_as_closed(folder: Path) -> bool:
+def is_unchanged_since_close(folder: Path) -> bool:
     """Return whether the data file is byte-identical to its state at the last clean close.
 
     A writer modifies the file when it opens the store. So if corrupt data then crashes the writer,
     the next open verifies all pages.
     """
     try:
-        noted = (folder / CLOSED_NAME).read_text(errors="replace")
-        return bool(noted) and noted == _digest(folder)
+        recorded = (folder / CLOSED_NAME).read_text(errors="replace")
+        return bool(recorded) and recorded == _hash_data_file(folder)
     except OSError:
         return False
 
 
-def _digest(folder: Path) -> str:
+def _hash_data_file(folder: Path) -> str:
     with (folder / DATA_NAME).open("rb") as file:
-        small = os.fstat(file.fileno()).st_size <= CLOSED_BYTES_MAX
-        return hashlib.file_digest(file, "sha256").hexdigest() if small else ""
+        is_small = os.fstat(file.fileno()).st_size <= CLOSED_BYTES_MAX
+        return hashlib.file_digest(file, "sha256").hexdigest() if is_small else ""
 
 
-def identity_bytes(identity: StoreIdentity) -> bytes:
+def encode_identity(identity: StoreIdentity) -> bytes:
     """Encode a store's identity as JSON, so that later formats and operators can read it."""
     return json.dumps({"pinfold": "store", **attrs.asdict(identity)}, sort_keys=True).encode()
 
 
-def read_identity(body: bytes | None, path: Path) -> StoreIdentity:
+def decode_identity(body: bytes | None, path: Path) -> StoreIdentity:
     """Decode a store's identity. Raises StoreDamaged or StoreVersion."""
     try:
         fields = json.loads(body or b"")
@@ -204,7 +208,9 @@ def read_identity(body: bytes | None, path: Path) -> StoreIdentity:
         raise StoreDamaged(f"the store in {path} is damaged: its identity cannot be read") from None
 
 
-def expect(identity: StoreIdentity, path: Path, *, owner: str | None, shard: int | None) -> None:
+def check_identity(
+    identity: StoreIdentity, path: Path, *, owner: str | None, shard: int | None
+) -> None:
     """Raise StoreForeign unless the store has the expected owner and shard. None accepts any."""
     if owner is not None and identity.owner != owner:
         raise StoreForeign(

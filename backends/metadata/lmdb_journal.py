@@ -15,7 +15,7 @@ from typing import Final
 
 from pinfold.backends.base import StoreDamaged
 from pinfold.backends.metadata.lmdb_database import Batch, Database
-from pinfold.backends.metadata.records import Packer, seal, unseal
+from pinfold.backends.metadata.records import Packer, add_checksum, verify_checksum
 
 PREFIX: Final = b"\0journal"
 WRITES_MIN: Final = 8
@@ -24,21 +24,21 @@ WRITES_MAX: Final = 4_096
 BYTES_MAX: Final = 1 << 20
 """The size limits of the journal, which also bound the pause while it is folded into the tables."""
 
-Row = tuple[bytes, bytes]
-_entries: Final = Packer(tuple[tuple[bytes, bytes | None], ...])
+KeyValue = tuple[bytes, bytes]
+_ENTRY_PACKER: Final = Packer(tuple[tuple[bytes, bytes | None], ...])
 
 
-def _key(number: int) -> bytes:
+def _entry_key(number: int) -> bytes:
     return PREFIX + number.to_bytes(4, "big")
 
 
-def _read(number: int, value: bytes) -> Batch:
-    body = unseal(_key(number), value)
+def _decode_entry(number: int, value: bytes) -> Batch:
+    body = verify_checksum(_entry_key(number), value)
     if body is None:
         raise StoreDamaged(
             f"entry {number} of the metadata journal is damaged or missing: checksum mismatch"
         )
-    return dict(_entries.decode(body))
+    return dict(_ENTRY_PACKER.decode(body))
 
 
 class Journal:
@@ -47,10 +47,10 @@ class Journal:
     def __init__(self, database: Database) -> None:
         self._changes: dict[bytes, bytes | None] = {}
         self._count = self._writes = self._bytes = 0
-        while (value := database.get(_key(self._count))) is not None:
-            self._add(_read(self._count, value), value)
+        while (value := database.get(_entry_key(self._count))) is not None:
+            self._add_entry(_decode_entry(self._count, value), value)
 
-    def transactions(self, batch: Batch) -> Iterator[Batch]:
+    def candidate_transactions(self, batch: Batch) -> Iterator[Batch]:
         """Yield alternative transactions that each commit `batch`, the cheapest first.
 
         On a full disk, the second may fit although the first does not.
@@ -61,25 +61,29 @@ class Journal:
             yield batch
             return
         if is_full:
-            yield self.folding(batch)
-        yield {_key(self._count): seal(_key(self._count), _entries.encode(tuple(batch.items())))}
+            yield self.make_fold_transaction(batch)
+        yield {
+            _entry_key(self._count): add_checksum(
+                _entry_key(self._count), _ENTRY_PACKER.encode(tuple(batch.items()))
+            )
+        }
         if not is_full:
-            yield self.folding(batch)
+            yield self.make_fold_transaction(batch)
 
-    def folding(self, batch: Batch) -> Batch:
+    def make_fold_transaction(self, batch: Batch) -> Batch:
         """Return the transaction that applies the journal and then `batch` to the tables."""
         return {**self._changes, **batch} if self._count else batch
 
-    def committed(self, batch: Batch, transaction: Batch) -> None:
+    def on_committed(self, batch: Batch, transaction: Batch) -> None:
         """Update the in-memory journal after `transaction` has committed `batch`."""
-        if (entry := transaction.get(_key(self._count))) is not None:
-            self._add(batch, entry)
+        if (entry := transaction.get(_entry_key(self._count))) is not None:
+            self._add_entry(batch, entry)
         elif self._count:
             self._changes, self._count, self._writes, self._bytes = {}, 0, 0, 0
 
-    def _add(self, batch: Batch, entry: bytes) -> None:
+    def _add_entry(self, batch: Batch, entry: bytes) -> None:
         self._changes.update(batch)
-        self._changes[_key(self._count)] = None
+        self._changes[_entry_key(self._count)] = None
         self._count, self._writes, self._bytes = (
             self._count + 1,
             self._writes + len(batch),
@@ -87,18 +91,22 @@ class Journal:
         )
 
 
-def records(snapshot: Iterable[Row]) -> Iterator[Row]:
+def overlay_journal(snapshot: Iterable[KeyValue]) -> Iterator[KeyValue]:
     """Yield the entries of all tables in key order, with the journal applied.
 
     The store's internal keys, which include the journal, sort first in `snapshot`.
     """
-    rows, changes, count = iter(snapshot), dict[bytes, bytes | None](), 0
-    for key, value in rows:
+    entries, changes, count = iter(snapshot), dict[bytes, bytes | None](), 0
+    for key, value in entries:
         if key[0]:
-            rows = chain([(key, value)], rows)
+            entries = chain([(key, value)], entries)
             break
         if key.startswith(PREFIX):
-            changes.update(_read(count, value))
+            changes.update(_decode_entry(count, value))
             count += 1
     newer = sorted([(key, value) for key, value in changes.items() if value is not None])
-    yield from merge((row for row in rows if row[0] not in changes), newer) if changes else rows
+    yield from (
+        merge((entry for entry in entries if entry[0] not in changes), newer)
+        if changes
+        else entries
+    )

@@ -24,7 +24,7 @@ from typing import BinaryIO, Final
 from attrs import define
 
 from pinfold.backends.base import StoreDamaged, StoreForeign, StoreVersion
-from pinfold.backends.metadata.lmdb_folder import from_os_error
+from pinfold.backends.metadata.lmdb_folder import translate_os_error
 
 LMDB_FORMATS: Final = {1: "0.9", 2: "1.0", 3: "1.0"}
 """The LMDB version that writes each data version found in a file's header."""
@@ -49,15 +49,15 @@ _PAGE = struct.Struct("=QHHHH")
 # number), key size.
 _NODE = struct.Struct("=HHHH")
 _BRANCH, _LEAF = 1, 2
-_BIG = 1  # the flag of a node whose value is in overflow pages
-_NOWHERE = (1 << 64) - 1  # the root of an empty tree
+_OVERFLOW_FLAG = 1  # the flag of a node whose value is in overflow pages
+_NO_ROOT = (1 << 64) - 1  # the root of an empty tree
 # The expected flags of the free-page tree (integer keys) and the entry tree. With other flags, LMDB
 # aborts the process or drops new values.
-_FLAGS = 8, 0
+_TREE_FLAGS = 8, 0
 
 
 @define(frozen=True)
-class Header:
+class MetaPage:
     """The contents of the newer meta page.
 
     `roots` are the root pages of the free-page tree and the entry tree. `transaction` is the ID of
@@ -70,7 +70,7 @@ class Header:
     transaction: int
 
 
-def read_header(path: Path) -> Header:
+def read_meta_pages(path: Path) -> MetaPage:
     """Read and validate both meta pages, and return the newer one.
 
     Raises StoreForeign if the file is not an LMDB file, or StoreVersion for another LMDB format.
@@ -80,15 +80,15 @@ def read_header(path: Path) -> Header:
     try:
         with path.open("rb") as file:
             first = file.read(4096)
-            magic_at = first.find(_MAGIC.to_bytes(4, sys.byteorder), 0, 64)
-            if magic_at < 0 or len(first) < 256:
+            magic_offset = first.find(_MAGIC.to_bytes(4, sys.byteorder), 0, 64)
+            if magic_offset < 0 or len(first) < 256:
                 raise StoreForeign(f"{path} is not an LMDB file, or its header is damaged")
-            version = int.from_bytes(first[magic_at + 4 : magic_at + 8], sys.byteorder)
+            version = int.from_bytes(first[magic_offset + 4 : magic_offset + 8], sys.byteorder)
             if LMDB_FORMATS.get(version) != LMDB_FORMAT:
-                found = LMDB_FORMATS.get(version, f"with data version {version}")
+                lmdb_version = LMDB_FORMATS.get(version, f"with data version {version}")
                 raise StoreVersion(
-                    f"{path} was written by LMDB {found}; this store reads the format of LMDB "
-                    f"{LMDB_FORMAT}"
+                    f"{path} was written by LMDB {lmdb_version}; this store reads the format of "
+                    f"LMDB {LMDB_FORMAT}"
                 )
             page_bytes = _META.unpack_from(first)[4]
             if page_bytes not in PAGE_SIZES:
@@ -98,40 +98,40 @@ def read_header(path: Path) -> Header:
             if len(second) < 256 or _META.unpack_from(second)[0] != _MAGIC:
                 raise StoreDamaged(f"{path} is damaged: its second meta page is missing")
             metas = [_META.unpack_from(page) for page in (first, second)]
-            one, two = (meta[-1] for meta in metas)
-            if abs(one - two) > 1:
+            first_txn, second_txn = (meta[-1] for meta in metas)
+            if abs(first_txn - second_txn) > 1:
                 raise StoreDamaged(
-                    f"{path} is damaged: its meta pages have non-consecutive transactions {one} "
-                    f"and {two}"
+                    f"{path} is damaged: its meta pages have non-consecutive transactions "
+                    f"{first_txn} and {second_txn}"
                 )
             for number, (
                 *_,
                 flags,
                 depth,
-                free,
+                free_root,
                 entry_flags,
                 _,
-                entries,
+                entry_root,
                 _,
                 transaction,
             ) in enumerate(metas):
                 newest = (
-                    _newest_free(file, free, depth, page_bytes)
-                    if free != _NOWHERE
-                    else int(entries != _NOWHERE)
+                    _last_freeing_transaction(file, free_root, depth, page_bytes)
+                    if free_root != _NO_ROOT
+                    else int(entry_root != _NO_ROOT)
                 )
-                if (flags, entry_flags) != _FLAGS or newest != transaction:
+                if (flags, entry_flags) != _TREE_FLAGS or newest != transaction:
                     raise StoreDamaged(
                         f"{path} is damaged: its meta page {number} does not belong to "
                         f"transaction {transaction}"
                     )
     except OSError as error:
-        raise from_os_error(error, path, "read") from error
-    newer = metas[0] if one > two else metas[1]
-    return Header(page_bytes, (newer[7], newer[10]), newer[11] + 1, newer[12])
+        raise translate_os_error(error, path, "read") from error
+    newer = metas[0] if first_txn > second_txn else metas[1]
+    return MetaPage(page_bytes, (newer[7], newer[10]), newer[11] + 1, newer[12])
 
 
-def _newest_free(file: BinaryIO, root: int, depth: int, page_bytes: int) -> int | None:
+def _last_freeing_transaction(file: BinaryIO, root: int, depth: int, page_bytes: int) -> int | None:
     """Return the last key of the free-page tree, or None if it cannot be read.
 
     The key is the ID of the last transaction that freed pages.
@@ -142,17 +142,17 @@ def _newest_free(file: BinaryIO, root: int, depth: int, page_bytes: int) -> int 
             file.seek(number * page_bytes)
             page = file.read(page_bytes)
             _, _, flags, end, _ = _PAGE.unpack_from(page)
-            (at,) = struct.unpack_from("=H", page, end - 2)
-            low, high, top, _ = _NODE.unpack_from(page, at)
+            (offset,) = struct.unpack_from("=H", page, end - 2)
+            low, high, top, _ = _NODE.unpack_from(page, offset)
             if flags & _LEAF:
-                return int(struct.unpack_from("=Q", page, at + _NODE.size)[0])
+                return int(struct.unpack_from("=Q", page, offset + _NODE.size)[0])
             number = low | high << 16 | top << 32
     except (struct.error, ValueError):
         pass  # a pointer leads to an invalid page
     return None
 
 
-def check_length(path: Path, header: Header) -> None:
+def check_file_length(path: Path, header: MetaPage) -> None:
     """Raise StoreDamaged if a page in use is beyond the end of the file.
 
     Call this after py-lmdb's verifier, because it trusts the tree pages. A valid file may be
@@ -167,14 +167,14 @@ def check_length(path: Path, header: Header) -> None:
         with path.open("rb") as file:
             needed = max(
                 (
-                    _pages_of(file, root, header.page_bytes)
+                    _count_required_pages(file, root, header.page_bytes)
                     for root in header.roots
-                    if root != _NOWHERE
+                    if root != _NO_ROOT
                 ),
                 default=0,
             )
     except OSError as error:
-        raise from_os_error(error, path, "read") from error
+        raise translate_os_error(error, path, "read") from error
     except struct.error:
         pass  # a tree page is truncated, so require the full length
     if size < needed * header.page_bytes:
@@ -183,22 +183,22 @@ def check_length(path: Path, header: Header) -> None:
         )
 
 
-def _pages_of(file: BinaryIO, root: int, page_bytes: int) -> int:
+def _count_required_pages(file: BinaryIO, root: int, page_bytes: int) -> int:
     """Return the number of pages that the file needs to contain the whole tree at `root`."""
     last = root
-    waiting = [root]
-    while waiting:
-        number = waiting.pop()
+    pending = [root]
+    while pending:
+        number = pending.pop()
         last = max(last, number)
         file.seek(number * page_bytes)
         page = file.read(page_bytes)
         _, _, flags, end, _ = _PAGE.unpack_from(page)
         for pointer in range(_PAGE.size, end, 2):
-            (at,) = struct.unpack_from("=H", page, pointer)
-            low, high, top, key_bytes = _NODE.unpack_from(page, at)
+            (offset,) = struct.unpack_from("=H", page, pointer)
+            low, high, top, key_bytes = _NODE.unpack_from(page, offset)
             if flags & _BRANCH:
-                waiting.append(low | high << 16 | top << 32)
-            elif flags & _LEAF and top & _BIG:
-                (start,) = struct.unpack_from("=Q", page, at + _NODE.size + key_bytes)
+                pending.append(low | high << 16 | top << 32)
+            elif flags & _LEAF and top & _OVERFLOW_FLAG:
+                (start,) = struct.unpack_from("=Q", page, offset + _NODE.size + key_bytes)
                 last = max(last, start + (_PAGE.size - 1 + (low | high << 16)) // page_bytes)
     return last + 1

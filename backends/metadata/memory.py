@@ -29,7 +29,7 @@ from pinfold.backends.base import (
     StoreIdentity,
     StoreUncertain,
 )
-from pinfold.backends.metadata.validation import Schema, Shapes, decode_key
+from pinfold.backends.metadata.validation import Schema, SchemaValidator, decode_key
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import Write
 from pinfold.core.plain import Plain
@@ -90,21 +90,21 @@ class MemoryMedium:
 
     def lose(self, count: int) -> None:
         """Discard the last `count` unsynced batches, and make the remaining state durable."""
-        kept = list(self.unsynced)[: len(self.unsynced) - count]
+        surviving = list(self.unsynced)[: len(self.unsynced) - count]
         self.tables = dict(self.durable)
         self._owned.clear()
-        for batch in kept:
+        for batch in surviving:
             self.apply(batch)
         self.mark_durable()
 
     def copy(self) -> MemoryMedium:
-        twin = MemoryMedium(self.identity, ())
-        twin.term = self.term
-        twin.tables = dict(self.tables)
-        twin.durable = twin.tables if self.durable is self.tables else self.durable
-        twin.unsynced = self.unsynced.copy()
+        clone = MemoryMedium(self.identity, ())
+        clone.term = self.term
+        clone.tables = dict(self.tables)
+        clone.durable = clone.tables if self.durable is self.tables else self.durable
+        clone.unsynced = self.unsynced.copy()
         self._owned.clear()
-        return twin
+        return clone
 
 
 class MemoryStore(MetadataStore):
@@ -124,15 +124,15 @@ class MemoryStore(MetadataStore):
         sync: bool = True,
         check: bool = True,
     ) -> None:
-        self._shapes = Shapes(schema, check=check)
+        self._validator = SchemaValidator(schema, check=check)
         identity = StoreIdentity(store_id or os.urandom(16).hex(), shard, owner, medium="memory")
-        self._medium = MemoryMedium(identity, self._shapes.tables)
+        self._medium = MemoryMedium(identity, self._validator.tables)
         self._sync = sync
         self.full = False
         self._faults: deque[Fault] = deque()
-        self._open()
+        self._reset_handle()
 
-    def _open(self) -> None:
+    def _reset_handle(self) -> None:
         self._term = 0
         self._closed = False
         self._uncertain = False
@@ -148,7 +148,7 @@ class MemoryStore(MetadataStore):
 
     @property
     def tables(self) -> tuple[str, ...]:
-        return self._shapes.tables
+        return self._validator.tables
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
         self._check_usable()
@@ -157,21 +157,21 @@ class MemoryStore(MetadataStore):
                 f"term {self._medium.term} has claimed this store; this handle has term "
                 f"{self._term}"
             )
-        batch = self._freeze(writes)
+        batch = self._freeze_writes(writes)
         if not batch:
             return Outcome.DONE
         if self.full:
-            return self._failed(Outcome.NOT_DONE, StoreFull("this store is full"))
+            return self._record_failure(Outcome.NOT_DONE, StoreFull("this store is full"))
         fault = self._faults.popleft() if self._faults else None
         if fault is Fault.REFUSED:
-            return self._failed(
+            return self._record_failure(
                 Outcome.NOT_DONE, StoreError("the store refused this commit (injected fault)")
             )
         if fault is not Fault.UNKNOWN_LOST:
-            self._apply(batch)
+            self._apply_batch(batch)
         if fault is not None:
             self._uncertain = True
-            return self._failed(
+            return self._record_failure(
                 Outcome.UNKNOWN,
                 StoreUncertain("the outcome of this commit is unknown (injected fault)"),
             )
@@ -180,10 +180,10 @@ class MemoryStore(MetadataStore):
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
         self._check_usable()
-        rows = [(table, sorted(self._medium.tables[table].items())) for table in self.tables]
+        snapshot = [(table, sorted(self._medium.tables[table].items())) for table in self.tables]
         return (
-            (table, decode_key(key), self._shapes.thaw(table, frozen))
-            for table, items in rows
+            (table, decode_key(key), self._validator.thaw_record(table, frozen))
+            for table, items in snapshot
             for key, frozen in items
         )
 
@@ -226,27 +226,27 @@ class MemoryStore(MetadataStore):
         if self.unsynced:
             self._medium.lose(count)
         self._faults.clear()
-        self._open()
+        self._reset_handle()
 
     def reopen(self) -> None:
         """Close and reopen the store. All data is kept, and the handle has no term."""
-        self._open()
+        self._reset_handle()
 
     def rival(self) -> Self:
         """Open a second handle on the same medium, as if this handle had lost its lock."""
-        return self._handle(self._medium)
+        return self._make_handle(self._medium)
 
     def copy(self) -> Self:
         """Return an independent store with the same data and the same handle state.
 
         The handle state includes the term, injected faults and an unknown commit outcome.
         """
-        twin = self._handle(self._medium.copy())
-        twin._term, twin._closed, twin._uncertain = self._term, self._closed, self._uncertain
-        twin.full = self.full
-        twin.failure = self.failure
-        twin._faults = self._faults.copy()
-        return twin
+        clone = self._make_handle(self._medium.copy())
+        clone._term, clone._closed, clone._uncertain = self._term, self._closed, self._uncertain
+        clone.full = self.full
+        clone.failure = self.failure
+        clone._faults = self._faults.copy()
+        return clone
 
     def frozen(self) -> tuple[Any, ...]:
         """Return the visible state as one hashable value.
@@ -258,13 +258,13 @@ class MemoryStore(MetadataStore):
             (table, tuple(sorted(tables[table].items()))) for table in self.tables
         )
 
-    def _handle(self, medium: MemoryMedium) -> Self:
-        twin = self.__class__.__new__(self.__class__)
-        twin._shapes, twin._medium, twin._sync = self._shapes, medium, self._sync
-        twin.full = False
-        twin._faults = deque()
-        twin._open()
-        return twin
+    def _make_handle(self, medium: MemoryMedium) -> Self:
+        clone = self.__class__.__new__(self.__class__)
+        clone._validator, clone._medium, clone._sync = self._validator, medium, self._sync
+        clone.full = False
+        clone._faults = deque()
+        clone._reset_handle()
+        return clone
 
     def _check_usable(self) -> None:
         if self._closed:
@@ -272,20 +272,22 @@ class MemoryStore(MetadataStore):
         if self._uncertain:
             raise StoreUncertain("the outcome of an earlier commit is unknown: reopen the store")
 
-    def _freeze(self, writes: Sequence[Write]) -> Batch:
-        shapes = self._shapes
+    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
+        validator = self._validator
         batch = []
         for table, key, record in writes:
-            data = shapes.key(table, key)[len(shapes.prefix(table)) :]
-            batch.append((table, data, None if record is None else shapes.freeze(table, record)))
+            data = validator.encode_full_key(table, key)[len(validator.table_prefix(table)) :]
+            batch.append(
+                (table, data, None if record is None else validator.freeze_record(table, record))
+            )
         return tuple(batch)
 
-    def _apply(self, batch: Batch) -> None:
+    def _apply_batch(self, batch: Batch) -> None:
         if self._sync:
             self._medium.apply(batch)
         else:
             self._medium.apply_unsynced(batch)
 
-    def _failed(self, outcome: Outcome, why: StoreError) -> Outcome:
-        self.failure = why
+    def _record_failure(self, outcome: Outcome, error: StoreError) -> Outcome:
+        self.failure = error
         return outcome

@@ -13,25 +13,31 @@ from typing import Any, Final
 from zlib import crc32
 
 from pinfold.backends.base import StoreDamaged, StoreLibraryMissing, StoreUnfit, StoreVersion
-from pinfold.backends.metadata.validation import KEY_BYTES_MAX, Key, Schema, Shapes, show
+from pinfold.backends.metadata.validation import (
+    KEY_BYTES_MAX,
+    Key,
+    Schema,
+    SchemaValidator,
+    format_value,
+)
 from pinfold.core import plain
 from pinfold.core.directory.state import RECORD_TYPES
 from pinfold.core.plain import Plain, PlainError
 
 try:
     from pinfold.packing import Packer as Packer
-    from pinfold.packing import unpacked
+    from pinfold.packing import decode_untyped
 except ImportError:
     raise StoreLibraryMissing(
         "stored records need msgspec, which is not installed: pip install 'pinfold[server]'"
     ) from None
 
-_LIST_OF_TWO: Final = b"\x92"
+_PAIR_HEADER: Final = b"\x92"
 """The MessagePack header of a two-element array."""
 
 RECORD_BYTES_MAX: Final = 16 * 1024 * 1024
 """The maximum size of an encoded record."""
-_NO_KEY: Final = bytes(KEY_BYTES_MAX + 1)
+_NO_PREFIX: Final = bytes(KEY_BYTES_MAX + 1)
 """A prefix that matches no key, because it is longer than any key."""
 
 Migration = Callable[[Plain], Plain]
@@ -49,12 +55,12 @@ Format 7 only adds optional fields, which a reader of format 6 would treat as co
 """
 
 
-def seal(key: bytes, body: bytes) -> bytes:
+def add_checksum(key: bytes, body: bytes) -> bytes:
     """Prefix `body` with a checksum that covers both `key` and `body`."""
     return crc32(body, crc32(key)).to_bytes(4, "big") + body
 
 
-def unseal(key: bytes, value: bytes) -> bytes | None:
+def verify_checksum(key: bytes, value: bytes) -> bytes | None:
     """Return the body of `value`, or None if its checksum does not match `key` and the body."""
     body = value[4:]
     return (
@@ -83,73 +89,73 @@ class RecordCodec:
     ) -> None:
         packers = {table: Packer(kind) for table, kind in schema.items()}
         forms = {
-            table: (one.encode_checked if check else one.encode, one.decode)
-            for table, one in packers.items()
+            table: (packer.encode_checked if check else packer.encode, packer.decode)
+            for table, packer in packers.items()
         }
-        self.shapes = Shapes(schema, check=False, forms=forms)
+        self.validator = SchemaValidator(schema, check=False, forms=forms)
         self._schema = schema
         self._versions = {
             table: versions if isinstance(versions, int) else versions.get(table, 1)
             for table in schema
         }
         self._migrations = dict(migrations or (MIGRATIONS if schema == RECORD_TYPES else {}))
-        self.stamp = " ".join(
+        self.version_stamp = " ".join(
             f"{table}={version}" for table, version in sorted(self._versions.items())
         ).encode()
         """A string that identifies the record versions that this codec writes."""
-        heads = {
-            table: _LIST_OF_TWO + Packer(int).encode(version)
+        headers = {
+            table: _PAIR_HEADER + Packer(int).encode(version)
             for table, version in self._versions.items()
         }
         self._readers: dict[str, tuple[bytes, Callable[[bytes], Any]]] = {
-            table: (heads[table], one.decode) for table, one in packers.items()
+            table: (headers[table], packer.decode) for table, packer in packers.items()
         }
 
     def encode_key(self, table: str, key: Key) -> bytes:
         """Return the encoded key, including the table prefix. Raises StoreUnfit."""
-        return self.shapes.key(table, key)
+        return self.validator.encode_full_key(table, key)
 
     def encode_value(self, key: bytes, table: str, record: Any) -> bytes:
         """Return the value to store for `record` under the encoded `key`. Raises StoreUnfit."""
-        body = self._readers[table][0] + self.shapes.freeze(table, record)
+        body = self._readers[table][0] + self.validator.freeze_record(table, record)
         if len(body) > RECORD_BYTES_MAX:
             raise StoreUnfit(
                 f"a record of {table} takes {len(body)} bytes; the limit is {RECORD_BYTES_MAX}"
             )
-        return seal(key, body)
+        return add_checksum(key, body)
 
     def decode(self, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[str, Key, Any]]:
         """Yield `(table, key, record)` for each encoded key and value.
 
         Raises StoreDamaged, or StoreVersion for a record that cannot be migrated.
         """
-        table, start, head = "", _NO_KEY, b""
-        read: Callable[[bytes], Any] = unpacked
+        table, prefix, header = "", _NO_PREFIX, b""
+        read: Callable[[bytes], Any] = decode_untyped
         for key, value in rows:
             name: Key
             # Fast path: same table and key type as the previous entry. There may be a million
             # entries.
-            if key.startswith(start):
-                name = key[len(start) :]
+            if key.startswith(prefix):
+                name = key[len(prefix) :]
             else:
-                table, name = self.shapes.unkey(key)
-                head, read = self._readers[table]
-                start = key[: len(key) - len(name)] if type(name) is bytes else _NO_KEY
-            body = unseal(key, value)
+                table, name = self.validator.decode_full_key(key)
+                header, read = self._readers[table]
+                prefix = key[: len(key) - len(name)] if type(name) is bytes else _NO_PREFIX
+            body = verify_checksum(key, value)
             if body is None:
                 raise StoreDamaged(
-                    f"the record of {table} under {show(name)} is damaged: its checksum does not "
-                    "match"
+                    f"the record of {table} under {format_value(name)} is damaged: its checksum "
+                    "does not match"
                 )
             try:
                 record = (
-                    read(body[len(head) :])
-                    if body.startswith(head)
-                    else self._read_older(table, body)
+                    read(body[len(header) :])
+                    if body.startswith(header)
+                    else self._read_other_version(table, body)
                 )
             except PlainError as error:
                 raise StoreDamaged(
-                    f"the record of {table} under {show(name)} is damaged: {error}"
+                    f"the record of {table} under {format_value(name)} is damaged: {error}"
                 ) from None
             yield table, name, record
 
@@ -163,15 +169,15 @@ class RecordCodec:
                 if (current := self.encode_value(key, table, record)) != value:
                     yield key, current
 
-    def _read_older(self, table: str, body: bytes) -> Any:
-        envelope = unpacked(body)
+    def _read_other_version(self, table: str, body: bytes) -> Any:
+        envelope = decode_untyped(body)
         if type(envelope) is not list or len(envelope) != 2 or type(envelope[0]) is not int:
             raise PlainError("it has no version")
-        return plain.unpacker(self._schema[table])(self._migrate(table, *envelope))
+        return plain.get_unpacker(self._schema[table])(self._migrate_record(table, *envelope))
 
-    def _migrate(self, table: str, version: int, frozen: Plain) -> Plain:
-        wanted = self._versions[table]
-        while version != wanted:
+    def _migrate_record(self, table: str, version: int, frozen: Plain) -> Plain:
+        current_version = self._versions[table]
+        while version != current_version:
             migration = self._migrations.get((table, version))
             if migration is None and version == 2 and self._schema == RECORD_TYPES:
                 raise StoreVersion(
@@ -179,11 +185,11 @@ class RecordCodec:
                     "migrate --data DIR`"
                 )
             if migration is None:
-                whose = "an older" if version < wanted else "a newer"
+                relative_age = "an older" if version < current_version else "a newer"
                 raise StoreVersion(
-                    f"the records of {table} were written by {whose} pinfold (version {version}, "
-                    f"expected {wanted}): run that release, or rebuild them with `pinfold restore "
-                    "--from-nodes` (ends all sessions and pins)"
+                    f"the records of {table} were written by {relative_age} pinfold (version "
+                    f"{version}, expected {current_version}): run that release, or rebuild them "
+                    "with `pinfold restore --from-nodes` (ends all sessions and pins)"
                 )
             frozen = migration(frozen)
             version += 1

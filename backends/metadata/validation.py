@@ -47,13 +47,17 @@ def encode_key(key: Key) -> bytes:
         if isinstance(key, int):
             return b"i" + _encode_int(key)
     except struct.error:
-        raise StoreUnfit(f"the key {show(key)} has an integer of more than 64 bits") from None
-    raise StoreUnfit(f"the key {show(key)} is not a str, bytes, int or tuple of int")
+        raise StoreUnfit(
+            f"the key {format_value(key)} has an integer of more than 64 bits"
+        ) from None
+    raise StoreUnfit(f"the key {format_value(key)} is not a str, bytes, int or tuple of int")
 
 
 def _encode_int(value: Any) -> bytes:
     if not isinstance(value, int) or isinstance(value, bool):
-        raise StoreUnfit(f"{show(value)} is not an integer, so it cannot be a key or part of one")
+        raise StoreUnfit(
+            f"{format_value(value)} is not an integer, so it cannot be a key or part of one"
+        )
     return _INT.pack(value + _SIGN)
 
 
@@ -74,13 +78,13 @@ def decode_key(data: bytes) -> Key:
     raise StoreDamaged(f"the stored key {data.hex()} is damaged")
 
 
-def show(value: Any) -> str:
+def format_value(value: Any) -> str:
     """Return `repr(value)`, truncated for use in an error message."""
     text = repr(value)
     return text if len(text) <= 80 else text[:77] + "..."
 
 
-class Shapes:
+class SchemaValidator:
     """A validator and encoder for the keys and records of one schema.
 
     With `check`, each record is decoded again after encoding and compared with the original. This
@@ -108,17 +112,18 @@ class Shapes:
         self.tables: tuple[str, ...] = tuple(sorted(schema))
         self._check = check
         self._prefixes = {table: table.encode("ascii") + b"\0" for table in schema}
-        self._names = {prefix: table for table, prefix in self._prefixes.items()}
+        self._table_by_prefix = {prefix: table for table, prefix in self._prefixes.items()}
         self._classes = {table: kind for table, kind in schema.items() if attrs.has(kind)}
         self._forms = forms or {
-            table: (plain.packer(kind), plain.unpacker(kind)) for table, kind in schema.items()
+            table: (plain.get_packer(kind), plain.get_unpacker(kind))
+            for table, kind in schema.items()
         }
 
-    def prefix(self, table: str) -> bytes:
+    def table_prefix(self, table: str) -> bytes:
         """Return the prefix of all encoded keys of `table`."""
         return self._prefixes[table]
 
-    def key(self, table: str, key: Key) -> bytes:
+    def encode_full_key(self, table: str, key: Key) -> bytes:
         """Return the encoded key, including the table prefix. Raises StoreUnfit."""
         try:
             data = self._prefixes[table] + encode_key(key)
@@ -129,17 +134,17 @@ class Shapes:
         if len(data) > KEY_BYTES_MAX:
             raise StoreUnfit(
                 f"a key of {table} takes {len(data)} bytes; the limit is {KEY_BYTES_MAX}: "
-                f"{show(key)}"
+                f"{format_value(key)}"
             )
         return data
 
-    def unkey(self, data: bytes) -> tuple[str, Key]:
+    def decode_full_key(self, data: bytes) -> tuple[str, Key]:
         """Return the table and the key that `encode_full_key` encoded as `data`.
 
         Raises StoreDamaged, or StoreVersion for an unknown table.
         """
         end = data.find(b"\0") + 1
-        table = self._names.get(data[:end])
+        table = self._table_by_prefix.get(data[:end])
         if table is not None:
             return table, decode_key(data[end:])
         if not end:
@@ -147,25 +152,29 @@ class Shapes:
         shown = data[: end - 1].decode("ascii", "backslashreplace")
         raise StoreVersion(f"the store has an unknown table {shown!r}, created by a newer pinfold")
 
-    def freeze(self, table: str, record: Any) -> Plain:
+    def freeze_record(self, table: str, record: Any) -> Plain:
         """Convert `record` to an immutable form: nested tuples, or bytes.
 
         Raises StoreUnfit.
         """
         kind = self._classes.get(table)
         if kind is not None and type(record) is not kind:
-            raise StoreUnfit(f"a record of {table} must be a {kind.__name__}, not {show(record)}")
+            raise StoreUnfit(
+                f"a record of {table} must be a {kind.__name__}, not {format_value(record)}"
+            )
         pack, unpack = self._forms[table]
         try:
             frozen = pack(record)
             if self._check and unpack(frozen) != record:
-                raise StoreUnfit(f"this record of {table} would not round-trip: {show(record)}")
+                raise StoreUnfit(
+                    f"this record of {table} would not round-trip: {format_value(record)}"
+                )
         except (PlainError, AttributeError, TypeError, ValueError) as error:
             raise StoreUnfit(
-                f"this record of {table} cannot be stored ({error}): {show(record)}"
+                f"this record of {table} cannot be stored ({error}): {format_value(record)}"
             ) from error
         return frozen
 
-    def thaw(self, table: str, frozen: Plain) -> Any:
+    def thaw_record(self, table: str, frozen: Plain) -> Any:
         """Build a new record from the result of `freeze_record`. Raises PlainError."""
         return self._forms[table][1](frozen)

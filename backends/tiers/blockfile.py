@@ -52,7 +52,7 @@ HEADER_BYTES_MAX: Final = 64 << 20
 
 
 @define(frozen=True)
-class Geometry:
+class FileLayout:
     """The positions of the parts of a block file, in bytes from its start."""
 
     data_offset: int
@@ -64,49 +64,49 @@ class Geometry:
 
 
 @define(frozen=True)
-class Header:
+class BlockFileHeader:
     """The decoded header of a published block file."""
 
     copy: CopyId
     spec: Spec
     checksums: tuple[int, ...]
     manifest: bytes
-    geometry: Geometry
+    layout: FileLayout
 
 
-def geometry(copy: CopyId, spec: Spec, *, compressed: bool = False) -> Geometry:
+def compute_file_layout(copy: CopyId, spec: Spec, *, compressed: bool = False) -> FileLayout:
     """Compute the layout of a copy's block file from its copy ID and spec.
 
     `file_bytes` is the copy's size on disk. A compressed file starts with empty blocks and grows as
     they are written.
     """
     widest = [INT_MAX] * len(spec.sizes)
-    longest = _meta(copy, spec, widest, bytes(16), (widest, widest) if compressed else ())
+    longest = _encode_meta(copy, spec, widest, bytes(16), (widest, widest) if compressed else ())
     if compressed:
         empty = (0,) * len(spec.sizes)
-        return evolve(_geometry(PREAMBLE_BYTES + len(longest), empty), lengths=empty)
-    return _geometry(PREAMBLE_BYTES + len(longest), spec.sizes)
+        return evolve(_make_contiguous_layout(PREAMBLE_BYTES + len(longest), empty), lengths=empty)
+    return _make_contiguous_layout(PREAMBLE_BYTES + len(longest), spec.sizes)
 
 
-def _geometry(header_bytes: int, sizes: Sequence[int]) -> Geometry:
+def _make_contiguous_layout(header_bytes: int, sizes: Sequence[int]) -> FileLayout:
     data_offset = -(-header_bytes // ALIGN_BYTES) * ALIGN_BYTES
     ends = list(accumulate(sizes, initial=data_offset))
-    return Geometry(data_offset, tuple(ends[:-1]), ends[-1])
+    return FileLayout(data_offset, tuple(ends[:-1]), ends[-1])
 
 
-def encode(
+def encode_header(
     copy: CopyId,
     spec: Spec,
     checksums: Sequence[int],
     manifest: bytes,
-    where: Geometry | None = None,
+    layout: FileLayout | None = None,
 ) -> bytes:
     """Encode a block file's header, padded to `data_offset`."""
-    where = where or geometry(copy, spec)
-    data_offset, data_bytes = where.data_offset, where.file_bytes - where.data_offset
-    version = VERSION | COMPRESSED if where.lengths else VERSION
-    meta = _meta(
-        copy, spec, checksums, manifest, (where.offsets, where.lengths) if where.lengths else ()
+    layout = layout or compute_file_layout(copy, spec)
+    data_offset, data_bytes = layout.data_offset, layout.file_bytes - layout.data_offset
+    version = VERSION | COMPRESSED if layout.lengths else VERSION
+    meta = _encode_meta(
+        copy, spec, checksums, manifest, (layout.offsets, layout.lengths) if layout.lengths else ()
     )
     header = bytearray(data_offset)
     header[PREAMBLE_BYTES : PREAMBLE_BYTES + len(meta)] = meta
@@ -117,7 +117,7 @@ def encode(
     return bytes(header)
 
 
-def header_bytes(name: str, preamble: bytes) -> int:
+def parse_header_length(name: str, preamble: bytes) -> int:
     """Return the length of the header of file `name`, given its first `PREAMBLE_BYTES` bytes.
 
     Raises TierCorrupt if it is not a block file, or TierRefused for another format version.
@@ -137,27 +137,27 @@ def header_bytes(name: str, preamble: bytes) -> int:
     return int(data_offset)
 
 
-def decode(name: str, header: bytes, file_bytes: int) -> Header:
+def decode_header(name: str, header: bytes, file_bytes: int) -> BlockFileHeader:
     """Decode and validate the header of file `name`, without reading its blocks.
 
     Raises TierCorrupt.
     """
     _, _, _, data_offset, meta_bytes, header_checksum, data_bytes = _PREAMBLE.unpack_from(header)
-    bare = bytearray(header)
-    _PREAMBLE.pack_into(bare, 0, *_PREAMBLE.unpack_from(header)[:5], 0, data_bytes)
-    if zlib.crc32(bare) != header_checksum:
+    zeroed_header = bytearray(header)
+    _PREAMBLE.pack_into(zeroed_header, 0, *_PREAMBLE.unpack_from(header)[:5], 0, data_bytes)
+    if zlib.crc32(zeroed_header) != header_checksum:
         raise TierCorrupt(f"the header of {name} is damaged: checksum mismatch")
     if file_bytes != data_offset + data_bytes:
         raise TierCorrupt(
             f"{name} has {file_bytes} bytes, but its header specifies {data_offset + data_bytes}"
         )
-    copy, spec, checksums, manifest, (offsets, lengths) = _parse(
+    copy, spec, checksums, manifest, (offsets, lengths) = _decode_meta(
         name, header[PREAMBLE_BYTES : PREAMBLE_BYTES + meta_bytes]
     )
     layout = (
-        Geometry(data_offset, offsets, file_bytes, lengths)
+        FileLayout(data_offset, offsets, file_bytes, lengths)
         if lengths
-        else _geometry(data_offset, spec.sizes)
+        else _make_contiguous_layout(data_offset, spec.sizes)
     )
     if layout.file_bytes != file_bytes or {
         len(checksums),
@@ -171,10 +171,10 @@ def decode(name: str, header: bytes, file_bytes: int) -> Header:
         raise TierCorrupt(
             f"the header of {name} is inconsistent: its checksums do not match its manifest"
         )
-    return Header(copy, spec, checksums, manifest, layout)
+    return BlockFileHeader(copy, spec, checksums, manifest, layout)
 
 
-def _meta(
+def _encode_meta(
     copy: CopyId,
     spec: Spec,
     checksums: Sequence[int],
@@ -189,23 +189,23 @@ def _meta(
     }
     if extents:
         content["extents"] = extents
-    return json.dumps(content, separators=(",", ":"), default=_hex).encode("ascii")
+    return json.dumps(content, separators=(",", ":"), default=_bytes_to_json).encode("ascii")
 
 
-def _hex(value: Any) -> dict[str, str]:
+def _bytes_to_json(value: Any) -> dict[str, str]:
     # `json` calls this only for bytes, the one type in the plain form that it cannot encode.
     return {"hex": value.hex()}
 
 
-def _unhex(value: dict[str, Any]) -> Any:
+def _bytes_from_json(value: dict[str, Any]) -> Any:
     return bytes.fromhex(value["hex"]) if value.keys() == {"hex"} else value
 
 
-def _parse(
+def _decode_meta(
     name: str, meta: bytes
 ) -> tuple[CopyId, Spec, tuple[int, ...], bytes, tuple[tuple[int, ...], ...]]:
     try:
-        content = json.loads(meta.decode("ascii"), object_hook=_unhex)
+        content = json.loads(meta.decode("ascii"), object_hook=_bytes_from_json)
         copy = unpack(CopyId, content["copy"])
         spec = unpack(Spec, content["spec"])
         checksums = unpack(tuple[int, ...], content["checksums"])

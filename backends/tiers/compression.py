@@ -13,12 +13,12 @@ except ImportError:
     raise TierIo("compressed stores need zstandard: pip install 'pinfold[zstd]'") from None
 
 
-def compress(blocks: list[memoryview]) -> list[memoryview]:
+def compress_blocks(blocks: list[memoryview]) -> list[memoryview]:
     compressor = zstandard.ZstdCompressor(level=1)
     return [min(block, memoryview(compressor.compress(block)), key=len) for block in blocks]
 
 
-def decompress(name: str, stored: memoryview, size: int) -> memoryview:
+def decompress_block(name: str, stored: memoryview, size: int) -> memoryview:
     try:
         # Check first, so that a corrupt length cannot cause a huge allocation.
         if zstandard.frame_content_size(stored) != size:

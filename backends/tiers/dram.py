@@ -21,8 +21,8 @@ from weakref import WeakSet
 import numpy
 
 from pinfold.backends.tier import TierIo, TierRefused
-from pinfold.backends.tiers.slab import Pieces, joined, make, pieces_of
-from pinfold.backends.tiers.volatile import Holding, VolatileTier
+from pinfold.backends.tiers.slab import Pieces, create_slab, locate_blocks, merge_adjacent_pieces
+from pinfold.backends.tiers.volatile import StoredInstance, VolatileTier
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import SLOT_BYTES, CopyId, NodeName, Runs
@@ -32,15 +32,15 @@ HEADROOM: Final = 64
 """Spare bytes before a loaded block, into which the transport writes its message header."""
 
 
-HELD_BYTES_MAX: Final = 2**18
+KEEP_GIL_BYTES_MAX: Final = 2**18
 """Copies up to this size keep the GIL, because releasing and reacquiring it would take longer."""
 
-POPULATE_WRITE: Final = 23
+MADV_POPULATE_WRITE: Final = 23
 """The `madvise` flag that faults pages in without changing their contents (Linux 5.14+)."""
-TOUCH_BYTES: Final = 2**24
+PREFAULT_BYTES: Final = 2**24
 
 
-def address(array: numpy.ndarray[Any, Any]) -> int:
+def array_address(array: numpy.ndarray[Any, Any]) -> int:
     return int(array.__array_interface__["data"][0])  # `ctypes.data` is ten times slower
 
 
@@ -54,16 +54,19 @@ class Roomy(numpy.ndarray[Any, Any]):
 
     def is_all(self, blocks: Sequence[Any]) -> bool:
         """Return whether `blocks` are exactly this buffer's contents, contiguous and in order."""
-        at = begin = address(self)
-        at += HEADROOM
+        offset = begin = array_address(self)
+        offset += HEADROOM
         for block in blocks:
-            if not len(block) or address(numpy.frombuffer(block, dtype=numpy.uint8)) != at:
+            if (
+                not len(block)
+                or array_address(numpy.frombuffer(block, dtype=numpy.uint8)) != offset
+            ):
                 return False
-            at += len(block)
-        return at == begin + self.nbytes
+            offset += len(block)
+        return offset == begin + self.nbytes
 
 
-class InPlace(tuple[None, ...]):
+class InPlacePayload(tuple[None, ...]):
     """The payload of a write whose bytes were received directly into the instance's slots."""
 
 
@@ -81,15 +84,18 @@ class DramTier(VolatileTier):
             raise TierRefused(f"invalid slab size: {slots} slots")
         self.slots = slots
         try:
-            self._shown, self.shared = make(slots, NodeName(node))
+            self._shared_slab, self.shared_fd = create_slab(slots, NodeName(node))
         except OSError as error:
             raise TierIo(f"cannot allocate a slab of {slots * SLOT_BYTES} bytes: {error}") from None
-        self._slab = numpy.frombuffer(self._shown.room, dtype=numpy.uint8)
-        self._toucher = Thread(
-            target=self._touch, args=(self._shown.memory,), name="pinfold-touch", daemon=True
+        self._slab = numpy.frombuffer(self._shared_slab.data, dtype=numpy.uint8)
+        self._prefault_thread = Thread(
+            target=self._prefault_pages,
+            args=(self._shared_slab.memory,),
+            name="pinfold-touch",
+            daemon=True,
         )
-        self._toucher.start()
-        self._where: dict[tuple[CopyId, Runs], tuple[Pieces, ...]] = {}
+        self._prefault_thread.start()
+        self._block_pieces: dict[tuple[CopyId, Runs], tuple[Pieces, ...]] = {}
         _tiers.add(self)
 
     def expose(
@@ -100,12 +106,13 @@ class DramTier(VolatileTier):
         Also return the payload to pass to `write` once the views are filled. The caller must stop
         using the views before the instance is verified or released.
         """
-        where, room = (
-            self._where.get((instance.copy, instance.slots)) or pieces_of(instance, spec),
-            self._shown.room,
+        block_pieces, slab_data = (
+            self._block_pieces.get((instance.copy, instance.slots))
+            or locate_blocks(instance, spec),
+            self._shared_slab.data,
         )
-        pieces = joined([piece for block in blocks for piece in where[block]])
-        return [room[start:end] for start, end in pieces], InPlace([None] * len(blocks))
+        pieces = merge_adjacent_pieces([piece for block in blocks for piece in block_pieces[block]])
+        return [slab_data[start:end] for start, end in pieces], InPlacePayload([None] * len(blocks))
 
     def write(
         self,
@@ -115,81 +122,87 @@ class DramTier(VolatileTier):
         checksums: Sequence[int],
         data: Payload,
     ) -> None:
-        if type(data) is not InPlace:
+        if type(data) is not InPlacePayload:
             super().write(instance, spec, blocks, checksums, data)
             return
-        holding = self._holding_for(instance, spec)
+        stored = self._get_or_create_instance(instance, spec)
         for block, announced in zip(blocks, checksums, strict=True):
-            holding.checksums[block] = announced
+            stored.checksums[block] = announced
 
     def peek(
         self, instance: Instance, spec: Spec, blocks: Sequence[int]
     ) -> tuple[tuple[int, ...], Payload]:
-        holding = self._find_sealed(instance, spec, blocks)
-        data = tuple([self._see(instance, block, spec.sizes[block]) for block in blocks])
-        return self._checked(holding, blocks, data), data
+        stored = self._find_sealed(instance, spec, blocks)
+        data = tuple([self._view_block(instance, block, spec.sizes[block]) for block in blocks])
+        return self._verify_blocks(stored, blocks, data), data
 
-    def _check(self, instance: Instance, spec: Spec) -> None:
-        if (instance.copy, instance.slots) in self._where:
+    def _check_instance(self, instance: Instance, spec: Spec) -> None:
+        if (instance.copy, instance.slots) in self._block_pieces:
             return
         for first, count in instance.slots:
             if first < 0 or count < 1 or first + count > self.slots:
                 raise TierRefused(
                     f"slots {first} to {first + count - 1} are not in a slab of {self.slots}"
                 )
-        given = sum([count for _, count in instance.slots])
-        if given != spec.slots:
-            raise TierRefused(f"the blocks of {instance.copy} need {spec.slots} slots, not {given}")
+        slot_count = sum([count for _, count in instance.slots])
+        if slot_count != spec.slots:
+            raise TierRefused(
+                f"the blocks of {instance.copy} need {spec.slots} slots, not {slot_count}"
+            )
 
-    def _admit(self, instance: Instance, spec: Spec) -> None:
-        self._where[instance.copy, instance.slots] = pieces_of(instance, spec)
+    def _reserve_space(self, instance: Instance, spec: Spec) -> None:
+        self._block_pieces[instance.copy, instance.slots] = locate_blocks(instance, spec)
 
-    def _put(self, instance: Instance, block: int, view: memoryview) -> None:
-        at = 0
-        for start, end in self._where[instance.copy, instance.slots][block]:
-            piece = view[at : at + end - start]
-            if len(piece) <= HELD_BYTES_MAX:
-                self._shown.room[start:end] = piece
+    def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
+        offset = 0
+        for start, end in self._block_pieces[instance.copy, instance.slots][block]:
+            piece = view[offset : offset + end - start]
+            if len(piece) <= KEEP_GIL_BYTES_MAX:
+                self._shared_slab.data[start:end] = piece
             else:
                 numpy.copyto(self._slab[start:end], numpy.frombuffer(piece, dtype=numpy.uint8))
-            at += end - start
+            offset += end - start
 
-    def _see(self, instance: Instance, block: int, size: int) -> Any:
-        pieces = self._where[instance.copy, instance.slots][block]
+    def _view_block(self, instance: Instance, block: int, size: int) -> Any:
+        pieces = self._block_pieces[instance.copy, instance.slots][block]
         if len(pieces) == 1:
             start, end = pieces[0]
-            return self._shown.room[start:end]
-        return self._take(instance, (block,), (size,))[0]
+            return self._shared_slab.data[start:end]
+        return self._copy_blocks(instance, (block,), (size,))[0]
 
-    def _take(self, instance: Instance, blocks: Sequence[int], sizes: Sequence[int]) -> Payload:
+    def _copy_blocks(
+        self, instance: Instance, blocks: Sequence[int], sizes: Sequence[int]
+    ) -> Payload:
         """Copy blocks out of the slab, with one copy operation per contiguous range."""
-        where = self._where[instance.copy, instance.slots]
-        found = numpy.empty(HEADROOM + sum(sizes), dtype=numpy.uint8).view(Roomy)
-        at = HEADROOM
-        for start, end in joined([piece for block in blocks for piece in where[block]]):
-            found[at : at + end - start] = self._slab[start:end]
-            at += end - start
-        whole = found.data[HEADROOM:].toreadonly()
-        return tuple([whole[start:end] for start, end in pairwise(accumulate(sizes, initial=0))])
+        block_pieces = self._block_pieces[instance.copy, instance.slots]
+        buffer = numpy.empty(HEADROOM + sum(sizes), dtype=numpy.uint8).view(Roomy)
+        offset = HEADROOM
+        for start, end in merge_adjacent_pieces(
+            [piece for block in blocks for piece in block_pieces[block]]
+        ):
+            buffer[offset : offset + end - start] = self._slab[start:end]
+            offset += end - start
+        view = buffer.data[HEADROOM:].toreadonly()
+        return tuple([view[start:end] for start, end in pairwise(accumulate(sizes, initial=0))])
 
-    def _sealed(self, holding: Holding) -> None:
-        known = [checksum for checksum in holding.checksums if checksum is not None]
-        instance = holding.instance
-        self._shown.publish(
+    def _on_sealed(self, stored: StoredInstance) -> None:
+        checksums = [checksum for checksum in stored.checksums if checksum is not None]
+        instance = stored.instance
+        self._shared_slab.publish_instance(
             instance,
-            holding.spec,
-            holding.sealed,
-            known,
-            self._where[instance.copy, instance.slots],
+            stored.spec,
+            stored.sealed_manifest,
+            checksums,
+            self._block_pieces[instance.copy, instance.slots],
         )
 
-    def _drop(self, instance: Instance, spec: Spec) -> None:
-        self._shown.withdraw(instance)
-        del self._where[instance.copy, instance.slots]
+    def _free_blocks(self, instance: Instance, spec: Spec) -> None:
+        self._shared_slab.withdraw_instance(instance)
+        del self._block_pieces[instance.copy, instance.slots]
 
     def close(self) -> None:
         super().close()
-        self._toucher.join()
+        self._prefault_thread.join()
         self.let_go()
 
     def let_go(self) -> None:
@@ -197,12 +210,12 @@ class DramTier(VolatileTier):
 
         The kernel frees the memory once every process has done so.
         """
-        if self.shared >= 0:
-            os.close(self.shared)
-            self.shared = -1
-            del self._slab, self._shown
+        if self.shared_fd >= 0:
+            os.close(self.shared_fd)
+            self.shared_fd = -1
+            del self._slab, self._shared_slab
 
-    def _touch(self, memory: mmap) -> None:
+    def _prefault_pages(self, memory: mmap) -> None:
         """Fault in the slab's pages at low priority.
 
         Uses ctypes because `mmap.madvise` keeps the GIL. An older kernel rejects the call, and
@@ -210,14 +223,16 @@ class DramTier(VolatileTier):
         """
         # Low priority is safe: a thread that needs a page sooner faults it in itself.
         os.setpriority(os.PRIO_PROCESS, get_native_id(), 19)
-        advise, first = ctypes.CDLL(None).madvise, ctypes.c_char.from_buffer(memory)
-        at, end = ctypes.addressof(first), ctypes.addressof(first) + len(memory)
-        while at < end and not self._closed:
-            if advise(
-                ctypes.c_void_p(at), ctypes.c_size_t(min(TOUCH_BYTES, end - at)), POPULATE_WRITE
+        madvise, first = ctypes.CDLL(None).madvise, ctypes.c_char.from_buffer(memory)
+        cursor, end = ctypes.addressof(first), ctypes.addressof(first) + len(memory)
+        while cursor < end and not self._closed:
+            if madvise(
+                ctypes.c_void_p(cursor),
+                ctypes.c_size_t(min(PREFAULT_BYTES, end - cursor)),
+                MADV_POPULATE_WRITE,
             ):
                 return
-            at += TOUCH_BYTES
+            cursor += PREFAULT_BYTES
 
 
 _tiers: Final[WeakSet[DramTier]] = WeakSet()

@@ -15,8 +15,7 @@ from bisect import insort
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from operator import attrgetter
-from threading import Condition as Gate
-from threading import RLock, Thread, get_ident
+from threading import Condition, RLock, Thread, get_ident
 from time import monotonic, monotonic_ns
 from typing import Final
 
@@ -25,8 +24,8 @@ from attrs import define, field
 from pinfold.backends.tier import ByteTier, TierRefused
 from pinfold.backends.tiers.memory_tier import PhantomTier
 from pinfold.backends.tiers.tierset import TierSet as TierSet
-from pinfold.backends.tiers.tierset import copies_of as copies_of
-from pinfold.backends.tiers.tierset import subject as subject
+from pinfold.backends.tiers.tierset import copies_used_by as copies_used_by
+from pinfold.backends.tiers.tierset import reported_copy_of as reported_copy_of
 from pinfold.core.effects import (
     CloneInstance,
     Instance,
@@ -40,17 +39,17 @@ from pinfold.core.effects import (
 from pinfold.core.events import Completion, WorkFailed
 from pinfold.core.ids import CopyId, NodeName, Reason, Tier
 
-_ON_ONE_INSTANCE: Final = (StoreBlocks, VerifyInstance, ReleaseInstance, LoadBlocks)
-RUN_RELEASES: Final = 16
+_SINGLE_INSTANCE_TRANSFERS: Final = (StoreBlocks, VerifyInstance, ReleaseInstance, LoadBlocks)
+BATCH_RELEASES: Final = 16
 """The maximum number of SSD releases in a batch, which share one report and one commit."""
-RUN_BYTES: Final = 32 << 20
-RUN_JOBS: Final = 64
+BATCH_BYTES: Final = 32 << 20
+BATCH_TASKS: Final = 64
 """The limits of a batch of SSD writes that share one sync."""
 YIELD_S: Final = 0.002
-_DUE: Final = attrgetter("due_ns")
+_BY_DEADLINE: Final = attrgetter("due_ns")
 
 
-class InlineByteWork:
+class InlineExecutor:
     """An executor that runs each transfer when it is submitted.
 
     Completions are returned by `poll`. Those of a delayed `MemoryTier` also wait for its `resume`.
@@ -59,14 +58,14 @@ class InlineByteWork:
     def __init__(
         self, tiers: Mapping[Tier, ByteTier], stores: Mapping[NodeName, ByteTier] | None = None
     ) -> None:
-        self._set = TierSet(tiers, stores or {})
-        self._done: list[tuple[Completion, list[ByteTier]]] = []
+        self._tier_set = TierSet(tiers, stores or {})
+        self._completions: list[tuple[Completion, list[ByteTier]]] = []
         self._bug: Exception | None = None
 
     @classmethod
-    def without_bytes(
+    def without_payloads(
         cls, tiers: Iterable[Tier], stores: Mapping[NodeName, ByteTier] | Iterable[NodeName] = ()
-    ) -> InlineByteWork:
+    ) -> InlineExecutor:
         """Build an executor that uses a `PhantomTier` for each tier and shared store.
 
         If `stores` is a mapping, its existing stores are used, so that nodes can share them.
@@ -82,11 +81,11 @@ class InlineByteWork:
         if self._bug is not None:
             return  # after a bug, do no more I/O; `poll` raises the error
         try:
-            completion = self._set.run(work)
+            completion = self._tier_set.run(work)
         except Exception as error:  # noqa: BLE001  # `poll` re-raises the bug with its traceback
             self._bug = error
             return
-        self._done.append((completion, self._set.touched(work)))
+        self._completions.append((completion, self._tier_set.tiers_used_by(work)))
 
     def poll(self) -> list[Completion]:
         """Return the completions since the last poll, in submission order.
@@ -95,21 +94,21 @@ class InlineByteWork:
         """
         if self._bug is not None:
             raise self._bug
-        if not self._done:
+        if not self._completions:
             return []
-        ready, held = [], []
-        for completion, tiers in self._done:
+        ready, withheld = [], []
+        for completion, tiers in self._completions:
             if any(getattr(tier, "delayed", False) for tier in tiers):
-                held.append((completion, tiers))
+                withheld.append((completion, tiers))
             else:
                 ready.append(completion)
-        self._done = held
+        self._completions = withheld
         return ready
 
     @property
     def pending(self) -> int:
         """The number of completions that have not been polled yet."""
-        return len(self._done)
+        return len(self._completions)
 
     def close(self) -> None:
         """Do nothing: no I/O is in flight between calls, and the tiers' owner closes them."""
@@ -119,15 +118,15 @@ class InlineByteWork:
 class _Lane:
     """A task queue with its own worker threads, which start with its first task."""
 
-    bell: Gate
-    ready: list[_Job] = field(factory=list)
+    wakeup: Condition
+    ready: list[_Task] = field(factory=list)
     """The tasks that can start, in deadline order."""
     is_started: bool = False
 
 
 @define(eq=False)
-class _Job:
-    work: Transfer | None
+class _Task:
+    transfer: Transfer | None
     """The transfer, or None once it has run.
 
     An idle worker still references its last task, and must not keep that task's buffers alive
@@ -136,17 +135,17 @@ class _Job:
     copies: set[CopyId]
     lane: _Lane
     inline: bool
-    run_bytes: int
+    batch_bytes: int
     """The task's size toward the limit of an SSD batch, or 0 if it cannot be batched."""
     store: str
-    behind: int = 0
+    blocked_count: int = 0
     """The number of per-copy queues in which this task still waits behind an earlier task."""
-    asked_ns: int = field(factory=monotonic_ns)
+    submitted_ns: int = field(factory=monotonic_ns)
     due_ns: int = 0
     is_bulk: bool = False
 
 
-class ThreadedByteWork:
+class ThreadedExecutor:
     """An executor that runs transfers on memory tiers inline, and all others on worker threads.
 
     Transfers of one copy run in submission order. Local reads and releases, local writes, and each
@@ -158,11 +157,11 @@ class ThreadedByteWork:
     never blocks.
 
     `fileno` becomes readable when a worker has completions for `poll`. The worker then also calls
-    `wake`, if given, which must not block. `worked` receives each task's queue time and run time in
-    microseconds, from any thread but never concurrently.
+    `wake`, if given, which must not block. `on_timing` receives each task's queue time and run time
+    in microseconds, from any thread but never concurrently.
     """
 
-    worked: Callable[[Transfer, int, int], None] | None = None
+    on_timing: Callable[[Transfer, int, int], None] | None = None
     urgency: Callable[[Transfer], tuple[int, bool]] | None = None
     """A function that returns a transfer's deadline in ms from now, and whether it is a bulk write.
 
@@ -185,23 +184,24 @@ class ThreadedByteWork:
                 "storage I/O needs at least 1 worker and a queue limit of at least 1, got "
                 f"{workers} and {limit}"
             )
-        self._set = TierSet(tiers, stores or {})
+        self._tier_set = TierSet(tiers, stores or {})
         self._limit = limit
         self._inline = frozenset(inline)
         self._wake = wake
-        self._gate = RLock()
-        self._lines: dict[CopyId, deque[_Job]] = {}
+        self._lock = RLock()
+        self._copy_queues: dict[CopyId, deque[_Task]] = {}
         self._lanes: defaultdict[tuple[str, bool], _Lane] = defaultdict(
-            lambda: _Lane(Gate(self._gate))
+            lambda: _Lane(Condition(self._lock))
         )
-        self._has_runs = hasattr(tiers.get(Tier.SSD), "together")
-        self._done: deque[Completion] = deque()
-        self._jobs: Counter[str] = Counter()  # Task counts by shared store; "" counts local tasks.
+        self._can_batch = hasattr(tiers.get(Tier.SSD), "together")
+        self._completions: deque[Completion] = deque()
+        # Task counts by shared store; "" counts local tasks.
+        self._task_counts: Counter[str] = Counter()
         self._bug: Exception | None = None
         self._closing = False
-        self._signal = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._has_rung = False
-        self._owner = get_ident()  # the submitting thread also polls
+        self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._is_signaled = False
+        self._polling_thread = get_ident()  # the submitting thread also polls
         self._lane_workers = workers
         self._workers: list[Thread] = []
 
@@ -211,69 +211,71 @@ class ThreadedByteWork:
         A transfer that ran inline does not signal it: its completion is ready when `submit`
         returns.
         """
-        return self._signal
+        return self._eventfd
 
     @property
     def pending(self) -> int:
         """The number of tasks that are queued or running."""
-        return self._jobs.total()
+        return self._task_counts.total()
 
     def submit(self, work: Transfer) -> None:
-        if isinstance(work, _ON_ONE_INSTANCE) and self._can_start(work.instance):
-            self._run_now(work)
+        if isinstance(work, _SINGLE_INSTANCE_TRANSFERS) and self._can_run_inline(work.instance):
+            self._run_inline(work)
             return
-        job = self._job(work)
-        delay_ms, job.is_bulk = (0, False) if self.urgency is None else self.urgency(work)
-        job.due_ns = job.asked_ns + delay_ms * 1_000_000
-        with self._gate:
+        task = self._make_task(work)
+        delay_ms, task.is_bulk = (0, False) if self.urgency is None else self.urgency(work)
+        task.due_ns = task.submitted_ns + delay_ms * 1_000_000
+        with self._lock:
             if self._closing:
                 raise TierRefused("the storage I/O pool is closed")
             if self._bug is not None:
                 return  # after a bug, do no more I/O; `poll` raises the error
-            if self._jobs[job.store] >= self._limit and not isinstance(work, ReleaseInstance):
-                self._tell(
+            if self._task_counts[task.store] >= self._limit and not isinstance(
+                work, ReleaseInstance
+            ):
+                self._add_completion(
                     WorkFailed(
                         work.job,
-                        subject(work),
+                        reported_copy_of(work),
                         Reason.FAILED,
                         f"the I/O queue is full ({self._limit} jobs)",
                     )
                 )
                 return
-            self._jobs[job.store] += 1
-            if isinstance(work, LoadBlocks) and self._is_only_spilled(work):
-                job.copies.clear()
-            for copy in job.copies:
-                line = self._lines.setdefault(copy, deque())
-                job.behind += bool(line)
-                for earlier in line:  # priority inheritance
-                    earlier.is_bulk &= job.is_bulk
-                    if job.due_ns < earlier.due_ns:
-                        earlier.due_ns = job.due_ns
-                        earlier.lane.ready.sort(key=_DUE)
-                line.append(job)
-            if job.behind:
+            self._task_counts[task.store] += 1
+            if isinstance(work, LoadBlocks) and self._is_being_spilled(work):
+                task.copies.clear()
+            for copy in task.copies:
+                queue = self._copy_queues.setdefault(copy, deque())
+                task.blocked_count += bool(queue)
+                for earlier in queue:  # priority inheritance
+                    earlier.is_bulk &= task.is_bulk
+                    if task.due_ns < earlier.due_ns:
+                        earlier.due_ns = task.due_ns
+                        earlier.lane.ready.sort(key=_BY_DEADLINE)
+                queue.append(task)
+            if task.blocked_count:
                 return
-            if not job.inline:
-                self._enqueue(job)
+            if not task.inline:
+                self._enqueue_task(task)
                 return
-        self._run([job])
+        self._run_batch([task])
 
     def poll(self) -> list[Completion]:
         """Return the completions since the last poll.
 
         Re-raises any exception that was not a `TierError`.
         """
-        with self._gate:
+        with self._lock:
             if self._bug is not None:
                 raise self._bug
-            if not self._done:
+            if not self._completions:
                 return []
-            done = list(self._done)
-            self._done.clear()
-            if self._has_rung and self._signal >= 0:
-                os.eventfd_read(self._signal)
-                self._has_rung = False
+            done = list(self._completions)
+            self._completions.clear()
+            if self._is_signaled and self._eventfd >= 0:
+                os.eventfd_read(self._eventfd)
+                self._is_signaled = False
         return done
 
     def close(self, timeout_s: float = 5.0) -> bool:
@@ -282,93 +284,95 @@ class ThreadedByteWork:
         Return False if a worker is still busy after `timeout_s`. The tiers may then still be in
         use, and must stay open until another `close` returns True or the process exits.
         """
-        with self._gate:
+        with self._lock:
             self._closing = True
             for lane in self._lanes.values():
                 lane.ready.clear()
-                lane.bell.notify_all()
-        ends = monotonic() + timeout_s
+                lane.wakeup.notify_all()
+        deadline = monotonic() + timeout_s
         for worker in self._workers:
-            worker.join(max(0.0, ends - monotonic()))
-        ended = not any(worker.is_alive() for worker in self._workers)
-        with self._gate:
-            if ended and self._signal >= 0:
-                os.close(self._signal)
-                self._signal = -1
-        return ended
+            worker.join(max(0.0, deadline - monotonic()))
+        all_stopped = not any(worker.is_alive() for worker in self._workers)
+        with self._lock:
+            if all_stopped and self._eventfd >= 0:
+                os.close(self._eventfd)
+                self._eventfd = -1
+        return all_stopped
 
-    def _can_start(self, instance: Instance) -> bool:
+    def _can_run_inline(self, instance: Instance) -> bool:
         """Return whether a transfer on `instance` can run immediately, without being queued.
 
         Only the submitting thread adds to `_copy_queues`, so no lock is needed.
         """
-        is_open = not self._closing and self._bug is None and self._jobs[""] < self._limit
+        is_open = not self._closing and self._bug is None and self._task_counts[""] < self._limit
         return (
             is_open
             and instance.tier in self._inline
             and not instance.place
-            and instance.copy not in self._lines
+            and instance.copy not in self._copy_queues
         )
 
-    def _run_now(self, work: Transfer) -> None:
-        begun_ns = monotonic_ns()
+    def _run_inline(self, transfer: Transfer) -> None:
+        started_ns = monotonic_ns()
         try:
-            completion = self._set.run(work)
+            completion = self._tier_set.run(transfer)
         except Exception as error:  # noqa: BLE001  # `poll` re-raises the bug
-            with self._gate:
+            with self._lock:
                 self._bug = error
-                self._ring()
+                self._wake_poller()
             return
-        with self._gate:
-            if self.worked is not None:
-                self.worked(work, 0, (monotonic_ns() - begun_ns) // 1_000)
-            self._tell(completion)
+        with self._lock:
+            if self.on_timing is not None:
+                self.on_timing(transfer, 0, (monotonic_ns() - started_ns) // 1_000)
+            self._add_completion(completion)
 
-    def _job(self, work: Transfer) -> _Job:
-        if isinstance(work, ListStore):
-            return _Job(work, set(), self._lanes[work.store, False], False, 0, work.store)
+    def _make_task(self, transfer: Transfer) -> _Task:
+        if isinstance(transfer, ListStore):
+            return _Task(
+                transfer, set(), self._lanes[transfer.store, False], False, 0, transfer.store
+            )
         source, target = (
-            (work.source, work.target)
-            if isinstance(work, CloneInstance)
-            else (work.instance, work.instance)
+            (transfer.source, transfer.target)
+            if isinstance(transfer, CloneInstance)
+            else (transfer.instance, transfer.instance)
         )
-        store, run_bytes = source.place or target.place, 0
-        if store and isinstance(work, ReleaseInstance):
+        store, batch_bytes = source.place or target.place, 0
+        if store and isinstance(transfer, ReleaseInstance):
             # Releases get their own queue, so that a purge does not block reads.
             store = NodeName(f"{store}/releases")
         inline = not store and source.tier in self._inline and target.tier in self._inline
-        reads = isinstance(work, (LoadBlocks, ReleaseInstance)) or target.tier < source.tier
-        if self._has_runs and target.tier is Tier.SSD and not store:
-            if isinstance(work, ReleaseInstance):
-                run_bytes = RUN_BYTES // RUN_RELEASES
+        reads = isinstance(transfer, (LoadBlocks, ReleaseInstance)) or target.tier < source.tier
+        if self._can_batch and target.tier is Tier.SSD and not store:
+            if isinstance(transfer, ReleaseInstance):
+                batch_bytes = BATCH_BYTES // BATCH_RELEASES
             elif not reads:
-                run_bytes = max(work.spec.size_bytes, RUN_BYTES // RUN_JOBS)
-        return _Job(
-            work,
+                batch_bytes = max(transfer.spec.size_bytes, BATCH_BYTES // BATCH_TASKS)
+        return _Task(
+            transfer,
             {source.copy, target.copy},
             self._lanes[store, reads and not store],
             inline,
-            run_bytes,
+            batch_bytes,
             store,
         )
 
-    def _is_only_spilled(self, load: LoadBlocks) -> bool:
+    def _is_being_spilled(self, load: LoadBlocks) -> bool:
         """Return whether the first task on this copy clones the same instance to a shared store.
 
         Such a clone only reads the instance, so the load need not wait for it.
         """
-        line = self._lines.get(load.instance.copy)
-        first = line[0].work if line else None
+        queue = self._copy_queues.get(load.instance.copy)
+        first = queue[0].transfer if queue else None
         return (
             isinstance(first, CloneInstance)
             and bool(first.target.place)
             and first.source == load.instance
         )
 
-    def _enqueue(self, job: _Job) -> None:
-        lane = job.lane
-        insort(lane.ready, job, key=_DUE)
-        lane.bell.notify()
+    def _enqueue_task(self, task: _Task) -> None:
+        lane = task.lane
+        insort(lane.ready, task, key=_BY_DEADLINE)
+        lane.wakeup.notify()
         if not lane.is_started:
             lane.is_started = True
             for _ in range(self._lane_workers):
@@ -376,73 +380,77 @@ class ThreadedByteWork:
                 # system) cannot keep the process from exiting.
                 name = f"pinfold-bytework-{len(self._workers)}"
                 self._workers.append(
-                    Thread(target=self._serve, args=(lane,), name=name, daemon=True)
+                    Thread(target=self._run_worker, args=(lane,), name=name, daemon=True)
                 )
                 self._workers[-1].start()
 
-    def _serve(self, lane: _Lane) -> None:
+    def _run_worker(self, lane: _Lane) -> None:
         while True:
-            with self._gate:
+            with self._lock:
                 while not lane.ready and not self._closing:
-                    lane.bell.wait()
+                    lane.wakeup.wait()
                 if self._closing:
                     return
-                first, *others = lane.ready[: 2 * RUN_JOBS]
+                first, *others = lane.ready[: 2 * BATCH_TASKS]
                 if first.is_bulk and self._lanes["", True].ready and monotonic_ns() < first.due_ns:
-                    lane.bell.wait(YIELD_S)
+                    lane.wakeup.wait(YIELD_S)
                     continue
                 lane.ready.remove(first)
-                jobs = [first]
-                size = jobs[0].run_bytes
-                for job in others if size else ():
-                    if job.run_bytes and (size := size + job.run_bytes) <= RUN_BYTES:
-                        lane.ready.remove(job)
-                        jobs.append(job)
-            self._run(jobs)
+                tasks = [first]
+                size = tasks[0].batch_bytes
+                for task in others if size else ():
+                    if task.batch_bytes and (size := size + task.batch_bytes) <= BATCH_BYTES:
+                        lane.ready.remove(task)
+                        tasks.append(task)
+            self._run_batch(tasks)
 
-    def _run(self, jobs: list[_Job]) -> None:
-        begun_ns = monotonic_ns()
+    def _run_batch(self, tasks: list[_Task]) -> None:
+        started_ns = monotonic_ns()
         try:
-            completions = self._set.run_together([job.work for job in jobs if job.work is not None])
+            completions = self._tier_set.run_batch(
+                [task.transfer for task in tasks if task.transfer is not None]
+            )
         except Exception as error:  # noqa: BLE001  # `poll` re-raises the bug with its traceback
-            with self._gate:
+            with self._lock:
                 self._bug = self._bug or error
-                self._ring()
+                self._wake_poller()
             # Leave these copies' queues blocked, so that no more I/O touches data affected by the
             # bug.
             return
-        with self._gate:
-            for job, completion in zip(jobs, completions, strict=True):
-                work, job.work = job.work, None
-                if self.worked is not None and work is not None:
-                    waited_ns = 0 if job.inline else begun_ns - job.asked_ns
-                    self.worked(work, waited_ns // 1_000, (monotonic_ns() - begun_ns) // 1_000)
-                del work  # release the buffers before the completion is delivered
-                self._jobs[job.store] -= 1
-                self._advance(job)
-                self._tell(completion)
+        with self._lock:
+            for task, completion in zip(tasks, completions, strict=True):
+                transfer, task.transfer = task.transfer, None
+                if self.on_timing is not None and transfer is not None:
+                    waited_ns = 0 if task.inline else started_ns - task.submitted_ns
+                    self.on_timing(
+                        transfer, waited_ns // 1_000, (monotonic_ns() - started_ns) // 1_000
+                    )
+                del transfer  # release the buffers before the completion is delivered
+                self._task_counts[task.store] -= 1
+                self._unblock_next_tasks(task)
+                self._add_completion(completion)
 
-    def _advance(self, job: _Job) -> None:
-        for copy in job.copies:
-            line = self._lines[copy]
-            line.popleft()
-            if not line:
-                del self._lines[copy]
+    def _unblock_next_tasks(self, task: _Task) -> None:
+        for copy in task.copies:
+            queue = self._copy_queues[copy]
+            queue.popleft()
+            if not queue:
+                del self._copy_queues[copy]
                 continue
-            line[0].behind -= 1
-            if not line[0].behind and not self._closing:
-                self._enqueue(line[0])
+            queue[0].blocked_count -= 1
+            if not queue[0].blocked_count and not self._closing:
+                self._enqueue_task(queue[0])
 
-    def _tell(self, completion: Completion) -> None:
-        self._done.append(completion)
-        if get_ident() != self._owner:
-            self._ring()
+    def _add_completion(self, completion: Completion) -> None:
+        self._completions.append(completion)
+        if get_ident() != self._polling_thread:
+            self._wake_poller()
 
-    def _ring(self) -> None:
-        if self._has_rung:
+    def _wake_poller(self) -> None:
+        if self._is_signaled:
             return
-        self._has_rung = True
-        if self._signal >= 0:
-            os.eventfd_write(self._signal, 1)
+        self._is_signaled = True
+        if self._eventfd >= 0:
+            os.eventfd_write(self._eventfd, 1)
         if self._wake is not None:
             self._wake()

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import Final, Protocol, runtime_checkable
 
 from pinfold.backends.tier import TierIo
-from pinfold.backends.tiers.files import FILE_MODE, MARK_NAME, mapping
+from pinfold.backends.tiers.files import FILE_MODE, MARK_NAME, translate_os_errors
 from pinfold.core.effects import Instance
 
-PREFIX: Final = "fence."
+FENCE_PREFIX: Final = "fence."
 
 
 @runtime_checkable
@@ -39,40 +39,42 @@ class FencedStore(Protocol):
 
 
 @contextmanager
-def held(folder: Path, shard: int, kind: int = fcntl.LOCK_SH) -> Iterator[int]:
+def lock_fence(folder: Path, shard: int, lock_mode: int = fcntl.LOCK_SH) -> Iterator[int]:
     """Lock the deletion fence and yield its term, or 0 if none is set.
 
     The term cannot change while the lock is held. Raises TierError instead of waiting for the lock.
     """
-    with mapping(f"locking the deletion fence of {folder}"), ExitStack() as stack:
+    with translate_os_errors(f"locking the deletion fence of {folder}"), ExitStack() as stack:
         try:
-            fcntl.flock(stack.enter_context((folder / MARK_NAME).open("r+b")), kind | fcntl.LOCK_NB)
+            fcntl.flock(
+                stack.enter_context((folder / MARK_NAME).open("r+b")), lock_mode | fcntl.LOCK_NB
+            )
         except OSError as error:
             # Continue without a lock if the folder is unclaimed or its file system has no locks.
             if error.errno not in (errno.ENOENT, errno.ENOSYS, errno.EOPNOTSUPP):
                 raise
         try:
-            text = (folder / f"{PREFIX}{shard}").read_bytes().strip()
+            text = (folder / f"{FENCE_PREFIX}{shard}").read_bytes().strip()
         except FileNotFoundError:
             text = b""
         yield int(text) if text.isdigit() else 0
 
 
-def superseded(store: Path | str, current: int, term: int) -> TierIo:
+def make_superseded_error(store: Path | str, current: int, term: int) -> TierIo:
     return TierIo(
         f"term {current} has fenced {store}; if term {term} still runs, run `pinfold restore "
         "--from-nodes`"
     )
 
 
-def advance(folder: Path, shard: int, term: int) -> None:
-    with held(folder, shard) as current:
+def advance_fence(folder: Path, shard: int, term: int) -> None:
+    with lock_fence(folder, shard) as current:
         if current == term:
             return
-    with held(folder, shard, fcntl.LOCK_EX) as current:
+    with lock_fence(folder, shard, fcntl.LOCK_EX) as current:
         if current > term:
-            raise superseded(folder, current, term)
-        fd = os.open(folder / f"{PREFIX}{shard}", os.O_WRONLY | os.O_CREAT, FILE_MODE)
+            raise make_superseded_error(folder, current, term)
+        fd = os.open(folder / f"{FENCE_PREFIX}{shard}", os.O_WRONLY | os.O_CREAT, FILE_MODE)
         try:
             # Overwrite in place, which needs no free space on a full store.
             os.pwrite(fd, b"%20d\n" % term, 0)

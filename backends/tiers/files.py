@@ -21,37 +21,37 @@ from typing import Final
 from pinfold.backends.locks import LockHeld, WriterLock
 from pinfold.backends.tier import TierCorrupt, TierError, TierFull, TierIo, TierLost, TierRefused
 
-NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 MARK_NAME: Final = "mark"
 """The name of the ownership marker, a one-line file that identifies the folder's owner."""
 
 IOV_MAX: Final = 512
 """The maximum number of buffers per system call. The kernel's limit is 1024."""
 
-AHEAD_BYTES: Final = 256 * 2**10
+READAHEAD_BYTES_MIN: Final = 256 * 2**10
 
 FILE_MODE: Final = 0o600
 FOLDER_MODE: Final = 0o700
 """Owner-only permissions, because the cached data reveals users' prompts."""
 
 
-def mapped(error: OSError, what: str, *, definite: bool = True) -> TierError:
+def to_tier_error(error: OSError, action: str, *, definite: bool = True) -> TierError:
     """Translate an OS error during `action` into a `TierError`."""
-    sentence = f"{what}: {error.strerror or error}"
-    if error.errno in NO_ROOM:
-        return TierFull(sentence)
+    message = f"{action}: {error.strerror or error}"
+    if error.errno in NO_SPACE_ERRNOS:
+        return TierFull(message)
     if error.errno == errno.ENOENT:
-        return TierLost(sentence)
-    return TierIo(sentence, definite=definite)
+        return TierLost(message)
+    return TierIo(message, definite=definite)
 
 
 @contextmanager
-def mapping(what: str, *, definite: bool = True) -> Iterator[None]:
+def translate_os_errors(action: str, *, definite: bool = True) -> Iterator[None]:
     """Translate any OS error in the `with` block into a `TierError`."""
     try:
         yield
     except OSError as error:
-        raise mapped(error, what, definite=definite) from error
+        raise to_tier_error(error, action, definite=definite) from error
 
 
 class Files:
@@ -66,10 +66,10 @@ class Files:
         self.directory = Path(directory)
         self.owner = ""
         """The required content of the ownership marker, or "" if the folder is unclaimed."""
-        self._writing: dict[str, int] = {}
+        self._open_files: dict[str, int] = {}
         self._lock: WriterLock | None = None
-        self._table = Lock()
-        with mapping(f"creating {self.directory}"):
+        self._open_files_lock = Lock()
+        with translate_os_errors(f"creating {self.directory}"):
             try:
                 self.directory.mkdir(FOLDER_MODE)
             except FileExistsError:
@@ -78,9 +78,9 @@ class Files:
 
     def marked(self) -> str:
         """Return the content of the ownership marker, or "" if there is none."""
-        with mapping(f"reading the ownership marker of {self.directory}"):
+        with translate_os_errors(f"reading the ownership marker of {self.directory}"):
             try:
-                with open(self._path(MARK_NAME), "rb", buffering=0) as file:
+                with open(self._path_of(MARK_NAME), "rb", buffering=0) as file:
                     return file.read().decode("utf-8", "replace").strip()
             except FileNotFoundError:
                 return ""
@@ -90,13 +90,13 @@ class Files:
 
         Of two concurrent writers the later one wins, and `vouch` reports the result to both.
         """
-        with mapping(f"writing the ownership marker of {self.directory}"):
-            fd, half = tempfile.mkstemp(prefix=f"{MARK_NAME}.", dir=self.directory)
+        with translate_os_errors(f"writing the ownership marker of {self.directory}"):
+            fd, temp_path = tempfile.mkstemp(prefix=f"{MARK_NAME}.", dir=self.directory)
             with open(fd, "w", encoding="utf-8") as file:
                 file.write(f"{mark}\n")
                 file.flush()
                 os.fsync(fd)
-            os.rename(half, self.directory / MARK_NAME)
+            os.rename(temp_path, self.directory / MARK_NAME)
         self.sync_directory()
 
     def vouch(self) -> None:
@@ -108,37 +108,37 @@ class Files:
         """
         if not self.owner:
             return
-        found = self.marked()
-        if not found:
-            raise self._unmarked()
-        if found != self.owner:
+        marker = self.marked()
+        if not marker:
+            raise self._make_unmarked_error()
+        if marker != self.owner:
             raise TierRefused(
-                f"{self.directory} is marked {found!r}, expected {self.owner!r}: it belongs to "
+                f"{self.directory} is marked {marker!r}, expected {self.owner!r}: it belongs to "
                 "another cluster, node or store. Give each its own folder, or empty this one if "
                 "its contents are not needed"
             )
-        with mapping(f"checking the lock of {self.directory}"):
-            is_here = self._lock is None or self._lock.is_at_its_path()
-        if not is_here:
+        with translate_os_errors(f"checking the lock of {self.directory}"):
+            is_same_folder = self._lock is None or self._lock.is_still_at_path()
+        if not is_same_folder:
             raise TierIo(
                 f"{self.directory} changed after it was opened: a disk was mounted there. Restart "
                 "the node"
             )
 
-    def _unmarked(self) -> TierIo:
+    def _make_unmarked_error(self) -> TierIo:
         return TierIo(
             f"{self.directory} has no ownership marker. If a disk belongs there, mount it. To use "
             f"the folder as it is, run: echo '{self.owner}' > '{self.directory / MARK_NAME}'"
         )
 
     @contextmanager
-    def _finding(self, what: str, *, definite: bool = True) -> Iterator[None]:
+    def _translate_lookup_errors(self, action: str, *, definite: bool = True) -> Iterator[None]:
         """Translate OS errors into tier errors.
 
         A missing file is reported as lost only if the folder's ownership marker is valid.
         """
         try:
-            with mapping(what, definite=definite):
+            with translate_os_errors(action, definite=definite):
                 yield
         except TierLost:
             self.vouch()
@@ -156,13 +156,16 @@ class Files:
     def walk(self) -> Iterator[str]:
         """Yield the names in the folder lazily, in any order."""
         has_mark = False
-        with self._finding(f"listing {self.directory}"), os.scandir(self.directory) as entries:
+        with (
+            self._translate_lookup_errors(f"listing {self.directory}"),
+            os.scandir(self.directory) as entries,
+        ):
             for entry in entries:
                 has_mark |= entry.name == MARK_NAME
                 yield entry.name
         # Look for the marker in this same listing, because a disk may be mounted right after it.
         if self.owner and not has_mark:
-            raise self._unmarked()
+            raise self._make_unmarked_error()
 
     def start(self, name: str, length: int) -> tuple[bytes, int]:
         """Return up to `length` bytes from the start of a file, and the file's size."""
@@ -174,14 +177,14 @@ class Files:
 
         Raises TierLost if it does not exist, or TierRefused if it is not a regular file.
         """
-        with self._finding(f"checking {name}"):
-            found = os.stat(self._path(name))
-        if not stat.S_ISREG(found.st_mode):
+        with self._translate_lookup_errors(f"checking {name}"):
+            status = os.stat(self._path_of(name))
+        if not stat.S_ISREG(status.st_mode):
             raise TierRefused(f"{name} is not a regular file")
-        return found.st_size
+        return status.st_size
 
     def exists(self, name: str) -> bool:
-        return os.path.lexists(self._path(name))
+        return os.path.lexists(self._path_of(name))
 
     def read(self, name: str, offset: int, length: int) -> bytes:
         """Read exactly `length` bytes from `offset` of a file.
@@ -194,19 +197,19 @@ class Files:
     @contextmanager
     def opened(self, name: str) -> Iterator[Callable[[int, int], bytes]]:
         """Open a file for several reads, and yield a `read(offset, length)` function."""
-        with self._finding(f"reading {name}"):
-            fd = self._writing.get(name)
+        with self._translate_lookup_errors(f"reading {name}"):
+            fd = self._open_files.get(name)
             if fd is not None:
-                yield partial(self._read_all, fd, name)
+                yield partial(self._read_exactly, fd, name)
                 return
-            fd = os.open(self._path(name), os.O_RDONLY | os.O_CLOEXEC)
+            fd = os.open(self._path_of(name), os.O_RDONLY | os.O_CLOEXEC)
             try:
-                yield partial(self._read_all, fd, name)
+                yield partial(self._read_exactly, fd, name)
             finally:
                 os.close(fd)
 
-    def _read_all(self, fd: int, name: str, offset: int, length: int) -> bytes:
-        if length >= AHEAD_BYTES and offset:
+    def _read_exactly(self, fd: int, name: str, offset: int, length: int) -> bytes:
+        if length >= READAHEAD_BYTES_MIN and offset:
             # Read the preceding byte first, so that the kernel detects sequential access and reads
             # ahead, which is twice as fast.
             os.pread(fd, 1, offset - 1)
@@ -231,24 +234,24 @@ class Files:
         Raises TierFull, or TierRefused if the name exists. A failed call leaves no new file.
         """
         self.vouch()
-        with mapping(f"creating {name}"):
+        with translate_os_errors(f"creating {name}"):
             flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             try:
-                fd = os.open(self._path(name), flags, FILE_MODE)
+                fd = os.open(self._path_of(name), flags, FILE_MODE)
             except FileExistsError:
                 raise TierRefused(
                     f"{name} already exists: another writer is active or has crashed"
                 ) from None
             try:
-                self._allocate(fd, size)
+                self._preallocate(fd, size)
             except OSError:
                 os.close(fd)
-                os.unlink(self._path(name))
+                os.unlink(self._path_of(name))
                 raise
-        with self._table:
-            self._writing[name] = fd
+        with self._open_files_lock:
+            self._open_files[name] = fd
 
-    def _allocate(self, fd: int, size: int) -> None:
+    def _preallocate(self, fd: int, size: int) -> None:
         # Allocate all space now, so that a full disk is detected before the first block and the
         # blocks are contiguous.
         try:
@@ -261,9 +264,9 @@ class Files:
 
     def write(self, name: str, offset: int, buffers: Sequence[memoryview]) -> None:
         """Write `buffers` consecutively from `offset` into a file that `create` opened."""
-        fd = self._writing[name]
+        fd = self._open_files[name]
         queue = [view for view in buffers if view.nbytes]
-        with mapping(f"writing {name}"):
+        with translate_os_errors(f"writing {name}"):
             while queue:
                 count = os.pwritev(fd, queue[:IOV_MAX], offset)
                 offset += count
@@ -277,18 +280,18 @@ class Files:
 
         After a failure, the file's state on disk is unknown.
         """
-        with mapping(f"syncing {name}", definite=False):
-            os.fsync(self._writing[name])
+        with translate_os_errors(f"syncing {name}", definite=False):
+            os.fsync(self._open_files[name])
 
     def rename(self, old: str, new: str) -> None:
         """Atomically rename a file that `create` opened to its published name, and close it."""
-        with self._finding(f"publishing {new}", definite=False):
-            os.rename(self._path(old), self._path(new))
+        with self._translate_lookup_errors(f"publishing {new}", definite=False):
+            os.rename(self._path_of(old), self._path_of(new))
         self._close_file(old)
 
     def sync_directory(self) -> None:
         """Make the folder's entries durable."""
-        with mapping(f"syncing the directory {self.directory}", definite=False):
+        with translate_os_errors(f"syncing the directory {self.directory}", definite=False):
             fd = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
                 os.fsync(fd)
@@ -298,9 +301,9 @@ class Files:
     def remove(self, name: str) -> bool:
         """Delete a file. Return False if it did not exist."""
         self._close_file(name)
-        with mapping(f"deleting {name}"):
+        with translate_os_errors(f"deleting {name}"):
             try:
-                os.unlink(self._path(name))
+                os.unlink(self._path_of(name))
             except FileNotFoundError:
                 self.vouch()
                 return False
@@ -311,7 +314,7 @@ class Files:
 
         Raises TierRefused if it is already locked.
         """
-        with mapping(f"locking {self.directory}"):
+        with translate_os_errors(f"locking {self.directory}"):
             try:
                 self._lock = WriterLock(self.directory / name, FILE_MODE)
             except LockHeld as held:
@@ -328,17 +331,17 @@ class Files:
 
         Unpublished files remain, and are deleted when the folder is next opened.
         """
-        for name in list(self._writing):
+        for name in list(self._open_files):
             self._close_file(name)
         if self._lock is not None:
-            self._lock.let_go()
+            self._lock.release()
             self._lock = None
 
-    def _path(self, name: str) -> str:
+    def _path_of(self, name: str) -> str:
         return f"{self.directory}/{name}"  # pathlib would take longer than the system call
 
     def _close_file(self, name: str) -> None:
-        with self._table:
-            fd = self._writing.pop(name, None)
+        with self._open_files_lock:
+            fd = self._open_files.pop(name, None)
         if fd is not None:
             os.close(fd)

@@ -15,7 +15,7 @@ from typing import Final
 
 from attrs import define
 
-from pinfold.backends.checksums import checksum
+from pinfold.backends.checksums import get_checksum_function
 from pinfold.backends.tier import (
     Damage,
     Found,
@@ -27,21 +27,21 @@ from pinfold.backends.tier import (
     TierRefused,
     check_blocks,
     check_write,
-    differing,
-    name_blocks,
-    runs,
-    same_bytes,
+    describes_same_bytes,
+    find_mismatched_blocks,
+    format_blocks,
+    split_into_runs,
 )
 from pinfold.backends.tiers.blockfile import (
     ALIGN_BYTES,
     PREAMBLE_BYTES,
     VERSION,
-    Geometry,
-    Header,
-    decode,
-    encode,
-    geometry,
-    header_bytes,
+    BlockFileHeader,
+    FileLayout,
+    compute_file_layout,
+    decode_header,
+    encode_header,
+    parse_header_length,
 )
 from pinfold.backends.tiers.files import MARK_NAME, Files
 from pinfold.core.commands import Spec
@@ -55,7 +55,7 @@ RUN_BYTES_MAX: Final = 8 << 20
 _NAME: Final = re.compile(r"c(\d{1,19})\.(\d{1,19})\.(\d{1,19})\.(blocks\d*|part)")
 
 
-def published_name(copy: CopyId) -> str:
+def published_file_name(copy: CopyId) -> str:
     """Return the file name of a published copy: `c<shard>.<revision>.<ordinal>.blocks`.
 
     From format version 3 on, the version is appended. Files of another version then count as
@@ -64,34 +64,34 @@ def published_name(copy: CopyId) -> str:
     return f"{copy}.blocks{VERSION if VERSION > 2 else ''}"
 
 
-def partial_name(copy: CopyId) -> str:
+def partial_file_name(copy: CopyId) -> str:
     """Return the file name of an unpublished copy: `c<shard>.<revision>.<ordinal>.part`."""
     return f"{copy}.part"
 
 
-def parse_name(name: str) -> tuple[CopyId, bool] | None:
+def parse_file_name(name: str) -> tuple[CopyId, bool] | None:
     """Parse a file name into `(copy ID, is published)`, or return None for a foreign name."""
     match = _NAME.fullmatch(name)
     if match is None:
         return None
     copy = CopyId(int(match[1]), int(match[2]), int(match[3]))
     published = match[4] != "part"
-    exact = published_name(copy) if published else partial_name(copy)
+    exact = published_file_name(copy) if published else partial_file_name(copy)
     # A name with leading zeros or another format version is foreign.
     return (copy, published) if exact == name else None
 
 
 @define(eq=False)
-class Writing:
+class PendingFile:
     """The write progress of an unpublished copy.
 
     Only this object records which blocks were written, so no other process can resume the write.
     """
 
     spec: Spec
-    geometry: Geometry
+    layout: FileLayout
     checksums: list[int | None]
-    broken: str = ""
+    failure: str = ""
     """The reason that the copy can never be published, or "" if it still can.
 
     After a failed fsync, a later fsync may succeed although the data is not on disk.
@@ -109,34 +109,34 @@ class FileTier:
     def __init__(self, files: Files) -> None:
         self._files = files
         self._lock = Lock()
-        self._writing: dict[CopyId, Writing] = {}
+        self._pending_files: dict[CopyId, PendingFile] = {}
         self._closed = False
 
     # The following methods are hooks for subclasses.
 
-    def _admit(self, copy: CopyId, file_bytes: int) -> None:
+    def _reserve_space(self, copy: CopyId, file_bytes: int) -> None:
         """Reserve space for a new file, or raise TierFull."""
 
-    def _forget(self, copy: CopyId) -> None:
+    def _on_file_removed(self, copy: CopyId) -> None:
         """Update the accounting after the file of `copy` was deleted or could not be created."""
 
-    def _published(self, header: Header) -> None:
+    def _on_published(self, header: BlockFileHeader) -> None:
         """Handle a copy that this process has just published."""
 
-    def _header(self, copy: CopyId) -> Header:
+    def _get_header(self, copy: CopyId) -> BlockFileHeader:
         """Return the header of a published copy. Raises TierLost, TierCorrupt or TierRefused."""
         return self._read_header(copy)
 
-    def _geometry(self, copy: CopyId, spec: Spec) -> Geometry:
-        return geometry(copy, spec)
+    def _compute_layout(self, copy: CopyId, spec: Spec) -> FileLayout:
+        return compute_file_layout(copy, spec)
 
-    def _write_run(
-        self, name: str, writing: Writing, run: list[int], views: list[memoryview]
+    def _write_block_run(
+        self, name: str, pending: PendingFile, run: list[int], views: list[memoryview]
     ) -> None:
-        self._files.write(name, writing.geometry.offsets[run[0]], views)
+        self._files.write(name, pending.layout.offsets[run[0]], views)
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
-        self._open()
+        self._check_open()
         if not marked and not self._files.marked() and (used or not self.copies()):
             self._files.put_mark(mark)
         self._files.owner = mark
@@ -150,83 +150,87 @@ class FileTier:
         checksums: Sequence[int],
         data: Payload,
     ) -> None:
-        self._open()
+        self._check_open()
         views = check_write(instance, spec, blocks, checksums, data)
         # Reject an unknown checksum algorithm now, instead of after all blocks have arrived.
-        checksum(spec.checksum)
-        writing = self._writing_for(instance.copy, spec)
-        name = partial_name(instance.copy)
-        at = 0
-        for run in runs(spec.sizes, blocks, RUN_BYTES_MAX):
-            self._write_run(name, writing, run, views[at : at + len(run)])
-            at += len(run)
+        get_checksum_function(spec.checksum)
+        pending = self._get_or_create_pending(instance.copy, spec)
+        name = partial_file_name(instance.copy)
+        position = 0
+        for run in split_into_runs(spec.sizes, blocks, RUN_BYTES_MAX):
+            self._write_block_run(name, pending, run, views[position : position + len(run)])
+            position += len(run)
         for block, announced in zip(blocks, checksums, strict=True):
-            writing.checksums[block] = announced
+            pending.checksums[block] = announced
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
-        self._open()
+        self._check_open()
         copy = instance.copy
-        writing = self._writing.get(copy)
-        if writing is None:
-            header = self._matching(copy, spec)
-            self._compare(
-                copy, published_name(copy), header.geometry, spec, header.checksums, manifest
+        pending = self._pending_files.get(copy)
+        if pending is None:
+            header = self._get_matching_header(copy, spec)
+            self._verify_file(
+                copy, published_file_name(copy), header.layout, spec, header.checksums, manifest
             )
             return manifest
-        if not same_bytes(writing.spec, spec):
+        if not describes_same_bytes(pending.spec, spec):
             raise TierRefused(f"{copy} is being written with a different spec")
-        if writing.broken:
-            raise TierIo(f"{copy} can no longer be published: {writing.broken}")
-        missing = [block for block, announced in enumerate(writing.checksums) if announced is None]
+        if pending.failure:
+            raise TierIo(f"{copy} can no longer be published: {pending.failure}")
+        missing = [block for block, announced in enumerate(pending.checksums) if announced is None]
         if missing:
-            raise TierLost(f"{copy} is incomplete: missing {name_blocks(missing)}")
-        actual = self._compare(
-            copy, partial_name(copy), writing.geometry, spec, writing.checksums, manifest
+            raise TierLost(f"{copy} is incomplete: missing {format_blocks(missing)}")
+        actual = self._verify_file(
+            copy, partial_file_name(copy), pending.layout, spec, pending.checksums, manifest
         )
-        self._publish(copy, writing, Header(copy, writing.spec, actual, manifest, writing.geometry))
+        self._publish_file(
+            copy, pending, BlockFileHeader(copy, pending.spec, actual, manifest, pending.layout)
+        )
         return manifest
 
     def load(
         self, instance: Instance, spec: Spec, blocks: Sequence[int]
     ) -> tuple[tuple[int, ...], Payload]:
-        self._open()
-        if instance.copy in self._writing:
+        self._check_open()
+        if instance.copy in self._pending_files:
             raise TierLost(f"{instance.copy} is not published yet")
-        header = self._matching(instance.copy, spec)
+        header = self._get_matching_header(instance.copy, spec)
         check_blocks(instance, spec, blocks)
-        function = checksum(spec.checksum)
+        checksum_of = get_checksum_function(spec.checksum)
         data = tuple(
-            self._read_blocks(published_name(instance.copy), header.geometry, spec.sizes, blocks)
+            self._read_blocks(published_file_name(instance.copy), header.layout, spec.sizes, blocks)
         )
-        actual = tuple([function(view) for view in data])
-        wrong = differing(blocks, [header.checksums[block] for block in blocks], actual)
-        if wrong:
+        actual = tuple([checksum_of(view) for view in data])
+        mismatched = find_mismatched_blocks(
+            blocks, [header.checksums[block] for block in blocks], actual
+        )
+        if mismatched:
             raise TierCorrupt(
-                f"{name_blocks(wrong)} of {instance.copy} changed since it was published"
+                f"{format_blocks(mismatched)} of {instance.copy} changed since it was published"
             )
         return actual, data
 
     def release(self, instance: Instance) -> None:
         # The deletion is not synced. A copy that reappears after a power loss is intact, and the
         # directory frees it again once a scan reports it.
-        self._open()
+        self._check_open()
         with self._lock:
-            self._writing.pop(instance.copy, None)
-        self._files.remove(partial_name(instance.copy))
-        self._files.remove(published_name(instance.copy))
-        self._forget(instance.copy)
+            self._pending_files.pop(instance.copy, None)
+        self._files.remove(partial_file_name(instance.copy))
+        self._files.remove(published_file_name(instance.copy))
+        self._on_file_removed(instance.copy)
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
-        self._open()
+        self._check_open()
         found: list[Found] = []
         damaged: list[Damage] = []
         unread: list[Damage] = []
         refused: list[Damage] = []
         foreign: list[str] = []
         for name in self._files.names():
-            parsed = parse_name(name)
+            parsed = parse_file_name(name)
             if parsed is None:
-                foreign += [] if name == MARK_NAME or self._own_name(name) else [name]
+                foreign += [] if name == MARK_NAME or self._is_internal_name(name) else [name]
                 continue
             copy, published = parsed
             if not published:
@@ -247,13 +251,13 @@ class FileTier:
         )
 
     def find(self, copy: CopyId, *, verify_bytes: bool = True) -> Found:
-        self._open()
+        self._check_open()
         header = self._read_header(copy)
         if verify_bytes:
-            self._compare(
+            self._verify_file(
                 copy,
-                published_name(copy),
-                header.geometry,
+                published_file_name(copy),
+                header.layout,
                 header.spec,
                 header.checksums,
                 header.manifest,
@@ -261,13 +265,13 @@ class FileTier:
         return Found(copy, header.spec, header.manifest, header.checksums)
 
     def copies(self, sought: Sequence[CopyId] = ()) -> tuple[CopyId, ...]:
-        self._open()
-        parsed = [parse_name(name) for name in self._files.names()]
+        self._check_open()
+        parsed = [parse_file_name(name) for name in self._files.names()]
         listed = {each[0] for each in parsed if each is not None}
         return tuple(
             sorted(
                 listed.union(
-                    [copy for copy in sought if copy not in listed and self._is_there(copy)]
+                    [copy for copy in sought if copy not in listed and self._is_published(copy)]
                 )
             )
         )
@@ -277,52 +281,56 @@ class FileTier:
             self._closed = True
             self._files.close()
 
-    def _is_there(self, copy: CopyId) -> bool:
+    def _is_published(self, copy: CopyId) -> bool:
         try:
-            self._files.size(published_name(copy))
+            self._files.size(published_file_name(copy))
         except TierLost:
             return False
         return True
 
-    def _open(self) -> None:
+    def _check_open(self) -> None:
         if self._closed:
             raise TierRefused(f"this {type(self).__name__} is closed")
 
-    def _own_name(self, name: str) -> bool:
+    def _is_internal_name(self, name: str) -> bool:
         """Return whether `name` is a bookkeeping file of the tier, such as its lock."""
         return False
 
-    def _writing_for(self, copy: CopyId, spec: Spec) -> Writing:
-        writing = self._writing.get(copy)
-        if writing is not None:
-            if not same_bytes(writing.spec, spec):
+    def _get_or_create_pending(self, copy: CopyId, spec: Spec) -> PendingFile:
+        pending = self._pending_files.get(copy)
+        if pending is not None:
+            if not describes_same_bytes(pending.spec, spec):
                 raise TierRefused(f"{copy} is being written with a different spec")
-            return writing
-        if self._files.exists(published_name(copy)):
+            return pending
+        if self._files.exists(published_file_name(copy)):
             raise TierRefused(f"{copy} is published and cannot be modified")
-        where = self._geometry(copy, spec)
-        self._admit(copy, where.file_bytes)
+        layout = self._compute_layout(copy, spec)
+        self._reserve_space(copy, layout.file_bytes)
         try:
-            self._files.create(partial_name(copy), where.file_bytes)
+            self._files.create(partial_file_name(copy), layout.file_bytes)
         except TierError:
-            self._forget(copy)
+            self._on_file_removed(copy)
             raise
         with self._lock:
-            writing = self._writing[copy] = Writing(spec, where, [None] * len(spec.sizes))
-        return writing
+            pending = self._pending_files[copy] = PendingFile(
+                spec, layout, [None] * len(spec.sizes)
+            )
+        return pending
 
-    def _publish(self, copy: CopyId, writing: Writing, header: Header) -> None:
-        part, final = partial_name(copy), published_name(copy)
+    def _publish_file(self, copy: CopyId, pending: PendingFile, header: BlockFileHeader) -> None:
+        part, final = partial_file_name(copy), published_file_name(copy)
         renamed = False
         try:
-            encoded = encode(copy, header.spec, header.checksums, header.manifest, header.geometry)
+            encoded = encode_header(
+                copy, header.spec, header.checksums, header.manifest, header.layout
+            )
             self._files.write(part, 0, [memoryview(encoded)])
             self._files.sync(part)
             self._files.rename(part, final)
             renamed = True
             self._files.sync_directory()
         except TierError as error:
-            writing.broken = str(error)
+            pending.failure = str(error)
             if renamed:
                 # Remove the file: its name may not be durable, and it has not been reported as
                 # published. If the removal fails, the remaining file is still intact.
@@ -330,50 +338,54 @@ class FileTier:
                     self._files.remove(final)
             raise
         with self._lock:
-            del self._writing[copy]
-        self._published(header)
+            del self._pending_files[copy]
+        self._on_published(header)
 
-    def _read_header(self, copy: CopyId) -> Header:
-        name = published_name(copy)
+    def _read_header(self, copy: CopyId) -> BlockFileHeader:
+        name = published_file_name(copy)
         start, length = self._files.start(name, ALIGN_BYTES)  # most headers fit in this first read
         if length < PREAMBLE_BYTES:
             raise TierCorrupt(f"{name} has {length} bytes, too few for a header")
-        wanted = header_bytes(name, start[:PREAMBLE_BYTES])
-        if length < wanted:
+        header_length = parse_header_length(name, start[:PREAMBLE_BYTES])
+        if length < header_length:
             raise TierCorrupt(f"{name} has {length} bytes: its header is truncated")
-        header = decode(
-            name, start if len(start) == wanted else self._files.read(name, 0, wanted), length
+        header = decode_header(
+            name,
+            start if len(start) == header_length else self._files.read(name, 0, header_length),
+            length,
         )
         if header.copy != copy:
             raise TierCorrupt(f"{name} contains a different copy, {header.copy}")
         return header
 
-    def _matching(self, copy: CopyId, spec: Spec) -> Header:
-        header = self._header(copy)
-        if not same_bytes(header.spec, spec):
+    def _get_matching_header(self, copy: CopyId, spec: Spec) -> BlockFileHeader:
+        header = self._get_header(copy)
+        if not describes_same_bytes(header.spec, spec):
             raise TierRefused(f"{copy} is stored with a different spec")
         return header
 
     def _read_blocks(
-        self, name: str, where: Geometry, sizes: Sequence[int], blocks: Sequence[int]
+        self, name: str, layout: FileLayout, sizes: Sequence[int], blocks: Sequence[int]
     ) -> Iterator[memoryview]:
         """Yield read-only views of `blocks`, in order.
 
         Adjacent blocks share one read and one buffer, which belongs to the caller.
         """
         with self._files.opened(name) as read:
-            for run in runs(sizes, blocks, self.run_bytes):
-                view = memoryview(read(where.offsets[run[0]], sum([sizes[block] for block in run])))
+            for run in split_into_runs(sizes, blocks, self.run_bytes):
+                view = memoryview(
+                    read(layout.offsets[run[0]], sum([sizes[block] for block in run]))
+                )
                 start = 0
                 for block in run:
                     yield view[start : start + sizes[block]]
                     start += sizes[block]
 
-    def _compare(
+    def _verify_file(
         self,
         copy: CopyId,
         name: str,
-        where: Geometry,
+        layout: FileLayout,
         spec: Spec,
         expected: Sequence[int | None],
         manifest: bytes,
@@ -382,14 +394,15 @@ class FileTier:
 
         Raises TierCorrupt.
         """
-        function = checksum(spec.checksum)
+        checksum_of = get_checksum_function(spec.checksum)
         blocks = range(len(spec.sizes))
         actual = tuple(
-            [function(view) for view in self._read_blocks(name, where, spec.sizes, blocks)]
+            [checksum_of(view) for view in self._read_blocks(name, layout, spec.sizes, blocks)]
         )
         if manifest_hash(spec.checksum, spec.sizes, actual) != manifest:
-            wrong = differing(blocks, expected, actual)
+            mismatched = find_mismatched_blocks(blocks, expected, actual)
             raise TierCorrupt(
-                f"{copy} does not match its manifest" + (f": {name_blocks(wrong)}" if wrong else "")
+                f"{copy} does not match its manifest"
+                + (f": {format_blocks(mismatched)}" if mismatched else "")
             )
         return actual

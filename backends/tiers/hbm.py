@@ -20,7 +20,7 @@ from itertools import accumulate, pairwise
 from threading import Lock
 from typing import Any, Final, Protocol
 
-from pinfold.backends.checksums import ON_DEVICE, dot_weights, of_slot_sums
+from pinfold.backends.checksums import DEVICE_CHECKSUM, hash_slot_sums, make_dot63_weights
 from pinfold.backends.tier import (
     DeviceBuffer,
     TierFull,
@@ -29,8 +29,8 @@ from pinfold.backends.tier import (
     TierRefused,
     check_blocks,
 )
-from pinfold.backends.tiers.slab import Piece, Pieces, joined, pieces_of
-from pinfold.backends.tiers.volatile import Holding, VolatileTier
+from pinfold.backends.tiers.slab import Piece, Pieces, locate_blocks, merge_adjacent_pieces
+from pinfold.backends.tiers.volatile import StoredInstance, VolatileTier
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, Runs
@@ -39,7 +39,7 @@ from pinfold.core.requests import Payload
 try:
     import torch
 
-    from pinfold.backends.tensors import Streams, pack, scatter, split
+    from pinfold.backends.tensors import Streams, pack_tensor, scatter_blocks, split_by_parts
 except ImportError:
     raise TierRefused(
         "an HBM tier needs torch, which is not installed: pip install 'pinfold[torch]'"
@@ -50,66 +50,66 @@ _cuda: Any = torch.cuda  # torch.cuda has no type annotations
 STAGING_BYTES: Final = 32 * 2**20
 """The size of the pinned staging buffer of each direction. Larger copies are split."""
 
-LOST_S: Final = 10.0
+DEVICE_TIMEOUT_S: Final = 10.0
 """A device is lost if a copy takes longer than this. A copy normally takes milliseconds."""
 
 
-class Event(Protocol):
+class CopyEvent(Protocol):
     """A marker that completes when all copies queued before it have finished."""
 
     def query(self) -> bool: ...
 
 
-class Engine(Protocol):
+class CopyEngine(Protocol):
     """An ordered queue of copies in one direction."""
 
     def copy(self, target: torch.Tensor, source: torch.Tensor) -> None: ...
 
-    def event(self) -> Event: ...
+    def event(self) -> CopyEvent: ...
 
 
-class Stream:
+class CudaCopyEngine:
     """A copy engine on a CUDA stream."""
 
     def __init__(self, device: torch.device) -> None:
         self._stream = _cuda.Stream(device)
 
-    def current(self) -> Any:
+    def make_current(self) -> Any:
         return _cuda.stream(self._stream)
 
     def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
-        with self.current():
+        with self.make_current():
             target.copy_(source, non_blocking=True)
 
-    def event(self) -> Event:
+    def event(self) -> CopyEvent:
         event = _cuda.Event()
         event.record(self._stream)
-        found: Event = event
-        return found
+        typed_event: CopyEvent = event
+        return typed_event
 
 
-class AtOnce:
+class CpuCopyEngine:
     """A copy engine for the CPU, whose copies complete immediately."""
 
     def copy(self, target: torch.Tensor, source: torch.Tensor) -> None:
         target.copy_(source)
 
-    def event(self) -> Event:
+    def event(self) -> CopyEvent:
         return self
 
     def query(self) -> bool:
         return True
 
 
-class _Way:
+class _Direction:
     """The staging buffer and copy engine of one transfer direction."""
 
-    def __init__(self, engine: Engine, pinned: bool) -> None:
+    def __init__(self, engine: CopyEngine, pinned: bool) -> None:
         self.engine = engine
         self.staging = torch.empty(
             STAGING_BYTES, dtype=torch.uint8, device="cpu", pin_memory=pinned
         )
-        self.bytes = self.staging.numpy()
+        self.staging_array = self.staging.numpy()
         self.lock = Lock()
 
 
@@ -128,46 +128,52 @@ class HbmTier(VolatileTier):
         slots: int,
         device: str = "cuda",
         *,
-        engine: Callable[[], Engine] | None = None,
-        lost_s: float = LOST_S,
-        tell_lost: Callable[[str], object] = str,
+        engine: Callable[[], CopyEngine] | None = None,
+        timeout_s: float = DEVICE_TIMEOUT_S,
+        on_device_lost: Callable[[str], object] = str,
     ) -> None:
         super().__init__()
-        self._tell_lost = tell_lost
+        self._on_device_lost = on_device_lost
         if slots < 1:
             raise TierRefused(f"invalid slab size: {slots} slots")
         self.slots = slots
-        self._lost_s = lost_s
-        self._lost = ""
-        self._where: dict[tuple[CopyId, Runs], tuple[Pieces, ...]] = {}
-        self._device_sums: dict[tuple[CopyId, Runs], tuple[int, ...]] = {}
-        self._newest: dict[GroupId, Holding] = {}
+        self._timeout_s = timeout_s
+        self._loss_reason = ""
+        self._block_pieces: dict[tuple[CopyId, Runs], tuple[Pieces, ...]] = {}
+        self._device_checksums: dict[tuple[CopyId, Runs], tuple[int, ...]] = {}
+        self._newest: dict[GroupId, StoredInstance] = {}
         try:
-            place = torch.device(device)
-            on_device = place.type != "cpu"
-            self._slab = torch.zeros(slots * SLOT_BYTES, dtype=torch.uint8, device=place)
+            torch_device = torch.device(device)
+            on_device = torch_device.type != "cpu"
+            self._slab = torch.zeros(slots * SLOT_BYTES, dtype=torch.uint8, device=torch_device)
             self.device = self._slab.device
             self._weights = torch.empty(SLOT_BYTES // 4, dtype=torch.int64, device=self.device)
             self._weights.copy_(
-                torch.frombuffer(dot_weights(), dtype=torch.int64), non_blocking=True
+                torch.frombuffer(make_dot63_weights(), dtype=torch.int64), non_blocking=True
             )
             if on_device:
                 # Wait for the zeroing here, because other streams would not.
                 _cuda.current_stream(self.device).synchronize()
-            make = engine or ((lambda: Stream(self.device)) if on_device else AtOnce)
-            self._in, self._out = _Way(make(), on_device), _Way(make(), on_device)
+            make_engine = engine or (
+                (lambda: CudaCopyEngine(self.device)) if on_device else CpuCopyEngine
+            )
+            self._upload, self._download = (
+                _Direction(make_engine(), on_device),
+                _Direction(make_engine(), on_device),
+            )
         except torch.OutOfMemoryError as error:
             raise TierFull(
-                f"cannot allocate {slots * SLOT_BYTES} bytes on {device}: {_sentence(error)}"
+                f"cannot allocate {slots * SLOT_BYTES} bytes on {device}: "
+                f"{_first_error_line(error)}"
             ) from None
         except (RuntimeError, AssertionError) as error:
-            raise TierIo(f"{device} can't be used: {_sentence(error)}") from None
+            raise TierIo(f"{device} can't be used: {_first_error_line(error)}") from None
 
     @property
     def is_lost(self) -> bool:
-        return bool(self._lost)
+        return bool(self._loss_reason)
 
-    def snapshot(
+    def snapshot_blocks(
         self, blocks: Sequence[Sequence[Any]]
     ) -> tuple[tuple[DeviceBuffer, ...], tuple[int, ...]] | None:
         """Copy blocks, each given as its tensors, to private device memory.
@@ -177,29 +183,33 @@ class HbmTier(VolatileTier):
         """
         tensors = [part for parts in blocks for part in parts]
         sizes = [sum(part.nbytes for part in parts) for parts in blocks]
-        if self._lost or not all(sizes) or any(tensor.device != self.device for tensor in tensors):
+        if (
+            self._loss_reason
+            or not all(sizes)
+            or any(tensor.device != self.device for tensor in tensors)
+        ):
             return None
         try:
-            with Streams(tensors).copying():
+            with Streams(tensors).use_and_synchronize():
                 scratch = torch.empty(
-                    sum(map(_padded, sizes)), dtype=torch.uint8, device=self.device
+                    sum(map(_round_up_to_slot, sizes)), dtype=torch.uint8, device=self.device
                 )
-                flats = _blocks_in(scratch, sizes)
+                flats = _block_views(scratch, sizes)
                 for flat, parts in zip(flats, blocks, strict=True):
-                    for room, part in split(flat, parts):
-                        pack(room, part)
-                return tuple(map(DeviceBuffer, flats)), _block_sums(
-                    self._slot_sums(scratch).cpu(), sizes
+                    for region, part in split_by_parts(flat, parts):
+                        pack_tensor(region, part)
+                return tuple(map(DeviceBuffer, flats)), _hash_block_sums(
+                    self._compute_slot_sums(scratch).cpu(), sizes
                 )
         except torch.OutOfMemoryError:
             return None
 
-    def newest(self, group: GroupId) -> Holding | None:
+    def newest_instance(self, group: GroupId) -> StoredInstance | None:
         """Return a group's newest sealed instance, or None if it has none or the device is lost."""
-        return None if self._lost else self._newest.get(group)
+        return None if self._loss_reason else self._newest.get(group)
 
     def read_into(
-        self, holding: Holding, targets: Sequence[Sequence[Any]], streams: Streams
+        self, stored: StoredInstance, targets: Sequence[Sequence[Any]], streams: Streams
     ) -> bool:
         """Verify an instance on the device and copy it to `targets`.
 
@@ -207,24 +217,24 @@ class HbmTier(VolatileTier):
         caller must read through the node instead. No guard is taken: slots that were reused
         meanwhile fail verification.
         """
-        sizes, slab = holding.spec.sizes, self._slab
-        expected = self._device_sums.get((holding.instance.copy, holding.instance.slots))
+        sizes, slab = stored.spec.sizes, self._slab
+        expected = self._device_checksums.get((stored.instance.copy, stored.instance.slots))
         if expected is None:
             return False
         try:
-            with streams.copying():
-                scratch = torch.cat(_runs_in(slab, holding.instance))
-                flats = _blocks_in(scratch, sizes)
-                if _block_sums(self._slot_sums(scratch).cpu(), sizes) != expected:
+            with streams.use_and_synchronize():
+                scratch = torch.cat(_slot_run_views(slab, stored.instance))
+                flats = _block_views(scratch, sizes)
+                if _hash_block_sums(self._compute_slot_sums(scratch).cpu(), sizes) != expected:
                     return False
                 if len(targets) != len(flats):
                     flats = [scratch if scratch.nbytes == sum(sizes) else torch.cat(flats)]
-                scatter(flats, targets)
+                scatter_blocks(flats, targets)
         except torch.OutOfMemoryError:
             return False
         return True
 
-    def _slot_sums(self, slots: Any) -> Any:
+    def _compute_slot_sums(self, slots: Any) -> Any:
         """Compute the per-slot sums of the dot63 checksum on the device.
 
         The slots are processed in chunks to bound temporary memory.
@@ -245,194 +255,220 @@ class HbmTier(VolatileTier):
         if not data or not all(type(buffer) is DeviceBuffer for buffer in data):
             super().write(instance, spec, blocks, checksums, data)
             return
-        self._open()
+        self._check_open()
         check_blocks(instance, spec, blocks)
         if list(map(len, data)) != [spec.sizes[block] for block in blocks] or len(checksums) != len(
             blocks
         ):
             raise TierRefused(f"a write to {instance.copy} does not match its spec")
-        self._check(instance, spec)
-        holding = self._holding_for(instance, spec)
-        where = self._where[instance.copy, instance.slots]
-        with self._in.lock, self._working(self._in):
+        self._check_instance(instance, spec)
+        stored = self._get_or_create_instance(instance, spec)
+        block_pieces = self._block_pieces[instance.copy, instance.slots]
+        with self._upload.lock, self._run_on_stream(self._upload):
             for block, buffer in zip(blocks, data, strict=True):
-                for source, piece in split(
-                    buffer.tensor, [self._slab[start:end] for start, end in where[block]]
+                for source, piece in split_by_parts(
+                    buffer.tensor, [self._slab[start:end] for start, end in block_pieces[block]]
                 ):
-                    self._in.engine.copy(piece, source)
+                    self._upload.engine.copy(piece, source)
         for block, announced in zip(blocks, checksums, strict=True):
-            holding.checksums[block] = announced
+            stored.checksums[block] = announced
 
-    def _check(self, instance: Instance, spec: Spec) -> None:
-        self._is_there()
-        given = sum([count for _, count in instance.slots])
+    def _check_instance(self, instance: Instance, spec: Spec) -> None:
+        self._check_device()
+        slot_count = sum([count for _, count in instance.slots])
         outside = [
             first for first, count in instance.slots if first < 0 or first + count > self.slots
         ]
-        if outside or given != spec.slots:
+        if outside or slot_count != spec.slots:
             raise TierRefused(
                 f"the blocks of {instance.copy} need {spec.slots} slots of {self.slots}, not "
                 f"{instance.slots}"
             )
 
-    def _admit(self, instance: Instance, spec: Spec) -> None:
-        self._where[instance.copy, instance.slots] = pieces_of(instance, spec)
+    def _reserve_space(self, instance: Instance, spec: Spec) -> None:
+        self._block_pieces[instance.copy, instance.slots] = locate_blocks(instance, spec)
 
-    def _drop(self, instance: Instance, spec: Spec) -> None:
-        del self._where[instance.copy, instance.slots]
-        self._device_sums.pop((instance.copy, instance.slots), None)
+    def _free_blocks(self, instance: Instance, spec: Spec) -> None:
+        del self._block_pieces[instance.copy, instance.slots]
+        self._device_checksums.pop((instance.copy, instance.slots), None)
         if spec.group in self._newest and self._newest[spec.group].instance == instance:
             del self._newest[spec.group]
 
-    def _sums(self, holding: Holding) -> tuple[int, ...]:
+    def _compute_checksums(self, stored: StoredInstance) -> tuple[int, ...]:
         """Compute an instance's checksums, and record its device checksums for `read_into`.
 
         Algorithms other than dot63 need a copy of the data on the host.
         """
-        instance, spec = holding.instance, holding.spec
+        instance, spec = stored.instance, stored.spec
         if not spec.slots:
-            return super()._sums(holding)
+            return super()._compute_checksums(stored)
         # Use the upload stream, the only one that writes to the slab.
-        with self._in.lock, self._working(self._in):
-            runs = _runs_in(self._slab, instance)
-            for pieces in filter(None, self._where[instance.copy, instance.slots]):
+        with self._upload.lock, self._run_on_stream(self._upload):
+            runs = _slot_run_views(self._slab, instance)
+            for pieces in filter(None, self._block_pieces[instance.copy, instance.slots]):
                 if (end := pieces[-1][1]) % SLOT_BYTES:
-                    self._slab[end : _padded(end)].zero_()
+                    self._slab[end : _round_up_to_slot(end)].zero_()
             sums = torch.empty(
                 spec.slots, dtype=torch.int64, device="cpu", pin_memory=self._slab.is_cuda
             )
-            sums.copy_(torch.cat(list(map(self._slot_sums, runs))), non_blocking=True)
-        found = _block_sums(sums, spec.sizes)
-        if not holding.sealed:
-            self._device_sums[instance.copy, instance.slots] = found
-        return found if spec.checksum == ON_DEVICE else super()._sums(holding)
+            sums.copy_(torch.cat(list(map(self._compute_slot_sums, runs))), non_blocking=True)
+        device_checksums = _hash_block_sums(sums, spec.sizes)
+        if not stored.sealed_manifest:
+            self._device_checksums[instance.copy, instance.slots] = device_checksums
+        return (
+            device_checksums
+            if spec.checksum == DEVICE_CHECKSUM
+            else super()._compute_checksums(stored)
+        )
 
-    def _sealed(self, holding: Holding) -> None:
-        known = self._newest.get(holding.spec.group)
-        if known is None or known.instance.copy <= holding.instance.copy:
-            self._newest[holding.spec.group] = holding
+    def _on_sealed(self, stored: StoredInstance) -> None:
+        newest = self._newest.get(stored.spec.group)
+        if newest is None or newest.instance.copy <= stored.instance.copy:
+            self._newest[stored.spec.group] = stored
 
-    def _put(self, instance: Instance, block: int, view: memoryview) -> None:
-        at = 0
-        with self._in.lock:
-            for part in _parts(self._where[instance.copy, instance.slots][block]):
+    def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
+        offset = 0
+        with self._upload.lock:
+            for part in _split_for_staging(
+                self._block_pieces[instance.copy, instance.slots][block]
+            ):
                 size = sum([end - start for start, end in part])
-                self._in.bytes[:size] = view[at : at + size]
-                self._copy(self._in, part, inward=True)
-                at += size
+                self._upload.staging_array[:size] = view[offset : offset + size]
+                self._copy_pieces(self._upload, part, to_device=True)
+                offset += size
 
-    def _see(self, instance: Instance, block: int, size: int) -> Any:
-        return self._take(instance, (block,), (size,))[0]
+    def _view_block(self, instance: Instance, block: int, size: int) -> Any:
+        return self._copy_blocks(instance, (block,), (size,))[0]
 
-    def _take(self, instance: Instance, blocks: Sequence[int], sizes: Sequence[int]) -> Payload:
-        where = self._where[instance.copy, instance.slots]
-        found = bytearray()
-        with self._out.lock:
-            for part in _parts(joined([piece for block in blocks for piece in where[block]])):
-                self._copy(self._out, part, inward=False)
-                found += self._out.bytes[: sum([end - start for start, end in part])].data
-        whole = memoryview(found).toreadonly()
-        return tuple([whole[start:end] for start, end in pairwise(accumulate(sizes, initial=0))])
+    def _copy_blocks(
+        self, instance: Instance, blocks: Sequence[int], sizes: Sequence[int]
+    ) -> Payload:
+        block_pieces = self._block_pieces[instance.copy, instance.slots]
+        buffer = bytearray()
+        with self._download.lock:
+            for part in _split_for_staging(
+                merge_adjacent_pieces([piece for block in blocks for piece in block_pieces[block]])
+            ):
+                self._copy_pieces(self._download, part, to_device=False)
+                buffer += self._download.staging_array[
+                    : sum([end - start for start, end in part])
+                ].data
+        view = memoryview(buffer).toreadonly()
+        return tuple([view[start:end] for start, end in pairwise(accumulate(sizes, initial=0))])
 
     def close(self) -> None:
         super().close()
-        if not self._lost:  # a lost device may still be accessing the slab
+        if not self._loss_reason:  # a lost device may still be accessing the slab
             self._slab = torch.empty(0, dtype=torch.uint8, device="cpu")
 
-    def _copy(self, way: _Way, pieces: Sequence[Piece], *, inward: bool) -> None:
+    def _copy_pieces(
+        self, direction: _Direction, pieces: Sequence[Piece], *, to_device: bool
+    ) -> None:
         """Copy `pieces` between the staging buffer and the slab, and wait for the device."""
-        at = 0
-        with self._working(way):
+        offset = 0
+        with self._run_on_stream(direction):
             for start, end in pieces:
-                there, here = self._slab[start:end], way.staging[at : at + end - start]
-                way.engine.copy(*((there, here) if inward else (here, there)))
-                at += end - start
+                on_device, on_host = (
+                    self._slab[start:end],
+                    direction.staging[offset : offset + end - start],
+                )
+                direction.engine.copy(
+                    *((on_device, on_host) if to_device else (on_host, on_device))
+                )
+                offset += end - start
 
     @contextmanager
-    def _working(self, way: _Way) -> Iterator[None]:
+    def _run_on_stream(self, direction: _Direction) -> Iterator[None]:
         """Run the `with` block's device operations on the stream of `direction`, then wait."""
-        self._is_there()
+        self._check_device()
         try:
             with (
                 torch.inference_mode(),
-                way.engine.current() if isinstance(way.engine, Stream) else nullcontext(),
+                direction.engine.make_current()
+                if isinstance(direction.engine, CudaCopyEngine)
+                else nullcontext(),
             ):
                 yield
-                self._await(way.engine.event())
+                self._wait_for_event(direction.engine.event())
         except RuntimeError as error:
             # Out-of-memory and graph capture errors leave the device usable. Copies that are still
             # queued are harmless, because later operations on their stream run after them.
-            if isinstance(error, torch.OutOfMemoryError) or "captur" in _sentence(error).lower():
-                raise TierIo(f"the device is temporarily unavailable: {_sentence(error)}") from None
-            self._lose(f"the device has failed: {_sentence(error)}")
+            if (
+                isinstance(error, torch.OutOfMemoryError)
+                or "captur" in _first_error_line(error).lower()
+            ):
+                raise TierIo(
+                    f"the device is temporarily unavailable: {_first_error_line(error)}"
+                ) from None
+            self._fail_device(f"the device has failed: {_first_error_line(error)}")
 
-    def _await(self, event: Event) -> None:
-        until, pause_s = time.monotonic() + self._lost_s, 2e-5
+    def _wait_for_event(self, event: CopyEvent) -> None:
+        deadline, pause_s = time.monotonic() + self._timeout_s, 2e-5
         while not event.query():
             # Query again, because this thread may have stalled rather than the device.
-            if time.monotonic() >= until and not event.query():
-                self._lose(f"a device copy timed out after {self._lost_s} s")
+            if time.monotonic() >= deadline and not event.query():
+                self._fail_device(f"a device copy timed out after {self._timeout_s} s")
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, 1e-3)
 
-    def _is_there(self) -> None:
-        if self._lost:
-            raise TierLost(self._lost)
+    def _check_device(self) -> None:
+        if self._loss_reason:
+            raise TierLost(self._loss_reason)
 
-    def _lose(self, why: str) -> None:
+    def _fail_device(self, reason: str) -> None:
         """Declare the device and its contents lost, and raise TierLost.
 
         Memory that a late copy may still access is never reused.
         """
-        if not self._lost:
-            self._lost = why
-            self._tell_lost(why)
-        raise TierLost(self._lost)
+        if not self._loss_reason:
+            self._loss_reason = reason
+            self._on_device_lost(reason)
+        raise TierLost(self._loss_reason)
 
 
-def _padded(size: int) -> int:
+def _round_up_to_slot(size: int) -> int:
     return -(-size // SLOT_BYTES) * SLOT_BYTES
 
 
-def _runs_in(slab: Any, instance: Instance) -> list[Any]:
+def _slot_run_views(slab: Any, instance: Instance) -> list[Any]:
     return [
         slab[first * SLOT_BYTES : (first + count) * SLOT_BYTES] for first, count in instance.slots
     ]
 
 
-def _blocks_in(slots: Any, sizes: Sequence[int]) -> list[Any]:
+def _block_views(slots: Any, sizes: Sequence[int]) -> list[Any]:
     """Return views of the blocks in consecutive slots, and zero the padding after each block."""
-    rooms = list(zip(slots.split(list(map(_padded, sizes))), sizes, strict=True))
-    for room, size in rooms:
+    regions = list(zip(slots.split(list(map(_round_up_to_slot, sizes))), sizes, strict=True))
+    for region, size in regions:
         if size % SLOT_BYTES:
-            room[size:].zero_()
-    return [room[:size] for room, size in rooms]
+            region[size:].zero_()
+    return [region[:size] for region, size in regions]
 
 
-def _block_sums(slot_sums: Any, sizes: Sequence[int]) -> tuple[int, ...]:
+def _hash_block_sums(slot_sums: Any, sizes: Sequence[int]) -> tuple[int, ...]:
     sums, ends = (
         slot_sums.numpy(),
-        accumulate([_padded(size) // SLOT_BYTES for size in sizes], initial=0),
+        accumulate([_round_up_to_slot(size) // SLOT_BYTES for size in sizes], initial=0),
     )
-    return tuple([of_slot_sums(sums[start:end].tobytes()) for start, end in pairwise(ends)])
+    return tuple([hash_slot_sums(sums[start:end].tobytes()) for start, end in pairwise(ends)])
 
 
-def _parts(pieces: Sequence[Piece]) -> Iterator[list[Piece]]:
+def _split_for_staging(pieces: Sequence[Piece]) -> Iterator[list[Piece]]:
     """Split `pieces` into batches that fit in the staging buffer."""
     part: list[Piece] = []
-    room = STAGING_BYTES
+    free_bytes = STAGING_BYTES
     for first, end in pieces:
         start = first
         while start < end:
-            here = min(end - start, room)
-            part.append((start, start + here))
-            start, room = start + here, room - here
-            if not room:
+            length = min(end - start, free_bytes)
+            part.append((start, start + length))
+            start, free_bytes = start + length, free_bytes - length
+            if not free_bytes:
                 yield part
-                part, room = [], STAGING_BYTES
+                part, free_bytes = [], STAGING_BYTES
     if part:
         yield part
 
 
-def _sentence(error: BaseException) -> str:
+def _first_error_line(error: BaseException) -> str:
     return str(error).partition("\n")[0]

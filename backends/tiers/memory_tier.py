@@ -11,7 +11,7 @@ from typing import Any, Final
 from attrs import define
 
 from pinfold.backends.tier import ScanReport, TierError, TierFull, TierIo, TierRefused, check_blocks
-from pinfold.backends.tiers.volatile import Holding, VolatileTier
+from pinfold.backends.tiers.volatile import StoredInstance, VolatileTier
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Runs
@@ -21,7 +21,7 @@ OPERATIONS: Final = ("write", "verify", "load", "release", "scan", "copies")
 
 
 @define
-class _Fault:
+class _InjectedFailure:
     operation: str
     error: TierError
     times: int
@@ -48,7 +48,7 @@ class MemoryTier(VolatileTier):
         self.delayed = False
         """Whether the completions of this tier's I/O are withheld."""
         self._bytes: dict[tuple[CopyId, Runs, int], bytes] = {}
-        self._faults: list[_Fault] = []
+        self._faults: list[_InjectedFailure] = []
 
     def fail(self, operation: str, error: TierError | None = None, times: int = 1) -> None:
         """Make the next `times` calls of method `operation` raise `error` without any effect."""
@@ -57,19 +57,21 @@ class MemoryTier(VolatileTier):
                 f"unknown operation {operation!r}: choose one of {', '.join(OPERATIONS)}"
             )
         self._faults.append(
-            _Fault(operation, error or TierIo(f"{operation} failed (injected fault)"), times)
+            _InjectedFailure(
+                operation, error or TierIo(f"{operation} failed (injected fault)"), times
+            )
         )
 
     def corrupt(self, copy: CopyId, block: int = 0) -> None:
         """Flip one stored bit of `block` in every instance of `copy`."""
-        for key, kept in self._bytes.items():
-            if key[0] == copy and key[2] == block and kept:
-                self._bytes[key] = bytes([kept[0] ^ 1]) + kept[1:]
+        for key, data in self._bytes.items():
+            if key[0] == copy and key[2] == block and data:
+                self._bytes[key] = bytes([data[0] ^ 1]) + data[1:]
 
     def lose(self, copy: CopyId) -> None:
         """Drop every instance of `copy`, as a failed medium would."""
-        for holding in [h for h in self._held.values() if h.instance.copy == copy]:
-            super().release(holding.instance)
+        for stored in [each for each in self._instances.values() if each.instance.copy == copy]:
+            super().release(stored.instance)
 
     def delay(self) -> None:
         """Withhold the completions of this tier's I/O until `resume`."""
@@ -83,13 +85,13 @@ class MemoryTier(VolatileTier):
 
         Drops unsealed data (all data unless `durable`) and clears injected faults.
         """
-        for holding in list(self._held.values()):
-            if not (self.durable and holding.sealed):
-                super().release(holding.instance)
+        for stored in list(self._instances.values()):
+            if not (self.durable and stored.sealed_manifest):
+                super().release(stored.instance)
         self._faults.clear()
         self.delayed = False
 
-    def _strike(self, operation: str) -> None:
+    def _raise_injected_fault(self, operation: str) -> None:
         for fault in self._faults:
             if fault.operation == operation and fault.times > 0:
                 fault.times -= 1
@@ -103,32 +105,32 @@ class MemoryTier(VolatileTier):
         checksums: Sequence[int],
         data: Payload,
     ) -> None:
-        self._strike("write")
+        self._raise_injected_fault("write")
         super().write(instance, spec, blocks, checksums, data)
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
-        self._strike("verify")
+        self._raise_injected_fault("verify")
         return super().verify(instance, spec, manifest)
 
     def load(
         self, instance: Instance, spec: Spec, blocks: Sequence[int]
     ) -> tuple[tuple[int, ...], Payload]:
-        self._strike("load")
+        self._raise_injected_fault("load")
         return super().load(instance, spec, blocks)
 
     def release(self, instance: Instance) -> None:
-        self._strike("release")
+        self._raise_injected_fault("release")
         super().release(instance)
 
     def scan(self) -> ScanReport:
-        self._strike("scan")
+        self._raise_injected_fault("scan")
         return super().scan()
 
     def copies(self, sought: Sequence[CopyId] = ()) -> tuple[CopyId, ...]:
-        self._strike("copies")
+        self._raise_injected_fault("copies")
         return super().copies()
 
-    def _admit(self, instance: Instance, spec: Spec) -> None:
+    def _reserve_space(self, instance: Instance, spec: Spec) -> None:
         if (
             self.capacity_bytes is not None
             and self.used_bytes + spec.size_bytes > self.capacity_bytes
@@ -139,13 +141,13 @@ class MemoryTier(VolatileTier):
             )
         self.used_bytes += spec.size_bytes
 
-    def _put(self, instance: Instance, block: int, view: memoryview) -> None:
+    def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
         self._bytes[(instance.copy, instance.slots, block)] = bytes(view)
 
-    def _see(self, instance: Instance, block: int, size: int) -> Any:
+    def _view_block(self, instance: Instance, block: int, size: int) -> Any:
         return self._bytes[(instance.copy, instance.slots, block)]
 
-    def _drop(self, instance: Instance, spec: Spec) -> None:
+    def _free_blocks(self, instance: Instance, spec: Spec) -> None:
         self.used_bytes -= spec.size_bytes
         for block in range(len(spec.sizes)):
             self._bytes.pop((instance.copy, instance.slots, block), None)
@@ -166,23 +168,23 @@ class PhantomTier(VolatileTier):
         checksums: Sequence[int],
         data: Payload,
     ) -> None:
-        self._open()
+        self._check_open()
         check_blocks(instance, spec, blocks)
         if len(blocks) != len(checksums):
             raise TierRefused(
                 f"a write to {instance.copy} has {len(blocks)} blocks and {len(checksums)} "
                 "checksums"
             )
-        holding = self._holding_for(instance, spec)
+        stored = self._get_or_create_instance(instance, spec)
         for block, announced in zip(blocks, checksums, strict=True):
-            holding.checksums[block] = announced
+            stored.checksums[block] = announced
 
     def load(
         self, instance: Instance, spec: Spec, blocks: Sequence[int]
     ) -> tuple[tuple[int, ...], Payload]:
-        holding = self._find_sealed(instance, spec, blocks)
-        known = self._sums(holding)
-        return tuple([known[block] for block in blocks]), ()
+        stored = self._find_sealed(instance, spec, blocks)
+        checksums = self._compute_checksums(stored)
+        return tuple([checksums[block] for block in blocks]), ()
 
-    def _sums(self, holding: Holding) -> tuple[int, ...]:
-        return tuple([announced for announced in holding.checksums if announced is not None])
+    def _compute_checksums(self, stored: StoredInstance) -> tuple[int, ...]:
+        return tuple([announced for announced in stored.checksums if announced is not None])

@@ -17,7 +17,7 @@ from threading import Thread
 from typing import IO, Final, TypeVar, cast
 
 from pinfold.backends.tier import TierCorrupt, TierIo, TierLost, TierRefused
-from pinfold.backends.tiers.files import MARK_NAME, Files, mapping
+from pinfold.backends.tiers.files import MARK_NAME, Files, translate_os_errors
 from pinfold.backends.tiers.shared import Misconfigured
 
 try:
@@ -28,11 +28,11 @@ except ImportError:
 
 A = TypeVar("A")
 R = TypeVar("R")
-PARALLEL: Final = 8
+PARALLEL_REQUESTS: Final = 8
 RANGE_BYTES: Final = 8 << 20
-STAGED_BYTES: Final = 128 << 20
+STAGED_BYTES_MAX: Final = 128 << 20
 """A larger object is staged in a temporary file instead of memory."""
-CAUSES: Final = {
+ERROR_CAUSES: Final = {
     "NoSuchBucket": "the bucket does not exist: create it, or check its name and AWS_ENDPOINT_URL",
     "InvalidAccessKeyId|SignatureDoesNotMatch|ExpiredToken|InvalidToken": (
         "the credentials were rejected: check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
@@ -49,7 +49,7 @@ CAUSES: Final = {
 }
 
 
-def parallel(
+def map_in_parallel(
     function: Callable[[A], R], items: Sequence[A], timeout_s: float | None = None
 ) -> Iterator[R]:
     """Map `function` over `items` on daemon threads. Raises TimeoutError.
@@ -57,22 +57,24 @@ def parallel(
     Unlike the threads of a `ThreadPoolExecutor`, these let the process exit while the bucket hangs.
     """
 
-    def run(item: A, future: Future[R]) -> None:
+    def run_item(item: A, future: Future[R]) -> None:
         try:
             future.set_result(function(item))
         except BaseException as error:  # noqa: BLE001  # `future.result` re-raises the error
             future.set_exception(error)
 
-    for start in range(0, len(items), PARALLEL):
+    for start in range(0, len(items), PARALLEL_REQUESTS):
         futures: list[Future[R]] = []
-        for item in items[start : start + PARALLEL]:
+        for item in items[start : start + PARALLEL_REQUESTS]:
             futures.append(Future())
-            Thread(target=run, args=(item, futures[-1]), name="pinfold-s3", daemon=True).start()
+            Thread(
+                target=run_item, args=(item, futures[-1]), name="pinfold-s3", daemon=True
+            ).start()
         wait(futures, timeout_s)
         yield from (future.result(0) for future in futures)
 
 
-class Objects(Files):
+class BucketFiles(Files):
     """The objects under `s3://bucket/prefix`.
 
     The endpoint and the credentials come from the environment.
@@ -95,7 +97,7 @@ class Objects(Files):
                 r"\s", value
             ):
                 raise Misconfigured(f"{name} contains a space or a line break: remove it")
-        with self._request("opening"):
+        with self._translate_s3_errors("opening"):
             # S3 expects a quick retry after a sporadic 500 or 503. By default, obstore would retry
             # for minutes.
             self._s3 = S3Store(
@@ -106,32 +108,32 @@ class Objects(Files):
             )
 
     @contextmanager
-    def _request(self, verb: str, name: str = "") -> Iterator[None]:
-        what = f"{verb} {self.directory}/{name}"
+    def _translate_s3_errors(self, verb: str, name: str = "") -> Iterator[None]:
+        action = f"{verb} {self.directory}/{name}"
         try:
             yield
         except (BaseError, OSError, ValueError) as error:
             text = " ".join(str(error).partition("Debug source")[0].split())
-            for pattern, cause in CAUSES.items():
+            for pattern, cause in ERROR_CAUSES.items():
                 if re.search(pattern, text):
-                    raise Misconfigured(f"{what}: {cause}") from None
+                    raise Misconfigured(f"{action}: {cause}") from None
             if isinstance(error, FileNotFoundError) and verb == "reading":
-                raise TierLost(f"{what}: no such object") from None
+                raise TierLost(f"{action}: no such object") from None
             if "InvalidRange" in text:
-                raise TierCorrupt(f"{what}: the object is truncated") from None
+                raise TierCorrupt(f"{action}: the object is truncated") from None
             raise TierIo(
-                f"{what}: {text[:500]}", definite=verb not in ("writing", "deleting")
+                f"{action}: {text[:500]}", definite=verb not in ("writing", "deleting")
             ) from None
 
     def marked(self) -> str:
-        with suppress(TierLost), self._request("reading", MARK_NAME):
+        with suppress(TierLost), self._translate_s3_errors("reading", MARK_NAME):
             return bytes(self._s3.get(MARK_NAME).bytes()).decode("utf-8", "replace").strip()
         return ""
 
     def put_mark(self, mark: str) -> None:
-        self.put(MARK_NAME, f"{mark}\n".encode())
+        self.put_object(MARK_NAME, f"{mark}\n".encode())
 
-    def _unmarked(self) -> TierIo:
+    def _make_unmarked_error(self) -> TierIo:
         remedy = f"echo '{self.owner}' | aws s3 cp - '{self.directory}/{MARK_NAME}'"
         return TierIo(
             f"{self.directory} has no ownership marker. Check the URL. To use the prefix as it "
@@ -140,58 +142,60 @@ class Objects(Files):
 
     def walk(self, prefix: str | None = None) -> Iterator[str]:
         yield from () if prefix else list(self.staged)
-        with self._request("listing"):
+        with self._translate_s3_errors("listing"):
             for page in self._s3.list(prefix, chunk_size=1_000):
                 yield from (each["path"] for each in page)
 
     def size(self, name: str) -> int:
-        with self._finding(name), self._request("reading", name):
+        with self._translate_lookup_errors(name), self._translate_s3_errors("reading", name):
             return self._s3.head(name)["size"]
 
     def exists(self, name: str) -> bool:
-        with suppress(TierLost), self._request("reading", name):
+        with suppress(TierLost), self._translate_s3_errors("reading", name):
             return bool(self._s3.head(name))
         return False
 
     def start(self, name: str, length: int) -> tuple[bytes, int]:
-        with self._finding(name), self._request("reading", name):
+        with self._translate_lookup_errors(name), self._translate_s3_errors("reading", name):
             response = self._s3.get(name, options={"range": (0, length)})
             size = response.meta["size"]
             return bytes(response.bytes()), size
 
     @contextmanager
     def opened(self, name: str) -> Iterator[Callable[[int, int], bytes]]:
-        with self._finding(f"reading {name}"):
-            yield partial(self._read, name)
+        with self._translate_lookup_errors(f"reading {name}"):
+            yield partial(self._read_range, name)
 
-    def _read(self, name: str, offset: int, length: int) -> bytes:
+    def _read_range(self, name: str, offset: int, length: int) -> bytes:
         if file := self.staged.get(name):
             file.seek(offset)
             return file.read(length)
         data = bytearray(length)
 
         # Download in small pieces, because each thread's allocator retains its peak memory use.
-        def fill(at: int) -> None:
-            end = min(at + RANGE_BYTES, length)
-            for piece in self._s3.get(name, options={"range": (offset + at, offset + end)}).stream(
-                min_chunk_size=256 << 10
-            ):
-                memoryview(data)[at : at + len(piece)] = piece
-                at += len(piece)
-            if at != end:
-                raise TierCorrupt(f"{name} is truncated at byte {offset + at}")
+        def download_range(position: int) -> None:
+            end = min(position + RANGE_BYTES, length)
+            for piece in self._s3.get(
+                name, options={"range": (offset + position, offset + end)}
+            ).stream(min_chunk_size=256 << 10):
+                memoryview(data)[position : position + len(piece)] = piece
+                position += len(piece)
+            if position != end:
+                raise TierCorrupt(f"{name} is truncated at byte {offset + position}")
 
-        with self._request("reading", name):
-            list(parallel(fill, range(0, length, RANGE_BYTES)))
+        with self._translate_s3_errors("reading", name):
+            list(map_in_parallel(download_range, range(0, length, RANGE_BYTES)))
         return cast(bytes, data)
 
     def create(self, name: str, size: int) -> None:
         self.vouch()
         # Closed by `discard_staged`.
-        self.staged[name] = SpooledTemporaryFile(STAGED_BYTES if size <= STAGED_BYTES else 1)  # noqa: SIM115
+        self.staged[name] = SpooledTemporaryFile(  # noqa: SIM115
+            STAGED_BYTES_MAX if size <= STAGED_BYTES_MAX else 1
+        )
 
     def write(self, name: str, offset: int, buffers: Sequence[memoryview]) -> None:
-        with mapping(f"staging {name} in TMPDIR"):
+        with translate_os_errors(f"staging {name} in TMPDIR"):
             self.staged[name].seek(offset)
             self.staged[name].writelines(buffers)
 
@@ -201,25 +205,27 @@ class Objects(Files):
     sync_directory = sync
 
     def rename(self, old: str, new: str) -> None:
-        with mapping(f"staging {old} in TMPDIR"):
+        with translate_os_errors(f"staging {old} in TMPDIR"):
             self.staged[old].seek(0)
-        self.put(new, self.staged[old])
-        self.discard(old)
+        self.put_object(new, self.staged[old])
+        self.discard_staged(old)
 
-    def put(self, name: str, content: bytes | IO[bytes] = b"") -> None:
-        with self._request("writing", name):
-            self._s3.put(name, content, chunk_size=2 * RANGE_BYTES, max_concurrency=PARALLEL // 2)
+    def put_object(self, name: str, content: bytes | IO[bytes] = b"") -> None:
+        with self._translate_s3_errors("writing", name):
+            self._s3.put(
+                name, content, chunk_size=2 * RANGE_BYTES, max_concurrency=PARALLEL_REQUESTS // 2
+            )
 
     def remove(self, name: str) -> bool:
-        with self._request("deleting", name), suppress(FileNotFoundError):
+        with self._translate_s3_errors("deleting", name), suppress(FileNotFoundError):
             self._s3.delete(name)
         return True
 
-    def discard(self, name: str) -> None:
+    def discard_staged(self, name: str) -> None:
         if file := self.staged.pop(name, None):
             with suppress(OSError):
                 file.close()
 
     def close(self) -> None:
         for name in list(self.staged):
-            self.discard(name)
+            self.discard_staged(name)

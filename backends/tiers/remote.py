@@ -10,7 +10,7 @@ from pathlib import Path
 from pinfold.backends.tier import TierFull, TierLost
 from pinfold.backends.tiers import fence
 from pinfold.backends.tiers.files import Files
-from pinfold.backends.tiers.filetier import parse_name
+from pinfold.backends.tiers.filetier import parse_file_name
 from pinfold.backends.tiers.shared import SharedStore
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId
@@ -47,7 +47,7 @@ class RemoteDirectoryStore(SharedStore):
         """The current total size of all objects, computed by listing the folder."""
         total = 0
         for name in self._files.names():
-            if parse_name(name) is not None:
+            if parse_file_name(name) is not None:
                 try:
                     total += self._files.size(name)
                 except TierLost:
@@ -57,15 +57,15 @@ class RemoteDirectoryStore(SharedStore):
     def fence(self, shard: int, term: int) -> None:
         """Block deletions by terms before `term` (see `FencedStore`)."""
         self._files.vouch()
-        fence.advance(self._files.directory, shard, term)
+        fence.advance_fence(self._files.directory, shard, term)
 
     def release_in(self, term: int, instance: Instance) -> None:
         """Delete the object unless a term after `term` has fenced the store (see `FencedStore`)."""
-        with fence.held(self._files.directory, instance.copy.shard) as current:
-            if term >= current or instance.copy in self._writing:
+        with fence.lock_fence(self._files.directory, instance.copy.shard) as current:
+            if term >= current or instance.copy in self._pending_files:
                 self.release(instance)
 
-    def _admit(self, copy: CopyId, file_bytes: int) -> None:
+    def _reserve_space(self, copy: CopyId, file_bytes: int) -> None:
         if self.capacity_bytes is None:
             return
         used_bytes = self.used_bytes

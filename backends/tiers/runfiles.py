@@ -21,7 +21,7 @@ from attrs import define, field
 
 from pinfold.backends.tier import TierError, TierIo
 from pinfold.backends.tiers.blockfile import ALIGN_BYTES
-from pinfold.backends.tiers.files import Files, mapping
+from pinfold.backends.tiers.files import Files, translate_os_errors
 
 _LINK: Final = re.compile(r"(c[\d.]+)@(\d+)\+(\d+)(\.blocks\d*)")
 _OPEN_RUN: Final = re.compile(r"run-[0-9a-f]{16}\.part")
@@ -39,7 +39,7 @@ class Extent:
     length: int
 
 
-def parse_link(name: str) -> tuple[str, Extent] | None:
+def parse_link_name(name: str) -> tuple[str, Extent] | None:
     """Parse a link name into the block file's name and extent, or return None for another name."""
     match = _LINK.fullmatch(name)
     return (
@@ -48,7 +48,7 @@ def parse_link(name: str) -> tuple[str, Extent] | None:
 
 
 @define
-class _Run:
+class _OpenRun:
     """The state of a run file that still has unpublished block files.
 
     `has_failed` records a failed sync, because a later sync could succeed although the data is not
@@ -75,12 +75,12 @@ class RunFiles(Files):
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
         self._extents: dict[str, Extent] = {}
-        self._runs: dict[str, _Run] = {}
+        self._runs: dict[str, _OpenRun] = {}
         self._batch = _Batch()
         self._is_supported: bool | None = None
 
     @contextmanager
-    def together(self, renames: dict[str, str]) -> Iterator[None]:
+    def batch_writes(self, renames: dict[str, str]) -> Iterator[None]:
         """Put the files that this thread creates in the `with` block into one run file.
 
         Publishing is deferred to the end of the block, and `renames` collects the files to publish.
@@ -91,7 +91,7 @@ class RunFiles(Files):
         try:
             yield
             batch.renames = None
-            for name in {self._file(old): old for old in renames}.values():
+            for name in {self._backing_file(old): old for old in renames}.values():
                 self.sync(name)
             for old, new in renames.items():
                 self.rename(old, new)
@@ -100,25 +100,25 @@ class RunFiles(Files):
         finally:
             file, batch.file, batch.renames = batch.file, "", None
             if file:
-                self._leave(file)
+                self._release_run(file)
 
     def lock(self, name: str) -> None:
         super().lock(name)
-        for found in super().names():
-            if link := parse_link(found):
+        for entry in super().names():
+            if link := parse_link_name(entry):
                 self._extents[link[0]] = link[1]
-            elif _OPEN_RUN.fullmatch(found):
+            elif _OPEN_RUN.fullmatch(entry):
                 with suppress(TierError):
-                    super().remove(found)
+                    super().remove(entry)
 
     def names(self) -> list[str]:
-        found = {
-            link[0] if (link := parse_link(name)) else name
+        published = {
+            link[0] if (link := parse_link_name(name)) else name
             for name in super().names()
             if not _OPEN_RUN.fullmatch(name)
         }
         return sorted(
-            found.union(
+            published.union(
                 [name for name, extent in self._extents.copy().items() if extent.file in self._runs]
             )
         )
@@ -132,7 +132,7 @@ class RunFiles(Files):
         )
 
     def exists(self, name: str) -> bool:
-        return super().exists(self._file(name))
+        return super().exists(self._backing_file(name))
 
     @contextmanager
     def opened(self, name: str) -> Iterator[Callable[[int, int], bytes]]:
@@ -143,19 +143,19 @@ class RunFiles(Files):
     def create(self, name: str, size: int) -> None:
         batch = self._batch
         if batch.renames is not None and not batch.file and self._is_supported is not False:
-            batch.file = self._begin_run()
+            batch.file = self._create_run_file()
         if not (batch.file and self._is_supported):
             super().create(name, size)
             return
         run = self._runs[batch.file]
-        with mapping(f"creating {name}"):
+        with translate_os_errors(f"creating {name}"):
             try:
-                os.posix_fallocate(self._writing[batch.file], run.end, size)
+                os.posix_fallocate(self._open_files[batch.file], run.end, size)
             except OSError:
-                os.ftruncate(self._writing[batch.file], run.end)
+                os.ftruncate(self._open_files[batch.file], run.end)
                 raise
         self._extents[name] = Extent(batch.file, run.end, size)
-        run.end += _aligned(size)
+        run.end += _align_up(size)
         run.users += 1
 
     def write(self, name: str, offset: int, buffers: Sequence[memoryview]) -> None:
@@ -165,12 +165,12 @@ class RunFiles(Files):
     def sync(self, name: str) -> None:
         if self._batch.renames is not None:
             return
-        run = self._runs.get(self._file(name)) or _Run()
+        run = self._runs.get(self._backing_file(name)) or _OpenRun()
         with run.lock:
             if run.has_failed:
                 raise TierIo(f"syncing {name}: an earlier sync of its run file failed")
             run.has_failed = True
-            super().sync(self._file(name))
+            super().sync(self._backing_file(name))
             run.has_failed = False
 
     def rename(self, old: str, new: str) -> None:
@@ -182,11 +182,11 @@ class RunFiles(Files):
         else:
             stem, _, suffix = new.rpartition(".")
             link = f"{stem}@{extent.offset}+{extent.length}.{suffix}"
-            with self._finding(f"publishing {new}", definite=False):
-                os.link(self._path(extent.file), self._path(link))
+            with self._translate_lookup_errors(f"publishing {new}", definite=False):
+                os.link(self._path_of(extent.file), self._path_of(link))
             self._extents[new] = Extent(link, extent.offset, extent.length)
             del self._extents[old]
-            self._leave(extent.file)
+            self._release_run(extent.file)
 
     def sync_directory(self) -> None:
         if self._batch.renames is None:
@@ -197,39 +197,41 @@ class RunFiles(Files):
         if extent is None:
             return super().remove(name)
         if extent.file in self._runs:
-            _punch(self._writing[extent.file], extent)
-            self._leave(extent.file)
+            _punch_hole(self._open_files[extent.file], extent)
+            self._release_run(extent.file)
         else:
-            with mapping(f"deleting {name}"):
+            with translate_os_errors(f"deleting {name}"):
                 try:
-                    with open(self._path(extent.file), "r+b", buffering=0) as file:
+                    with open(self._path_of(extent.file), "r+b", buffering=0) as file:
                         # Remove the link first, so that a crash never leaves a name without its
                         # data.
                         super().remove(extent.file)
-                        _punch(file.fileno(), extent)
+                        _punch_hole(file.fileno(), extent)
                 except FileNotFoundError:
                     self.vouch()
         del self._extents[name]
         return True
 
-    def _file(self, name: str) -> str:
+    def _backing_file(self, name: str) -> str:
         extent = self._extents.get(name)
         return name if extent is None else extent.file
 
-    def _begin_run(self) -> str:
-        file = _run_name()
+    def _create_run_file(self) -> str:
+        file = _make_run_name()
         super().create(file, 0)
-        self._runs[file] = _Run()
+        self._runs[file] = _OpenRun()
         if self._is_supported is None:
             try:
-                os.link(self._path(file), probe := self._path(_run_name()))
+                os.link(self._path_of(file), probe := self._path_of(_make_run_name()))
                 os.unlink(probe)
-                self._is_supported = _punch(self._writing[file], Extent(file, 0, ALIGN_BYTES))
+                self._is_supported = _punch_hole(
+                    self._open_files[file], Extent(file, 0, ALIGN_BYTES)
+                )
             except OSError:
                 self._is_supported = False
         return file
 
-    def _leave(self, file: str) -> None:
+    def _release_run(self, file: str) -> None:
         run = self._runs[file]
         with run.lock:
             run.users -= 1
@@ -239,17 +241,17 @@ class RunFiles(Files):
                     super().remove(file)
 
 
-def _run_name() -> str:
+def _make_run_name() -> str:
     return f"run-{os.urandom(8).hex()}.part"
 
 
-def _aligned(size: int) -> int:
+def _align_up(size: int) -> int:
     return -(-size // ALIGN_BYTES) * ALIGN_BYTES
 
 
-def _punch(fd: int, extent: Extent) -> bool:
+def _punch_hole(fd: int, extent: Extent) -> bool:
     """Deallocate an extent of a file, and return whether that succeeded.
 
     After a failure, the space is freed when the last link to the file is deleted.
     """
-    return not _fallocate(fd, _PUNCH_HOLE_KEEP_SIZE, extent.offset, _aligned(extent.length))
+    return not _fallocate(fd, _PUNCH_HOLE_KEEP_SIZE, extent.offset, _align_up(extent.length))

@@ -30,29 +30,29 @@ from typing import Final
 
 from attrs import define
 
-from pinfold.backends.checksums import NAMES
+from pinfold.backends.checksums import CHECKSUM_NAMES
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, NodeName, Runs
 
 _MAGIC: Final = b"pinslab2"
-_HEAD: Final = struct.Struct("<8s2Q64p")
+_HEADER: Final = struct.Struct("<8s2Q64p")
 """The slab header: magic, number of slots, index size and node name."""
-_FIRST: Final = struct.Struct("<4Q2I16s16s")
+_INSTANCE_FIELDS: Final = struct.Struct("<4Q2I16s16s")
 """The instance fields in its first row.
 
 In order: stamp; shard, revision and ordinal of the copy ID; number of pieces; checksum algorithm;
 group ID; manifest hash.
 """
-_PIECE: Final = struct.Struct("<4Q")
+_PIECE_FIELDS: Final = struct.Struct("<4Q")
 """The fields of a piece in each row.
 
 In order: offset in the data area; size; the block's checksum if the block ends here, and otherwise
 `_BLOCK_CONTINUES`; the next row.
 """
-_PIECE_AT: Final = 96
+_PIECE_OFFSET: Final = 96
 _ROW_BYTES: Final = 128
-_GOES_ON: Final = 2**64 - 1
+_BLOCK_CONTINUES: Final = 2**64 - 1
 _PROBES: Final = 16
 """The number of consecutive index positions at which a group can be stored."""
 _PAGE: Final = mmap.PAGESIZE
@@ -65,13 +65,13 @@ Pieces = tuple[Piece, ...]
 
 
 @define
-class Entry:
+class SlabEntry:
     """A reader's snapshot of a published instance.
 
     `blocks` has the byte ranges of each block in `Slab.data`.
     """
 
-    first: int
+    first_row: int
     stamp: int
     copy: CopyId
     group: GroupId
@@ -88,25 +88,25 @@ class Slab:
         """Raises ValueError if `memory` is not a slab of this pinfold version."""
         self.memory = memory  # keeps the mapping alive
         view = memoryview(memory)
-        magic, self.slots, size, name = _HEAD.unpack_from(view)
+        magic, self.slots, size, name = _HEADER.unpack_from(view)
         if magic != _MAGIC:
             raise ValueError(
                 "the shared memory layout is incompatible with this version of pinfold"
             )
         self.node = NodeName(name.decode())
-        rows, index, room = _offsets(self.slots, size)
+        rows, index, data_offset = _section_offsets(self.slots, size)
         self._rows = view[rows:index]
         self._stamps = self._rows.cast("Q")  # 64-bit view, so that stamps are accessed atomically
         self._index = view[index : index + (size + _PROBES) * 4].cast("I")
         self._mask = size - 1
-        self.room = view[room : room + self.slots * SLOT_BYTES]
+        self.data = view[data_offset : data_offset + self.slots * SLOT_BYTES]
         # Only the node that owns the slab uses the following state.
-        self._next = 1
+        self._next_stamp = 1
         self._used_rows = 0
         self._free_rows: list[int] = []
-        self._chains: dict[tuple[CopyId, Runs], tuple[GroupId, list[int]]] = {}
+        self._instance_rows: dict[tuple[CopyId, Runs], tuple[GroupId, list[int]]] = {}
 
-    def publish(
+    def publish_instance(
         self,
         instance: Instance,
         spec: Spec,
@@ -119,119 +119,140 @@ class Slab:
         An instance is skipped if it has no blocks, an empty block, a group ID that is not 16 bytes
         long, or an unknown checksum algorithm.
         """
-        if not all(blocks) or not blocks or len(spec.group) != 16 or spec.checksum not in NAMES:
+        if (
+            not all(blocks)
+            or not blocks
+            or len(spec.group) != 16
+            or spec.checksum not in CHECKSUM_NAMES
+        ):
             return
-        told = [
-            (start, end - start, _GOES_ON if last else checksum)
+        piece_fields = [
+            (start, end - start, _BLOCK_CONTINUES if continues else checksum)
             for pieces, checksum in zip(blocks, checksums, strict=True)
-            for (start, end), last in zip(pieces, [*[True] * (len(pieces) - 1), False], strict=True)
+            for (start, end), continues in zip(
+                pieces, [*[True] * (len(pieces) - 1), False], strict=True
+            )
         ]
-        rows = [self._row() for _ in told]
-        for row, after, piece in zip(rows, [*rows[1:], 0], told, strict=True):
-            _PIECE.pack_into(self._rows, row * _ROW_BYTES + _PIECE_AT, *piece, after)
+        rows = [self._allocate_row() for _ in piece_fields]
+        for row, next_row, piece in zip(rows, [*rows[1:], 0], piece_fields, strict=True):
+            _PIECE_FIELDS.pack_into(self._rows, row * _ROW_BYTES + _PIECE_OFFSET, *piece, next_row)
         first = rows[0]
-        name = NAMES.index(spec.checksum)
-        _FIRST.pack_into(
-            self._rows, first * _ROW_BYTES, 0, *instance.copy, len(rows), name, spec.group, manifest
+        algorithm = CHECKSUM_NAMES.index(spec.checksum)
+        _INSTANCE_FIELDS.pack_into(
+            self._rows,
+            first * _ROW_BYTES,
+            0,
+            *instance.copy,
+            len(rows),
+            algorithm,
+            spec.group,
+            manifest,
         )
-        self._stamps[first * _ROW_BYTES // 8] = self._next
-        self._next += 1
-        self._chains[instance.copy, instance.slots] = spec.group, rows
-        for place in self._places(spec.group):
-            if not self._index[place]:
-                self._index[place] = first + 1
+        self._stamps[first * _ROW_BYTES // 8] = self._next_stamp
+        self._next_stamp += 1
+        self._instance_rows[instance.copy, instance.slots] = spec.group, rows
+        for position in self._index_positions(spec.group):
+            if not self._index[position]:
+                self._index[position] = first + 1
                 return
 
-    def withdraw(self, instance: Instance) -> None:
+    def withdraw_instance(self, instance: Instance) -> None:
         """Hide an instance from readers, and invalidate the entries that they already hold."""
-        group, rows = self._chains.pop((instance.copy, instance.slots), (GroupId(b""), []))
+        group, rows = self._instance_rows.pop((instance.copy, instance.slots), (GroupId(b""), []))
         if not rows:
             return
         self._stamps[rows[0] * _ROW_BYTES // 8] = 0
         self._free_rows += rows
-        for place in self._places(group):
-            if self._index[place] == rows[0] + 1:
-                self._index[place] = 0
+        for position in self._index_positions(group):
+            if self._index[position] == rows[0] + 1:
+                self._index[position] = 0
 
-    def _row(self) -> int:
+    def _allocate_row(self) -> int:
         if self._free_rows:
             return self._free_rows.pop()
         self._used_rows += 1
         return self._used_rows - 1
 
-    def find(self, group: GroupId) -> Entry | None:
+    def find_entry(self, group: GroupId) -> SlabEntry | None:
         """Return the newest published copy of `group`, or None."""
-        found: Entry | None = None
-        places = self._places(group)
-        for first in self._index[places.start : places.stop].tolist():
-            entry = self._entry(first - 1, group) if first else None
-            if entry is not None and (found is None or entry.copy > found.copy):
-                found = entry
-        return found
+        newest: SlabEntry | None = None
+        positions = self._index_positions(group)
+        for first in self._index[positions.start : positions.stop].tolist():
+            entry = self._read_entry(first - 1, group) if first else None
+            if entry is not None and (newest is None or entry.copy > newest.copy):
+                newest = entry
+        return newest
 
-    def holds(self, entry: Entry) -> bool:
+    def is_still_valid(self, entry: SlabEntry) -> bool:
         """Return whether the instance has stayed published and unchanged since it was found."""
-        return bool(self._stamps[entry.first * _ROW_BYTES // 8] == entry.stamp)
+        return bool(self._stamps[entry.first_row * _ROW_BYTES // 8] == entry.stamp)
 
-    def _entry(self, first: int, group: GroupId) -> Entry | None:
-        stamp, shard, revision, ordinal, count, name, owner, manifest = _FIRST.unpack_from(
-            self._rows, first * _ROW_BYTES
+    def _read_entry(self, first: int, group: GroupId) -> SlabEntry | None:
+        stamp, shard, revision, ordinal, count, algorithm, stored_group, manifest = (
+            _INSTANCE_FIELDS.unpack_from(self._rows, first * _ROW_BYTES)
         )
-        if not stamp or owner != group:
+        if not stamp or stored_group != group:
             return None
         blocks: list[Pieces] = []
         checksums: list[int] = []
         pieces: list[Piece] = []
-        row, end = first, len(self.room)
+        row, end = first, len(self.data)
         for _ in range(count):
-            start, size, checksum, row = _PIECE.unpack_from(
-                self._rows, row * _ROW_BYTES + _PIECE_AT
+            start, size, checksum, row = _PIECE_FIELDS.unpack_from(
+                self._rows, row * _ROW_BYTES + _PIECE_OFFSET
             )
             if start + size > end or row >= self.slots:
                 return None  # the rows changed during this read
             pieces.append((start, start + size))
-            if checksum != _GOES_ON:
+            if checksum != _BLOCK_CONTINUES:
                 checksums.append(checksum)
                 blocks.append(tuple(pieces))
                 pieces = []
         if not blocks:
             return None  # the rows changed during this read: a larger block starts here now
         copy = CopyId(shard, revision, ordinal)
-        return Entry(
-            first, stamp, copy, group, manifest, NAMES[name], tuple(checksums), tuple(blocks)
+        return SlabEntry(
+            first,
+            stamp,
+            copy,
+            group,
+            manifest,
+            CHECKSUM_NAMES[algorithm],
+            tuple(checksums),
+            tuple(blocks),
         )
 
-    def _places(self, group: GroupId) -> range:
+    def _index_positions(self, group: GroupId) -> range:
         start = int.from_bytes(group[-8:], "little") & self._mask
         return range(start, start + _PROBES)
 
 
-def _offsets(slots: int, size: int) -> tuple[int, int, int]:
+def _section_offsets(slots: int, size: int) -> tuple[int, int, int]:
     """Return the offsets of the row table, the index and the data area."""
     rows = _PAGE
     index = rows + slots * _ROW_BYTES
     return rows, index, -(-(index + (size + _PROBES) * 4) // _PAGE) * _PAGE
 
 
-def make(slots: int, node: NodeName) -> tuple[Slab, int]:
+def create_slab(slots: int, node: NodeName) -> tuple[Slab, int]:
     """Create a slab, and return it with a read-only file descriptor for other processes.
 
     Raises OSError.
     """
     size = 1 << (2 * slots).bit_length()
-    _, _, room = _offsets(slots, size)
-    descriptor = _memory_file()
+    _, _, data_offset = _section_offsets(slots, size)
+    descriptor = _create_memfd()
     try:
         os.fchmod(descriptor, 0o600)
-        os.ftruncate(descriptor, room + slots * SLOT_BYTES)
+        os.ftruncate(descriptor, data_offset + slots * SLOT_BYTES)
         memory = mmap.mmap(descriptor, 0)
-        _HEAD.pack_into(memory, 0, _MAGIC, slots, size, node.encode()[:63])
+        _HEADER.pack_into(memory, 0, _MAGIC, slots, size, node.encode()[:63])
         return Slab(memory), os.open(f"/proc/self/fd/{descriptor}", os.O_RDONLY | os.O_CLOEXEC)
     finally:
         os.close(descriptor)
 
 
-def _memory_file() -> int:
+def _create_memfd() -> int:
     """Create an anonymous in-memory file, and return its descriptor. Raises OSError.
 
     Python builds for very old systems, such as conda-forge's, lack `os.memfd_create` even if the
@@ -246,34 +267,34 @@ def _memory_file() -> int:
     return descriptor
 
 
-def pieces_of(instance: Instance, spec: Spec) -> tuple[Pieces, ...]:
+def locate_blocks(instance: Instance, spec: Spec) -> tuple[Pieces, ...]:
     """Return the byte ranges of each block in the slab.
 
     A block has a single range unless its slots are not adjacent.
     """
     runs = iter(instance.slots)
-    at = end = 0
-    found = []
+    offset = end = 0
+    blocks = []
     for size in spec.sizes:
-        pieces, left = [], size
-        while left:
-            if at == end:
+        pieces, remaining = [], size
+        while remaining:
+            if offset == end:
                 first, count = next(runs)
-                at, end = first * SLOT_BYTES, (first + count) * SLOT_BYTES
-            here = min(left, end - at)
-            pieces.append((at, at + here))
-            left -= here
-            at += -(-here // SLOT_BYTES) * SLOT_BYTES
-        found.append(tuple(pieces))
-    return tuple(found)
+                offset, end = first * SLOT_BYTES, (first + count) * SLOT_BYTES
+            length = min(remaining, end - offset)
+            pieces.append((offset, offset + length))
+            remaining -= length
+            offset += -(-length // SLOT_BYTES) * SLOT_BYTES
+        blocks.append(tuple(pieces))
+    return tuple(blocks)
 
 
-def joined(pieces: Iterable[Piece]) -> list[Piece]:
+def merge_adjacent_pieces(pieces: Iterable[Piece]) -> list[Piece]:
     """Merge adjacent byte ranges."""
-    found: list[Piece] = []
+    merged: list[Piece] = []
     for start, end in pieces:
-        if found and found[-1][1] == start:
-            found[-1] = found[-1][0], end
+        if merged and merged[-1][1] == start:
+            merged[-1] = merged[-1][0], end
         else:
-            found.append((start, end))
-    return found
+            merged.append((start, end))
+    return merged

@@ -13,9 +13,9 @@ from typing import Final
 from attrs import evolve
 
 from pinfold.backends.tier import ScanReport, TierError, TierFull, TierIo, TierRefused
-from pinfold.backends.tiers.blockfile import Header
+from pinfold.backends.tiers.blockfile import BlockFileHeader
 from pinfold.backends.tiers.files import Files
-from pinfold.backends.tiers.filetier import FileTier, parse_name
+from pinfold.backends.tiers.filetier import FileTier, parse_file_name
 from pinfold.backends.tiers.runfiles import RunFiles
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Tier
@@ -53,11 +53,11 @@ class SsdTier(FileTier):
         self.used_bytes = 0
         """The total size of all copies' files, including damaged and unpublished ones."""
         self._sizes: dict[CopyId, int] = {}
-        self._headers: dict[CopyId, Header] = {}
+        self._headers: dict[CopyId, BlockFileHeader] = {}
         self._removed: list[str] = []
         self._files.lock(LOCK_NAME)
         try:
-            self._take_stock()
+            self._recover_files()
         except BaseException:
             self.close()
             raise
@@ -89,21 +89,21 @@ class SsdTier(FileTier):
         renames: dict[str, str] = {}
         try:
             with (
-                self._files.together(renames)
+                self._files.batch_writes(renames)
                 if isinstance(self._files, RunFiles)
                 else nullcontext()
             ):
                 yield
         except TierError:
-            for copy, _ in filter(None, map(parse_name, renames)):
+            for copy, _ in filter(None, map(parse_file_name, renames)):
                 with suppress(TierError):
                     self.release(Instance(copy, Tier.SSD))
             raise
 
-    def _take_stock(self) -> None:
+    def _recover_files(self) -> None:
         """Add up the sizes of published files, and delete unpublished ones."""
         for name in self._files.names():
-            parsed = parse_name(name)
+            parsed = parse_file_name(name)
             if parsed is None:
                 continue
             copy, published = parsed
@@ -117,10 +117,10 @@ class SsdTier(FileTier):
                     self._files.remove(name)
                     self._removed.append(name)
 
-    def _own_name(self, name: str) -> bool:
+    def _is_internal_name(self, name: str) -> bool:
         return name == LOCK_NAME
 
-    def _admit(self, copy: CopyId, file_bytes: int) -> None:
+    def _reserve_space(self, copy: CopyId, file_bytes: int) -> None:
         with self._lock:
             if (
                 self.capacity_bytes is not None
@@ -133,24 +133,24 @@ class SsdTier(FileTier):
             self._sizes[copy] = file_bytes
             self.used_bytes += file_bytes
 
-    def _forget(self, copy: CopyId) -> None:
+    def _on_file_removed(self, copy: CopyId) -> None:
         with self._lock:
             self.used_bytes -= self._sizes.pop(copy, 0)
             self._headers.pop(copy, None)
 
-    def _published(self, header: Header) -> None:
+    def _on_published(self, header: BlockFileHeader) -> None:
         with self._lock:
             self._headers[header.copy] = header
 
-    def _header(self, copy: CopyId) -> Header:
+    def _get_header(self, copy: CopyId) -> BlockFileHeader:
         header = self._headers.get(copy)
         if header is None:
             header = self._read_header(copy)
-            self._published(header)
+            self._on_published(header)
         return header
 
 
-def disk_of_a_node(directory: Path) -> SsdTier:
+def open_node_disk(directory: Path) -> SsdTier:
     """Open a node's SSD tier unclaimed.
 
     A node scans its disk before it learns which cluster it joins, and claims the disk afterwards.

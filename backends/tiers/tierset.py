@@ -9,9 +9,16 @@ from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any, Final
 
-from pinfold.backends.tier import ByteTier, TierCorrupt, TierError, TierLost, TierRefused, runs
+from pinfold.backends.tier import (
+    ByteTier,
+    TierCorrupt,
+    TierError,
+    TierLost,
+    TierRefused,
+    split_into_runs,
+)
 from pinfold.backends.tiers.fence import FencedStore
-from pinfold.backends.tiers.shared import SharedStore, header_of
+from pinfold.backends.tiers.shared import SharedStore, try_read_metadata
 from pinfold.backends.tiers.volatile import VolatileTier
 from pinfold.core.effects import (
     CloneInstance,
@@ -49,135 +56,171 @@ class TierSet:
 
     def tier_of(self, instance: Instance) -> ByteTier:
         """Return the tier or shared store of `instance`, or raise TierRefused if it is absent."""
-        found = self.stores.get(instance.place) if instance.place else self.tiers.get(instance.tier)
-        if found is None:
+        tier = self.stores.get(instance.place) if instance.place else self.tiers.get(instance.tier)
+        if tier is None:
             raise TierRefused(f"this node has no {instance.place or instance.tier.name}")
-        return found
+        return tier
 
-    def touched(self, work: Transfer) -> list[ByteTier]:
+    def tiers_used_by(self, transfer: Transfer) -> list[ByteTier]:
         """Return the tiers and shared stores of this node that `transfer` uses."""
-        if isinstance(work, ListStore):
-            return [self.stores[work.store]] if work.store in self.stores else []
+        if isinstance(transfer, ListStore):
+            return [self.stores[transfer.store]] if transfer.store in self.stores else []
         instances = (
-            [work.source, work.target] if isinstance(work, CloneInstance) else [work.instance]
+            [transfer.source, transfer.target]
+            if isinstance(transfer, CloneInstance)
+            else [transfer.instance]
         )
-        found = [self.stores.get(i.place) if i.place else self.tiers.get(i.tier) for i in instances]
-        return [tier for tier in found if tier is not None]
+        tiers = [self.stores.get(i.place) if i.place else self.tiers.get(i.tier) for i in instances]
+        return [tier for tier in tiers if tier is not None]
 
-    def run(self, work: Transfer) -> Completion:
+    def run(self, transfer: Transfer) -> Completion:
         """Run `transfer` and return its completion.
 
         A tier error becomes `WorkFailed`. Only bugs raise.
         """
         try:
-            return self._do(work)
+            return self._dispatch_transfer(transfer)
         except TierError as error:
-            return WorkFailed(work.job, subject(work), error.reason, str(error))
+            return WorkFailed(transfer.job, reported_copy_of(transfer), error.reason, str(error))
 
-    def run_together(self, works: Sequence[Transfer]) -> list[Completion]:
+    def run_batch(self, transfers: Sequence[Transfer]) -> list[Completion]:
         """Run several transfers and return their completions.
 
         If there is more than one, all must modify the SSD tier, which then syncs at most once.
         """
         ssd: Any = self.tiers.get(Tier.SSD)
         try:
-            with ssd.together() if len(works) > 1 else nullcontext():
-                return [self.run(work) for work in works]
+            with ssd.together() if len(transfers) > 1 else nullcontext():
+                return [self.run(transfer) for transfer in transfers]
         except TierError as error:
             return [
-                WorkFailed(work.job, subject(work), _of_target(error).reason, str(error))
-                for work in works
+                WorkFailed(
+                    transfer.job,
+                    reported_copy_of(transfer),
+                    _as_target_error(error).reason,
+                    str(error),
+                )
+                for transfer in transfers
             ]
 
-    def _do(self, work: Transfer) -> Completion:
-        if isinstance(work, StoreBlocks):
-            tier = self.tier_of(work.instance)
-            tier.write(work.instance, work.spec, work.blocks, work.checksums, work.data)
-            return BlocksStored(work.job, work.instance.copy)
-        if isinstance(work, LoadBlocks):
-            checksums, data = self.tier_of(work.instance).load(
-                work.instance, work.spec, work.blocks
+    def _dispatch_transfer(self, transfer: Transfer) -> Completion:
+        if isinstance(transfer, StoreBlocks):
+            tier = self.tier_of(transfer.instance)
+            tier.write(
+                transfer.instance, transfer.spec, transfer.blocks, transfer.checksums, transfer.data
             )
-            return BlocksLoaded(work.job, work.instance.copy, checksums, data)
-        if isinstance(work, VerifyInstance):
-            found = self.tier_of(work.instance).verify(work.instance, work.spec, work.manifest)
+            return BlocksStored(transfer.job, transfer.instance.copy)
+        if isinstance(transfer, LoadBlocks):
+            checksums, data = self.tier_of(transfer.instance).load(
+                transfer.instance, transfer.spec, transfer.blocks
+            )
+            return BlocksLoaded(transfer.job, transfer.instance.copy, checksums, data)
+        if isinstance(transfer, VerifyInstance):
+            manifest = self.tier_of(transfer.instance).verify(
+                transfer.instance, transfer.spec, transfer.manifest
+            )
             # The tier should have raised on a mismatch. Check again before reporting success
             # (COPY-1).
-            if found != work.manifest:
-                raise TierCorrupt(f"{work.instance.copy} does not match its manifest")
-            return InstanceVerified(work.job, work.instance.copy, found)
-        if isinstance(work, CloneInstance):
-            return self._clone(work)
-        if isinstance(work, ReleaseInstance):
-            tier = self.tier_of(work.instance)
-            if work.term and isinstance(tier, FencedStore):
-                tier.release_in(work.term, work.instance)
+            if manifest != transfer.manifest:
+                raise TierCorrupt(f"{transfer.instance.copy} does not match its manifest")
+            return InstanceVerified(transfer.job, transfer.instance.copy, manifest)
+        if isinstance(transfer, CloneInstance):
+            return self._clone_instance(transfer)
+        if isinstance(transfer, ReleaseInstance):
+            tier = self.tier_of(transfer.instance)
+            if transfer.term and isinstance(tier, FencedStore):
+                tier.release_in(transfer.term, transfer.instance)
             else:
-                tier.release(work.instance)
-            return InstanceReleased(work.job, work.instance.copy)
-        store = self.stores.get(work.store)
+                tier.release(transfer.instance)
+            return InstanceReleased(transfer.job, transfer.instance.copy)
+        store = self.stores.get(transfer.store)
         if store is None:
-            raise TierRefused(f"this node has no store {work.store}")
-        if work.fence is not None and isinstance(store, FencedStore):
-            store.fence(*work.fence)
-        if not (work.page and isinstance(store, SharedStore)):
+            raise TierRefused(f"this node has no store {transfer.store}")
+        if transfer.fence is not None and isinstance(store, FencedStore):
+            store.fence(*transfer.fence)
+        if not (transfer.page and isinstance(store, SharedStore)):
             return StoreListed(
-                work.job, work.store, store.copies(work.sought), _whole(store, work.sought)
+                transfer.job,
+                transfer.store,
+                store.copies(transfer.sought),
+                _read_inventory_entries(store, transfer.sought),
             )
-        if work.fence is None:
+        if transfer.fence is None:
             store.scrub()
-        page, more, objects = store.page(work.page, work.sought)
-        return StoreListed(work.job, work.store, objects, _whole(store, work.sought), page, more)
+        page, more, objects = store.page(transfer.page, transfer.sought)
+        return StoreListed(
+            transfer.job,
+            transfer.store,
+            objects,
+            _read_inventory_entries(store, transfer.sought),
+            page,
+            more,
+        )
 
-    def _clone(self, work: CloneInstance) -> InstanceCloned:
+    def _clone_instance(self, transfer: CloneInstance) -> InstanceCloned:
         """Copy the source instance to the target in pieces, then verify the target.
 
         CORRUPT and LOST always refer to the source. A failure of the target is FAILED or NO_SPACE.
         A target that this clone started to write is released on failure.
         """
-        source, target, spec = self.tier_of(work.source), self.tier_of(work.target), work.spec
+        source, target, spec = (
+            self.tier_of(transfer.source),
+            self.tier_of(transfer.target),
+            transfer.spec,
+        )
         load = source.peek if isinstance(source, VolatileTier) else source.load
-        piece = source.run_bytes if isinstance(source, SharedStore) else CLONE_BYTES_MAX
-        begun = False
+        piece_bytes = source.run_bytes if isinstance(source, SharedStore) else CLONE_BYTES_MAX
+        has_started = False
         checksums: list[int] = []
         try:
-            for run in runs(spec.sizes, range(len(spec.sizes)), piece) if spec.sizes else [[]]:
-                sums, data = load(work.source, spec, run)
-                checksums += sums
+            for run in (
+                split_into_runs(spec.sizes, range(len(spec.sizes)), piece_bytes)
+                if spec.sizes
+                else [[]]
+            ):
+                run_checksums, data = load(transfer.source, spec, run)
+                checksums += run_checksums
                 try:
-                    target.write(work.target, spec, run, sums, data)
+                    target.write(transfer.target, spec, run, run_checksums, data)
                 except TierError as error:
                     # If the first piece is refused, the target may already be sealed, and this
                     # clone must not release it.
-                    begun = begun or not isinstance(error, TierRefused)
-                    raise _of_target(error) from error
-                begun = True
-            if manifest_hash(spec.checksum, spec.sizes, tuple(checksums)) != work.manifest:
+                    has_started = has_started or not isinstance(error, TierRefused)
+                    raise _as_target_error(error) from error
+                has_started = True
+            if manifest_hash(spec.checksum, spec.sizes, tuple(checksums)) != transfer.manifest:
                 raise TierCorrupt(
-                    f"{work.source.copy} does not match the manifest of the requested clone"
+                    f"{transfer.source.copy} does not match the manifest of the requested clone"
                 )
             try:
-                found = target.verify(work.target, spec, work.manifest)
-                if found != work.manifest:
-                    raise TierCorrupt(f"{work.target.copy} does not match its manifest")
+                manifest = target.verify(transfer.target, spec, transfer.manifest)
+                if manifest != transfer.manifest:
+                    raise TierCorrupt(f"{transfer.target.copy} does not match its manifest")
             except TierError as error:
-                raise _of_target(error) from error
+                raise _as_target_error(error) from error
         except TierError as error:
-            if begun:
-                self._give_up(target, work.target, error)
+            if has_started:
+                self._release_failed_target(target, transfer.target, error)
             raise
         return InstanceCloned(
-            work.job, work.target.copy, found, tuple(checksums) if work.source.place else ()
+            transfer.job,
+            transfer.target.copy,
+            manifest,
+            tuple(checksums) if transfer.source.place else (),
         )
 
-    def _give_up(self, target: ByteTier, instance: Instance, cause: TierError) -> None:
+    def _release_failed_target(
+        self, target: ByteTier, instance: Instance, cause: TierError
+    ) -> None:
         try:
             target.release(instance)
         except TierError as error:
             cause.args = (f"{cause}; releasing it also failed: {error}",)
 
 
-def _whole(store: ByteTier, sought: Sequence[CopyId]) -> tuple[InventoryEntry, ...]:
+def _read_inventory_entries(
+    store: ByteTier, sought: Sequence[CopyId]
+) -> tuple[InventoryEntry, ...]:
     """Return inventory entries for the objects in `sought`, based on their headers.
 
     Their blocks are verified later, when they are read.
@@ -185,7 +228,7 @@ def _whole(store: ByteTier, sought: Sequence[CopyId]) -> tuple[InventoryEntry, .
     headers = (
         store.adoptable(sought)
         if isinstance(store, SharedStore)
-        else [header_of(store, copy) for copy in sought]
+        else [try_read_metadata(store, copy) for copy in sought]
     )
     return tuple(
         InventoryEntry(
@@ -201,24 +244,24 @@ def _whole(store: ByteTier, sought: Sequence[CopyId]) -> tuple[InventoryEntry, .
     )
 
 
-def _of_target(error: TierError) -> TierError:
+def _as_target_error(error: TierError) -> TierError:
     """Convert a target's corruption or loss into a generic failure, so the source is not blamed."""
     if isinstance(error, TierCorrupt | TierLost):
         return TierError(f"at the target: {error}", definite=error.definite)
     return error
 
 
-def subject(work: Transfer) -> CopyId:
+def reported_copy_of(transfer: Transfer) -> CopyId:
     """Return the copy that the transfer's completion names. For a clone, that is the target."""
-    if isinstance(work, ListStore):
+    if isinstance(transfer, ListStore):
         return NO_COPY
-    return work.target.copy if isinstance(work, CloneInstance) else work.instance.copy
+    return transfer.target.copy if isinstance(transfer, CloneInstance) else transfer.instance.copy
 
 
-def copies_of(work: Transfer) -> set[CopyId]:
+def copies_used_by(transfer: Transfer) -> set[CopyId]:
     """Return the copies that `transfer` accesses. Transfers of one copy run in submission order."""
-    if isinstance(work, ListStore):
+    if isinstance(transfer, ListStore):
         return set()
-    if isinstance(work, CloneInstance):
-        return {work.source.copy, work.target.copy}
-    return {work.instance.copy}
+    if isinstance(transfer, CloneInstance):
+        return {transfer.source.copy, transfer.target.copy}
+    return {transfer.instance.copy}

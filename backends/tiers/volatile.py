@@ -11,7 +11,7 @@ from typing import Any
 
 from attrs import define
 
-from pinfold.backends.checksums import checksum
+from pinfold.backends.checksums import get_checksum_function
 from pinfold.backends.tier import (
     Found,
     ScanReport,
@@ -21,9 +21,9 @@ from pinfold.backends.tier import (
     TierRefused,
     check_blocks,
     check_write,
-    differing,
-    name_blocks,
-    same_bytes,
+    describes_same_bytes,
+    find_mismatched_blocks,
+    format_blocks,
 )
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
@@ -32,7 +32,7 @@ from pinfold.core.requests import Payload
 
 
 @define(eq=False)
-class Holding:
+class StoredInstance:
     """A tier's record of one instance.
 
     `checksums` holds the writer's checksums (None for a missing block) until the instance is
@@ -42,7 +42,7 @@ class Holding:
     instance: Instance
     spec: Spec
     checksums: list[int | None]
-    sealed: bytes = b""
+    sealed_manifest: bytes = b""
     """The manifest hash, or b"" while unsealed."""
 
 
@@ -55,45 +55,47 @@ class VolatileTier:
 
     def __init__(self) -> None:
         self._lock = Lock()  # protects only the tables; data is copied outside the lock
-        self._held: dict[tuple[CopyId, Runs], Holding] = {}
-        self._slots = SlotLedger()
+        self._instances: dict[tuple[CopyId, Runs], StoredInstance] = {}
+        self._slot_ledger = SlotLedger()
         self._closed = False
 
     # The following methods are hooks for subclasses.
 
-    def _check(self, instance: Instance, spec: Spec) -> None:
+    def _check_instance(self, instance: Instance, spec: Spec) -> None:
         """Raise TierRefused if this tier could never store the instance."""
 
-    def _admit(self, instance: Instance, spec: Spec) -> None:
+    def _reserve_space(self, instance: Instance, spec: Spec) -> None:
         """Reserve space for a new instance, or raise TierFull.
 
         Called with the lock held, once per instance.
         """
 
-    def _put(self, instance: Instance, block: int, view: memoryview) -> None:
+    def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
         """Store a copy of the block's bytes."""
         raise TierRefused(f"{type(self).__name__} stores no data")
 
-    def _see(self, instance: Instance, block: int, size: int) -> Any:
+    def _view_block(self, instance: Instance, block: int, size: int) -> Any:
         """Return a zero-copy buffer of the block's `size` bytes, for use only inside the tier."""
         raise TierRefused(f"{type(self).__name__} stores no data")
 
-    def _take(self, instance: Instance, blocks: Sequence[int], sizes: Sequence[int]) -> Payload:
+    def _copy_blocks(
+        self, instance: Instance, blocks: Sequence[int], sizes: Sequence[int]
+    ) -> Payload:
         """Return copies of the given blocks, which the caller owns."""
         return tuple(
             [
-                bytes(self._see(instance, block, size))
+                bytes(self._view_block(instance, block, size))
                 for block, size in zip(blocks, sizes, strict=True)
             ]
         )
 
-    def _sealed(self, holding: Holding) -> None:
+    def _on_sealed(self, stored: StoredInstance) -> None:
         """Handle an instance that has become readable.
 
         Called with the lock held, once per instance.
         """
 
-    def _drop(self, instance: Instance, spec: Spec) -> None:
+    def _free_blocks(self, instance: Instance, spec: Spec) -> None:
         """Free the data of an instance. Called with the lock held."""
 
     def write(
@@ -104,42 +106,42 @@ class VolatileTier:
         checksums: Sequence[int],
         data: Payload,
     ) -> None:
-        self._open()
+        self._check_open()
         views = check_write(instance, spec, blocks, checksums, data)
         # Reject an unknown checksum algorithm now, instead of after all blocks have arrived.
-        checksum(spec.checksum)
-        self._check(instance, spec)
-        holding = self._holding_for(instance, spec)
+        get_checksum_function(spec.checksum)
+        self._check_instance(instance, spec)
+        stored = self._get_or_create_instance(instance, spec)
         for block, announced, view in zip(blocks, checksums, views, strict=True):
-            self._put(instance, block, view)
-            holding.checksums[block] = announced
+            self._write_block(instance, block, view)
+            stored.checksums[block] = announced
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
-        holding = self._find(instance, spec)
-        missing = [block for block, announced in enumerate(holding.checksums) if announced is None]
+        stored = self._find_instance(instance, spec)
+        missing = [block for block, announced in enumerate(stored.checksums) if announced is None]
         if missing:
-            raise TierLost(f"{instance.copy} is incomplete: missing {name_blocks(missing)}")
-        actual = self._sums(holding)
-        found = manifest_hash(spec.checksum, spec.sizes, actual)
-        if found != manifest:
-            wrong = differing(range(len(actual)), holding.checksums, actual)
+            raise TierLost(f"{instance.copy} is incomplete: missing {format_blocks(missing)}")
+        actual = self._compute_checksums(stored)
+        actual_manifest = manifest_hash(spec.checksum, spec.sizes, actual)
+        if actual_manifest != manifest:
+            mismatched = find_mismatched_blocks(range(len(actual)), stored.checksums, actual)
             raise TierCorrupt(
                 f"{instance.copy} does not match its manifest"
-                + (f": {name_blocks(wrong)}" if wrong else "")
+                + (f": {format_blocks(mismatched)}" if mismatched else "")
             )
         with self._lock:
-            if not holding.sealed:
-                holding.checksums[:] = actual
-                holding.sealed = found
-                self._sealed(holding)
-        return found
+            if not stored.sealed_manifest:
+                stored.checksums[:] = actual
+                stored.sealed_manifest = actual_manifest
+                self._on_sealed(stored)
+        return actual_manifest
 
     def load(
         self, instance: Instance, spec: Spec, blocks: Sequence[int]
     ) -> tuple[tuple[int, ...], Payload]:
-        holding = self._find_sealed(instance, spec, blocks)
-        data = self._take(instance, blocks, [spec.sizes[block] for block in blocks])
-        return self._checked(holding, blocks, data), data
+        stored = self._find_sealed(instance, spec, blocks)
+        data = self._copy_blocks(instance, blocks, [spec.sizes[block] for block in blocks])
+        return self._verify_blocks(stored, blocks, data), data
 
     def peek(
         self, instance: Instance, spec: Spec, blocks: Sequence[int]
@@ -151,26 +153,26 @@ class VolatileTier:
         return self.load(instance, spec, blocks)
 
     def release(self, instance: Instance) -> None:
-        self._open()
+        self._check_open()
         with self._lock:
-            holding = self._held.pop((instance.copy, instance.slots), None)
-            if holding is not None:
-                self._slots.drop(instance)
-                self._drop(instance, holding.spec)
+            stored = self._instances.pop((instance.copy, instance.slots), None)
+            if stored is not None:
+                self._slot_ledger.drop(instance)
+                self._free_blocks(instance, stored.spec)
 
     def scan(self) -> ScanReport:
-        self._open()
+        self._check_open()
         with self._lock:
-            sealed = [holding for holding in self._held.values() if holding.sealed]
+            sealed = [stored for stored in self._instances.values() if stored.sealed_manifest]
         return ScanReport(
             tuple(
                 Found(
-                    h.instance.copy,
-                    h.spec,
-                    h.sealed,
-                    tuple([c for c in h.checksums if c is not None]),
+                    each.instance.copy,
+                    each.spec,
+                    each.sealed_manifest,
+                    tuple([value for value in each.checksums if value is not None]),
                 )
-                for h in sorted(sealed, key=lambda h: h.instance.copy)
+                for each in sorted(sealed, key=lambda each: each.instance.copy)
             )
         )
 
@@ -181,67 +183,73 @@ class VolatileTier:
         raise TierLost(f"{copy} is not in this tier")
 
     def copies(self, sought: Sequence[CopyId] = ()) -> tuple[CopyId, ...]:
-        self._open()
+        self._check_open()
         with self._lock:
-            return tuple(sorted({copy for copy, _ in self._held}))
+            return tuple(sorted({copy for copy, _ in self._instances}))
 
     def close(self) -> None:
         with self._lock:
             self._closed = True
-            for holding in self._held.values():
-                self._drop(holding.instance, holding.spec)
-            self._held.clear()
+            for stored in self._instances.values():
+                self._free_blocks(stored.instance, stored.spec)
+            self._instances.clear()
 
-    def _open(self) -> None:
+    def _check_open(self) -> None:
         if self._closed:
             raise TierRefused(f"this {type(self).__name__} is closed")
 
-    def _holding_for(self, instance: Instance, spec: Spec) -> Holding:
+    def _get_or_create_instance(self, instance: Instance, spec: Spec) -> StoredInstance:
         key = (instance.copy, instance.slots)
         with self._lock:
-            holding = self._held.get(key)
-            if holding is None:
-                self._admit(instance, spec)
-                self._slots.claim(instance)
-                holding = self._held[key] = Holding(instance, spec, [None] * len(spec.sizes))
-            elif holding.sealed:
+            stored = self._instances.get(key)
+            if stored is None:
+                self._reserve_space(instance, spec)
+                self._slot_ledger.claim(instance)
+                stored = self._instances[key] = StoredInstance(
+                    instance, spec, [None] * len(spec.sizes)
+                )
+            elif stored.sealed_manifest:
                 raise TierRefused(f"{instance.copy} is sealed and cannot be modified")
-            elif not same_bytes(holding.spec, spec):
+            elif not describes_same_bytes(stored.spec, spec):
                 raise TierRefused(f"{instance.copy} is being written with a different spec")
-        return holding
+        return stored
 
-    def _find(self, instance: Instance, spec: Spec) -> Holding:
-        self._open()
-        holding = self._held.get((instance.copy, instance.slots))
-        if holding is None:
+    def _find_instance(self, instance: Instance, spec: Spec) -> StoredInstance:
+        self._check_open()
+        stored = self._instances.get((instance.copy, instance.slots))
+        if stored is None:
             raise TierLost(f"{instance.copy} is not in this tier")
-        if not same_bytes(holding.spec, spec):
+        if not describes_same_bytes(stored.spec, spec):
             raise TierRefused(f"{instance.copy} is stored with a different spec")
-        return holding
+        return stored
 
-    def _find_sealed(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> Holding:
-        holding = self._find(instance, spec)
+    def _find_sealed(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> StoredInstance:
+        stored = self._find_instance(instance, spec)
         check_blocks(instance, spec, blocks)
-        if not holding.sealed:
+        if not stored.sealed_manifest:
             raise TierLost(f"{instance.copy} is not sealed yet")
-        return holding
+        return stored
 
-    def _sums(self, holding: Holding) -> tuple[int, ...]:
-        function = checksum(holding.spec.checksum)
+    def _compute_checksums(self, stored: StoredInstance) -> tuple[int, ...]:
+        checksum_of = get_checksum_function(stored.spec.checksum)
         return tuple(
             [
-                function(self._see(holding.instance, block, size))
-                for block, size in enumerate(holding.spec.sizes)
+                checksum_of(self._view_block(stored.instance, block, size))
+                for block, size in enumerate(stored.spec.sizes)
             ]
         )
 
-    def _checked(self, holding: Holding, blocks: Sequence[int], data: Payload) -> tuple[int, ...]:
+    def _verify_blocks(
+        self, stored: StoredInstance, blocks: Sequence[int], data: Payload
+    ) -> tuple[int, ...]:
         """Return the checksums of `data`, or raise TierCorrupt if they changed since sealing."""
-        function = checksum(holding.spec.checksum)
-        actual = tuple([function(buffer) for buffer in data])
-        wrong = differing(blocks, [holding.checksums[block] for block in blocks], actual)
-        if wrong:
+        checksum_of = get_checksum_function(stored.spec.checksum)
+        actual = tuple([checksum_of(buffer) for buffer in data])
+        mismatched = find_mismatched_blocks(
+            blocks, [stored.checksums[block] for block in blocks], actual
+        )
+        if mismatched:
             raise TierCorrupt(
-                f"{name_blocks(wrong)} of {holding.instance.copy} changed since it was sealed"
+                f"{format_blocks(mismatched)} of {stored.instance.copy} changed since it was sealed"
             )
         return actual

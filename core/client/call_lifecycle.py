@@ -3,73 +3,44 @@
 from __future__ import annotations
 
 from itertools import islice
-from typing import Any, Final
+from typing import Any
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
-from pinfold.core import requests as r
+from pinfold.core import answers, commands, requests
 from pinfold.core.client import rpc
-from pinfold.core.client.calls import AskNode, CallId, Done, Failed, GetGroup, ReadRoute
-from pinfold.core.client.holds import abort_write, release
-from pinfold.core.client.routes import degrade
-from pinfold.core.client.rpc import DIRECTORY, Turn
-from pinfold.core.client.sequencing import leave, unqueue, will_happen
+from pinfold.core.client.calls import CallId, Done, Failed, GetGroup, ReadRoute
+from pinfold.core.client.holds import abort_write, release_hold
+from pinfold.core.client.routes import apply_degradation
+from pinfold.core.client.rpc import DIRECTORY, StepContext
+from pinfold.core.client.sequencing import detach_call, may_take_effect, unqueue_commands
 from pinfold.core.client.state import CallRecord
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import CopyId, GroupId, Peer, State, why_unreadable
 
-NOWHERE = Peer("")
+NO_PEER = Peer("")
 REPLICATING_MAX = 32
 """Maximum puts that request replicas at once.
 
 Below `node.jobs_max`, beyond which a node fails transfers.
 """
 
-WAIT_DESCRIPTIONS: Final = {
-    "start": "earlier transfers to the node to finish",
-    "seek": "the directory to locate the group",
-    "pin": "the directory to pin the group",
-    "bring": "the group to be loaded from its shared store",
-    "read": "{node} to send the data",
-    "create": "the directory to reserve space for the group",
-    "write": "{node} to acknowledge the data",
-    "end": "{node} to verify the written data",
-    "join": "another write of the same group to finish",
-    "await": "the directory to report that the group is ready to read",
-    "await copies": "earlier puts to finish creating their replicas",
-    "replicate": "the group's replicas to be created",
-    "pause": "a retry after a failed attempt",
-    "do": "the directory to confirm the command",
-    "ask": "the directory to answer the query",
-    "close": "the directory to close the session",
-}
-"""What a call is waiting for in each `CallRecord.step`, worded for error messages."""
 
-
-def describe_wait(record: CallRecord) -> str:
-    """Describe what a call is waiting for, to follow "waiting for" in an error message."""
-    node = "the node" if record.route is None else f"node {record.route.node}"
-    wait = WAIT_DESCRIPTIONS.get(record.step, "a response").format(node=node)
-    return f"a response from {record.op.target}" if isinstance(record.op, AskNode) else wait
-
-
-def let_go(turn: Turn, record: CallRecord) -> CallRecord:
+def release_call_resources(ctx: StepContext, record: CallRecord) -> CallRecord:
     """Release everything that a call owns or waits for.
 
     That is its exchanges, queue position, sequence number, unfinished write and hold.
     """
     for token in record.tokens:
-        rpc.drop(turn, turn.state.exchanges[token])
+        rpc.drop_exchange(ctx, ctx.state.exchanges[token])
     if record.queued:
-        unqueue(turn, record.call)
+        unqueue_commands(ctx, record.call)
     if record.stalled:
-        record = unstall(turn, record)
+        record = unstall_call(ctx, record)
     if record.sequence:
-        leave(turn, record.sequence, record.call)
+        detach_call(ctx, record.sequence, record.call)
     if record.writing is not None and record.copy is not None:
-        abort_write(turn, record.writing, record.copy)
+        abort_write(ctx, record.writing, record.copy)
     if record.hold is not None:
-        release(turn, record.hold)
+        release_hold(ctx, record.hold)
     record.tokens = record.parts = ()
     record.sought = record.promise = ""
     record.writing = record.copy = record.hold = None
@@ -77,34 +48,38 @@ def let_go(turn: Turn, record: CallRecord) -> CallRecord:
     return record
 
 
-def finish(turn: Turn, record: CallRecord, outcome: Done | Failed) -> None:
+def finish_call(ctx: StepContext, record: CallRecord, outcome: Done | Failed) -> None:
     """Remove a call and send its only response (ANSWER-1)."""
-    let_go(turn, record)
-    del turn.state.calls[record.call]
+    release_call_resources(ctx, record)
+    del ctx.state.calls[record.call]
     if record.stored is not None:
-        del turn.state.replicating[record.call]
-        for call in islice(turn.state.replicating, REPLICATING_MAX - 1, REPLICATING_MAX):
-            turn.news.append(rpc.News(call, "admitted", None))
-    turn.reply(record.call, outcome)
+        del ctx.state.replicating[record.call]
+        for call in islice(ctx.state.replicating, REPLICATING_MAX - 1, REPLICATING_MAX):
+            ctx.completions.append(rpc.Completion(call, "admitted", None))
+    ctx.reply(record.call, outcome)
     if isinstance(outcome, Failed):
-        turn.count(f"failed.{outcome.refusal.reason}")
+        ctx.count_event(f"failed.{outcome.refusal.reason}")
 
 
-def give_up(turn: Turn, record: CallRecord, refusal: Refusal, definite: bool | None = None) -> None:
+def fail_call(
+    ctx: StepContext, record: CallRecord, refusal: Refusal, definite: bool | None = None
+) -> None:
     """Fail a call, applying the configured degradation mode.
 
     If `definite` is None, the refusal's reason decides whether the call certainly had no effect.
     """
     if definite is None:
         definite = refusal.info.definite
-    finish(turn, record, failure(turn, record.op, refusal, definite and not record.unsure))
+    finish_call(ctx, record, make_failure(ctx, record.op, refusal, definite and not record.unsure))
 
 
-def failure(turn: Turn, op: Any, refusal: Refusal, definite: bool) -> Failed:
-    return degrade(turn.config.degradation, refusal, definite, isinstance(op, GetGroup | ReadRoute))
+def make_failure(ctx: StepContext, op: Any, refusal: Refusal, definite: bool) -> Failed:
+    return apply_degradation(
+        ctx.config.degradation, refusal, definite, isinstance(op, GetGroup | ReadRoute)
+    )
 
 
-def expire(turn: Turn, record: CallRecord) -> None:
+def expire_call(ctx: StepContext, record: CallRecord) -> None:
     """Fail a call whose deadline has passed.
 
     The failure is definite if the call has no command or write that could still take effect.
@@ -113,46 +88,50 @@ def expire(turn: Turn, record: CallRecord) -> None:
     if (
         (record.step == "pause" or was_throttled)
         and record.put_off is not None
-        and not will_happen(turn, record)
+        and not may_take_effect(ctx, record)
     ):
-        give_up(turn, record, record.put_off, definite=True)
+        fail_call(ctx, record, record.put_off, definite=True)
         return
-    detail = f"timed out waiting for {describe_wait(record)}"
-    if not turn.state.term:
-        detail = f"no response was ever received from {', '.join(turn.config.directories)}"
-    give_up(turn, record, Refusal("DeadlineReached", detail), not will_happen(turn, record))
+    detail = f"timed out in step {record.step}"
+    if not ctx.state.term:
+        detail = f"no response was ever received from {', '.join(ctx.config.directories)}"
+    fail_call(ctx, record, Refusal("DeadlineReached", detail), not may_take_effect(ctx, record))
 
 
-def cancel(turn: Turn, call: CallId) -> None:
+def cancel_call(ctx: StepContext, call: CallId) -> None:
     """Cancel a call at the caller's request.
 
     The caller gets its response immediately, and any effects are undone in the background.
     """
-    record = turn.state.calls.get(call)
+    record = ctx.state.calls.get(call)
     if record is None:
         return  # the call has already been answered
-    if will_happen(turn, record):
+    if may_take_effect(ctx, record):
         refusal = Refusal(
             "DeadlineReached",
-            f"cancelled while waiting for {describe_wait(record)}; the call may have taken effect",
+            f"cancelled by the caller in step {record.step}; it may have taken effect",
         )
-        finish(turn, record, Failed(refusal, definite=False))
+        finish_call(ctx, record, Failed(refusal, definite=False))
     else:
-        finish(turn, record, Failed(Refusal("Cancelled"), definite=True))
+        finish_call(ctx, record, Failed(Refusal("Cancelled"), definite=True))
 
 
-def sleep(turn: Turn, record: CallRecord, after_ms: int = 0, why: Refusal | None = None) -> None:
+def pause_call(
+    ctx: StepContext, record: CallRecord, after_ms: int = 0, refusal: Refusal | None = None
+) -> None:
     """Pause a call for at least `after_ms`, with exponential backoff over consecutive pauses.
 
     If the deadline passes first, the call fails with `refusal`.
     """
-    until = turn.now + max(after_ms, turn.backoff(record.waits))
-    turn.update(record, step="pause", waits=record.waits + 1, sleep_until=until, put_off=why)
-    turn.wake(until)
+    until = ctx.now + max(after_ms, ctx.draw_backoff_ms(record.waits))
+    ctx.update_call(
+        record, step="pause", waits=record.waits + 1, sleep_until=until, put_off=refusal
+    )
+    ctx.wake_at(until)
 
 
-def await_end(
-    turn: Turn,
+def send_await(
+    ctx: StepContext,
     record: CallRecord,
     want: str,
     group: GroupId,
@@ -166,36 +145,38 @@ def await_end(
     Each poll lasts at most `await_slice_ms`, which bounds the delay caused by a lost response. If
     the directory has promised a notification under the token `promise`, poll only after `after_ms`.
     """
-    slice_ms = max(1, min(turn.config.await_slice_ms, record.deadline - turn.now))
-    message = c.Await(
-        turn.config.client, promise or turn.token(), want, group, copy, timeout_ms=slice_ms
+    slice_ms = max(1, min(ctx.config.await_slice_ms, record.deadline - ctx.now))
+    message = commands.Await(
+        ctx.config.client, promise or ctx.new_token(), want, group, copy, timeout_ms=slice_ms
     )
-    turn.update(record, promise=message.token)
-    rpc.ask(turn, record.call, "await", DIRECTORY, message, extra_ms=slice_ms, after_ms=after_ms)
+    ctx.update_call(record, promise=message.token)
+    rpc.send_request(
+        ctx, record.call, "await", DIRECTORY, message, extra_ms=slice_ms, after_ms=after_ms
+    )
 
 
-def stall(turn: Turn, record: CallRecord, node: Peer) -> None:
+def stall_call(ctx: StepContext, record: CallRecord, node: Peer) -> None:
     """Queue a call until fewer bytes are in flight to and from `node`."""
-    turn.update(record, stalled=node)
-    turn.state.stalled.setdefault(node, {})[record.call] = None
+    ctx.update_call(record, stalled=node)
+    ctx.state.stalled.setdefault(node, {})[record.call] = None
 
 
-def unstall(turn: Turn, record: CallRecord) -> CallRecord:
+def unstall_call(ctx: StepContext, record: CallRecord) -> CallRecord:
     """Remove a call from its node's flow control queue."""
-    waiting = turn.state.stalled[record.stalled]
+    waiting = ctx.state.stalled[record.stalled]
     del waiting[record.call]
     if not waiting:
-        del turn.state.stalled[record.stalled]
-    return turn.update(record, stalled=NOWHERE)
+        del ctx.state.stalled[record.stalled]
+    return ctx.update_call(record, stalled=NO_PEER)
 
 
-def refusal_of(answer: Any) -> Refusal:
+def extract_refusal(answer: Any) -> Refusal:
     """Return the refusal in a response. An unexpected response becomes `BadRequest`."""
     if isinstance(answer, Refusal):
         return answer
-    if isinstance(answer, a.Refused | r.NodeRefused):
+    if isinstance(answer, answers.Refused | requests.NodeRefused):
         return answer.refusal
-    if isinstance(answer, a.Missing):
+    if isinstance(answer, answers.Missing):
         if answer.state < 0:
             return Refusal("UnknownGroup", check="known")
         if answer.state == State.WRITING:

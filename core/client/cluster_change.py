@@ -8,28 +8,28 @@ from __future__ import annotations
 from typing import Final
 
 from pinfold.core.client import call_lifecycle, rpc, session
-from pinfold.core.client.rpc import Turn
+from pinfold.core.client.rpc import StepContext
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import SessionId
 
-REPLACED: Final = Refusal(
+CLUSTER_REPLACED: Final = Refusal(
     "SessionEnded",
     "another cluster now runs at this address; all holds are lost",
     check="same_cluster",
 )
 
 
-def start_over(turn: Turn) -> None:
+def on_cluster_replaced(ctx: StepContext) -> None:
     """Fail the calls in flight and report all holds as lost.
 
     No message that contains an old ID may reach the new cluster.
     """
-    state = turn.state
+    state = ctx.state
     for record in list(state.calls.values()):
-        call_lifecycle.give_up(turn, record, REPLACED, definite=False)
-    session.session_over(turn, REPLACED)
+        call_lifecycle.fail_call(ctx, record, CLUSTER_REPLACED, definite=False)
+    session.end_session(ctx, CLUSTER_REPLACED)
     for exchange in list(state.exchanges.values()):
-        rpc.drop(turn, exchange)
+        rpc.drop_exchange(ctx, exchange)
     for table in (
         state.queue,
         state.routes,
@@ -37,12 +37,12 @@ def start_over(turn: Turn) -> None:
         state.breakers,
         state.heard,
         state.node_names,
-        turn.sends,
-        turn.news,
+        ctx.sends,
+        ctx.completions,
     ):
         table.clear()
     state.term = state.revision = 0
     state.old_sessions = tuple(
         dict.fromkeys([SessionId(hold.session) for hold in state.lost_holds])
     )
-    turn.count("clusters_replaced")
+    ctx.count_event("clusters_replaced")

@@ -25,114 +25,116 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Final
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
-from pinfold.core import requests as r
+from pinfold.core import answers, commands, requests
 from pinfold.core.client import replica_choice, routes, rpc
 from pinfold.core.client.call_lifecycle import (
-    await_end,
-    finish,
-    give_up,
-    let_go,
-    refusal_of,
-    sleep,
-    stall,
+    extract_refusal,
+    fail_call,
+    finish_call,
+    pause_call,
+    release_call_resources,
+    send_await,
+    stall_call,
 )
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, ReadRoute
-from pinfold.core.client.holds import still_ours
-from pinfold.core.client.rpc import DIRECTORY, News, Turn
-from pinfold.core.client.sequencing import submit
-from pinfold.core.client.session import goes_on
-from pinfold.core.client.state import CallRecord, Degradation, Part
+from pinfold.core.client.holds import hold_if_active
+from pinfold.core.client.rpc import DIRECTORY, Completion, StepContext
+from pinfold.core.client.sequencing import queue_command
+from pinfold.core.client.session import can_restart_call
+from pinfold.core.client.state import CallRecord, Degradation, ReadPart
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NO_COPY, CopyId, MovePolicy, NodeName, manifest_hash
 
-PATIENT: Final = (MovePolicy.WAIT, MovePolicy.TARGET)
+WAITING_POLICIES: Final = (MovePolicy.WAIT, MovePolicy.TARGET)
 
-ASK_AGAIN: Final = frozenset({"StaleCopy", "Freeing", "NotVerified", "Corrupt", "TierFailed"})
+STALE_ROUTE_REASONS: Final = frozenset(
+    {"StaleCopy", "Freeing", "NotVerified", "Corrupt", "TierFailed"}
+)
 """Node refusals after which the directory may know another readable copy."""
 
-ROTTEN: Final = frozenset({"Corrupt", "ManifestMismatch"})
+CORRUPTION_REASONS: Final = frozenset({"Corrupt", "ManifestMismatch"})
 
-BRING_LATER: Final = frozenset({"AlreadyThere", "Pinned", "NoSpace", "NodeNotReady", "MoveTooSoon"})
+RETRY_LOAD_REASONS: Final = frozenset(
+    {"AlreadyThere", "Pinned", "NoSpace", "NodeNotReady", "MoveTooSoon"}
+)
 """Temporary refusals of a `Replicate`, which is retried until the call's deadline."""
 
-PAUSE_FIRST: Final = frozenset(
+BACKOFF_REASONS: Final = frozenset(
     {"Corrupt", "TierFailed", "Unreachable", "BreakerOpen", "NotVerified"}
 )
 """Failures that the directory cannot know of yet: an immediate lookup would give the same route."""
 
 
-def start(turn: Turn, record: CallRecord) -> None:
+def start_get(ctx: StepContext, record: CallRecord) -> None:
     op = record.op
     if isinstance(op, ReadRoute):
-        read(turn, record, op.route)
+        start_read(ctx, record, op.route)
         return
     assert isinstance(op, GetGroup)
-    if rpc.is_open(turn, DIRECTORY) and turn.config.degradation is Degradation.LOCAL_ONLY:
-        read_locally(turn, record)
+    if rpc.is_breaker_open(ctx, DIRECTORY) and ctx.config.degradation is Degradation.LOCAL_ONLY:
+        read_from_near_node(ctx, record)
     else:
-        find(turn, record)
+        start_read_attempt(ctx, record)
 
 
-def find(turn: Turn, record: CallRecord) -> None:
+def start_read_attempt(ctx: StepContext, record: CallRecord) -> None:
     """Start a read attempt: use a cached route, pin the group, or look it up."""
     op = record.op
     assert isinstance(op, GetGroup)
     # After a stale route, bypass the route cache and ask the directory.
-    known = None if record.attempt else known_route(turn, op)
-    if known is not None:
-        routes.recall(turn, op.group)
-        replica_choice.note_read(turn, turn.state.routes[op.group])
-        read(turn, record, known)
+    cached_route = None if record.attempt else usable_cached_route(ctx, op)
+    if cached_route is not None:
+        routes.get_cached_route(ctx, op.group)
+        replica_choice.count_route_read(ctx, ctx.state.routes[op.group])
+        start_read(ctx, record, cached_route)
     elif needs_pin(op):
-        record = turn.update(record, step="pin", sleep_until=0)
-        submit(
-            turn,
+        record = ctx.update_call(record, step="pin", sleep_until=0)
+        queue_command(
+            ctx,
             record.call,
             "pin",
-            c.Pin(op.group, NO_COPY, op.policy, op.request, _near(turn, op)),
+            commands.Pin(op.group, NO_COPY, op.policy, op.request, _near_node(ctx, op)),
         )
     else:
-        routes.seek(turn, record, op.group, _near(turn, op))
+        routes.queue_lookup(ctx, record, op.group, _near_node(ctx, op))
 
 
 def needs_pin(op: GetGroup) -> bool:
     return op.keep_pin or op.policy is not MovePolicy.SOURCE
 
 
-def known_route(turn: Turn, op: GetGroup) -> a.Route | None:
+def usable_cached_route(ctx: StepContext, op: GetGroup) -> answers.Route | None:
     """Return the cached route that lets this read skip the directory, or None.
 
     Such reads keep working during a directory outage.
     """
-    cached = turn.state.routes.get(op.group)
+    cached = ctx.state.routes.get(op.group)
     if cached is None or needs_pin(op) or not cached.route.address:
         return None
-    near = _near(turn, op)
+    near = _near_node(ctx, op)
     return cached.route if near in (cached.near, cached.route.node) else None
 
 
-def _near(turn: Turn, op: GetGroup) -> NodeName:
-    return op.near or turn.config.near
+def _near_node(ctx: StepContext, op: GetGroup) -> NodeName:
+    return op.near or ctx.config.near
 
 
-def read_locally(turn: Turn, record: CallRecord) -> None:
+def read_from_near_node(ctx: StepContext, record: CallRecord) -> None:
     """Read from the near node by a cached route while the directory is unreachable.
 
     The read may fail, but never returns wrong data.
     """
     op = record.op
     assert isinstance(op, GetGroup)
-    cached = routes.recall(turn, op.group)
+    cached = routes.get_cached_route(ctx, op.group)
     if (
         op.keep_pin
         or cached is None
         or not cached.route.address
-        or cached.route.node != _near(turn, op)
+        or cached.route.node != _near_node(ctx, op)
     ):
-        give_up(
-            turn,
+        fail_call(
+            ctx,
             record,
             Refusal(
                 "BreakerOpen",
@@ -140,10 +142,10 @@ def read_locally(turn: Turn, record: CallRecord) -> None:
             ),
         )
     else:
-        read(turn, record, cached.route)
+        start_read(ctx, record, cached.route)
 
 
-def wanted(record: CallRecord) -> tuple[int, ...]:
+def requested_blocks(record: CallRecord) -> tuple[int, ...]:
     """Return the indexes of the blocks that the caller asked for."""
     op = record.op
     assert isinstance(op, GetGroup | ReadRoute)
@@ -151,77 +153,86 @@ def wanted(record: CallRecord) -> tuple[int, ...]:
     return op.blocks or tuple(range(record.route.blocks))
 
 
-def _may_choose(turn: Turn, record: CallRecord) -> bool:
+def _can_use_any_copy(ctx: StepContext, record: CallRecord) -> bool:
     """Whether the read may use any of the group's copies. A pinned read uses the pinned copy."""
-    is_local_only = turn.config.degradation is Degradation.LOCAL_ONLY and rpc.is_open(
-        turn, DIRECTORY
+    is_local_only = ctx.config.degradation is Degradation.LOCAL_ONLY and rpc.is_breaker_open(
+        ctx, DIRECTORY
     )
     return isinstance(record.op, GetGroup) and not needs_pin(record.op) and not is_local_only
 
 
-def read(turn: Turn, record: CallRecord, route: a.Route) -> None:
+def start_read(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
     if (
         route.replicas
-        and _may_choose(turn, record)
-        and route.node != (getattr(record.op, "near", "") or turn.config.near)
+        and _can_use_any_copy(ctx, record)
+        and route.node != (getattr(record.op, "near", "") or ctx.config.near)
     ):
-        route = replica_choice.choose(turn, route)
-    record = turn.update(record, step="read", route=route, cursor=0, parts=(), sleep_until=0)
-    fill(turn, record)
+        route = replica_choice.choose_copy(ctx, route)
+    record = ctx.update_call(record, step="read", route=route, cursor=0, parts=(), sleep_until=0)
+    fill_read_window(ctx, record)
 
 
-def fill(turn: Turn, record: CallRecord) -> None:
+def fill_read_window(ctx: StepContext, record: CallRecord) -> None:
     """Keep `read_window` requests in flight, and complete the read once all blocks have arrived."""
-    route, blocks, config = record.route, wanted(record), turn.config
+    route, blocks, config = record.route, requested_blocks(record), ctx.config
     assert route is not None
     if record.cursor >= len(blocks):
         if not record.tokens:
-            _complete(turn, record, route, blocks)
+            _complete_read(ctx, record, route, blocks)
         return
-    each = max(1, -(-route.size_bytes // max(1, route.blocks)))  # a route has only the total size
-    step = max(1, min(config.chunk_blocks_max, config.read_chunk_bytes // each))
+    # A route has only the total size.
+    block_bytes = max(1, -(-route.size_bytes // max(1, route.blocks)))
+    blocks_per_request = max(
+        1, min(config.chunk_blocks_max, config.read_chunk_bytes // block_bytes)
+    )
     while record.cursor < len(blocks) and len(record.tokens) < config.read_window:
-        if not rpc.has_room(turn, route.address):
-            stall(turn, record, route.address)
+        if not rpc.has_window_space(ctx, route.address):
+            stall_call(ctx, record, route.address)
             return
-        chunk = blocks[record.cursor : record.cursor + step]
-        turn.update(record, cursor=record.cursor + len(chunk))
-        message = r.Read(config.client, turn.token(), route.copy, chunk)
-        if not rpc.ask(
-            turn,
+        chunk = blocks[record.cursor : record.cursor + blocks_per_request]
+        ctx.update_call(record, cursor=record.cursor + len(chunk))
+        message = requests.Read(config.client, ctx.new_token(), route.copy, chunk)
+        if not rpc.send_request(
+            ctx,
             record.call,
             f"read {record.cursor}",
             route.address,
             message,
-            size=each * len(chunk),
+            size=block_bytes * len(chunk),
         ):
             return
 
 
-def _arrived(turn: Turn, record: CallRecord, news: News, answer: r.Blocks) -> None:
-    asked: r.Read = news.message
-    whole = answer.copy == asked.copy and answer.blocks == asked.blocks
-    count = len(asked.blocks)
+def _on_blocks(
+    ctx: StepContext, record: CallRecord, completion: Completion, answer: requests.Blocks
+) -> None:
+    request: requests.Read = completion.message
+    matches_request = answer.copy == request.copy and answer.blocks == request.blocks
+    count = len(request.blocks)
     if (
-        not whole
+        not matches_request
         or not len(answer.checksums) == len(answer.sizes) == count
         or len(answer.data) not in (0, count)
     ):
-        stale(
-            turn,
+        on_stale_route(
+            ctx,
             record,
             Refusal("Corrupt", f"{answer.node} returned different blocks than requested"),
         )
         return
-    at = int(news.slot.partition(" ")[2])
-    part = Part(at, answer.sizes, answer.checksum, answer.checksums, answer.tier, answer.data)
-    fill(turn, turn.update(record, parts=(*record.parts, part)))
+    position = int(completion.slot.partition(" ")[2])
+    part = ReadPart(
+        position, answer.sizes, answer.checksum, answer.checksums, answer.tier, answer.data
+    )
+    fill_read_window(ctx, ctx.update_call(record, parts=(*record.parts, part)))
 
 
 _position = attrgetter("at")
 
 
-def _complete(turn: Turn, record: CallRecord, route: a.Route, blocks: tuple[int, ...]) -> None:
+def _complete_read(
+    ctx: StepContext, record: CallRecord, route: answers.Route, blocks: tuple[int, ...]
+) -> None:
     """Assemble the received parts, verify a full read against the manifest, and finish the call."""
     op = record.op
     parts = sorted(record.parts, key=_position)
@@ -229,88 +240,96 @@ def _complete(turn: Turn, record: CallRecord, route: a.Route, blocks: tuple[int,
     for part in parts[1:]:
         sizes, checksums, data = sizes + part.sizes, checksums + part.checksums, data + part.data
     if len(data) not in (0, len(blocks)):
-        stale(turn, record, Refusal("Corrupt", "some blocks arrived without data"))
+        on_stale_route(ctx, record, Refusal("Corrupt", "some blocks arrived without data"))
         return
     algorithm = parts[0].checksum
     if len(blocks) == route.blocks and blocks == tuple(range(route.blocks)):
         if manifest_hash(algorithm, tuple(map(len, data)) or sizes, checksums) != route.manifest:
-            stale(turn, record, Refusal("ManifestMismatch", f"{route.copy} at {route.node}"))
+            on_stale_route(
+                ctx, record, Refusal("ManifestMismatch", f"{route.copy} at {route.node}")
+            )
             return
     hold = record.hold if isinstance(op, GetGroup) and op.keep_pin else None
     if hold is not None:
-        record = turn.update(record, hold=None)
+        record = ctx.update_call(record, hold=None)
     tier = max([part.tier for part in parts])
     got = GotGroup(route.group, route, blocks, algorithm, checksums, tier, hold, data)
-    finish(turn, record, Done(got, turn.state.term, turn.state.revision))
+    finish_call(ctx, record, Done(got, ctx.state.term, ctx.state.revision))
 
 
-def stale(turn: Turn, record: CallRecord, refusal: Refusal) -> None:
+def on_stale_route(ctx: StepContext, record: CallRecord, refusal: Refusal) -> None:
     """Abandon a failed read attempt, then try another copy or ask the directory (ROUTE-1)."""
-    turn.count("stale_routes")
+    ctx.count_event("stale_routes")
     route = record.route
     if route is not None:
-        replica_choice.discard(turn, route)
-        routes.forget(turn, route.group, route.copy)
-    record = let_go(turn, record)
-    if refusal.reason in ROTTEN:
-        turn.count("rotten_reads")
-        record = turn.update(record, rotten=record.rotten or refusal)
-    if route is not None and route.replicas and _may_choose(turn, record):
-        read(turn, record, replica_choice.next_copy(route))
+        replica_choice.discard_failed_copy(ctx, route)
+        routes.forget_route(ctx, route.group, route.copy)
+    record = release_call_resources(ctx, record)
+    if refusal.reason in CORRUPTION_REASONS:
+        ctx.count_event("rotten_reads")
+        record = ctx.update_call(record, rotten=record.rotten or refusal)
+    if route is not None and route.replicas and _can_use_any_copy(ctx, record):
+        start_read(ctx, record, replica_choice.route_to_next_copy(route))
         return
     if isinstance(record.op, ReadRoute):
-        give_up(turn, record, refusal)
+        fail_call(ctx, record, refusal)
         return
-    if record.attempt + 1 >= turn.config.route_attempts:
-        used = Refusal("AttemptsUsed", f"tried {record.attempt + 1} routes; last error: {refusal}")
-        give_up(turn, record, refusal if refusal.reason in ("Unreachable", "BreakerOpen") else used)
+    if record.attempt + 1 >= ctx.config.route_attempts:
+        exhausted = Refusal(
+            "AttemptsUsed", f"tried {record.attempt + 1} routes; last error: {refusal}"
+        )
+        fail_call(
+            ctx, record, refusal if refusal.reason in ("Unreachable", "BreakerOpen") else exhausted
+        )
         return
-    record = turn.update(record, attempt=record.attempt + 1)
-    if rpc.is_open(turn, DIRECTORY) and turn.config.degradation is Degradation.LOCAL_ONLY:
-        give_up(turn, record, refusal)
-    elif refusal.reason in PAUSE_FIRST:
-        sleep(turn, record)
+    record = ctx.update_call(record, attempt=record.attempt + 1)
+    if rpc.is_breaker_open(ctx, DIRECTORY) and ctx.config.degradation is Degradation.LOCAL_ONLY:
+        fail_call(ctx, record, refusal)
+    elif refusal.reason in BACKOFF_REASONS:
+        pause_call(ctx, record)
     else:
-        find(turn, record)
+        start_read_attempt(ctx, record)
 
 
-def hear(turn: Turn, record: CallRecord, news: News) -> None:
+def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
     """Advance a get after a response or a local failure."""
-    answer = news.answer
-    if isinstance(answer, r.Blocks):
-        _arrived(turn, record, news, answer)
-    elif isinstance(answer, a.Route):
-        _located(turn, record, answer)
-    elif isinstance(answer, a.Pinned):
-        _pinned(turn, record, answer)
-    elif isinstance(answer, a.ReplicaAccepted):
-        _await(turn, turn.update(record, attempt=record.attempt + 1), "readable", answer.copy)
+    answer = completion.answer
+    if isinstance(answer, requests.Blocks):
+        _on_blocks(ctx, record, completion, answer)
+    elif isinstance(answer, answers.Route):
+        _on_route(ctx, record, answer)
+    elif isinstance(answer, answers.Pinned):
+        _on_pinned(ctx, record, answer)
+    elif isinstance(answer, answers.ReplicaAccepted):
+        _await_group(
+            ctx, ctx.update_call(record, attempt=record.attempt + 1), "readable", answer.copy
+        )
     elif (
-        isinstance(answer, a.Awaited)
+        isinstance(answer, answers.Awaited)
         and answer.outcome == "readable"
-        and news.message.copy != NO_COPY
+        and completion.message.copy != NO_COPY
     ):
         # The load from the shared store succeeded. Read immediately and reset the attempts: other
         # loads may evict the replica, and that must not make the call fail.
-        find(turn, record if record.rotten else turn.update(record, attempt=0))
-    elif isinstance(answer, a.Awaited):
-        sleep(turn, record)
+        start_read_attempt(ctx, record if record.rotten else ctx.update_call(record, attempt=0))
+    elif isinstance(answer, answers.Awaited):
+        pause_call(ctx, record)
     else:
-        _refused(turn, record, news, refusal_of(answer))
+        _on_refusal(ctx, record, completion, extract_refusal(answer))
 
 
-def _pinned(turn: Turn, record: CallRecord, answer: a.Pinned) -> None:
-    _located(turn, turn.update(record, hold=still_ours(turn, answer.hold)), answer.route)
+def _on_pinned(ctx: StepContext, record: CallRecord, answer: answers.Pinned) -> None:
+    _on_route(ctx, ctx.update_call(record, hold=hold_if_active(ctx, answer.hold)), answer.route)
 
 
-def _located(turn: Turn, record: CallRecord, route: a.Route) -> None:
+def _on_route(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
     if route.address:
-        read(turn, turn.update(record, waits=0), route)
+        start_read(ctx, ctx.update_call(record, waits=0), route)
     else:
-        bring(turn, let_go(turn, record), route)
+        load_from_store(ctx, release_call_resources(ctx, record), route)
 
 
-def bring(turn: Turn, record: CallRecord, route: a.Route) -> None:
+def load_from_store(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
     """Request a replica of a group that exists only in a shared store, which serves no reads.
 
     The replica goes to the near node, or to one that the directory chooses. The store keeps its
@@ -319,9 +338,9 @@ def bring(turn: Turn, record: CallRecord, route: a.Route) -> None:
     """
     op = record.op
     assert isinstance(op, GetGroup)
-    if record.attempt + 1 >= turn.config.route_attempts:
-        give_up(
-            turn,
+    if record.attempt + 1 >= ctx.config.route_attempts:
+        fail_call(
+            ctx,
             record,
             Refusal(
                 "AttemptsUsed",
@@ -329,46 +348,56 @@ def bring(turn: Turn, record: CallRecord, route: a.Route) -> None:
             ),
         )
     else:
-        record = turn.update(record, step="bring")
-        submit(turn, record.call, "bring", c.Replicate(op.group, _near(turn, op)))
+        record = ctx.update_call(record, step="bring")
+        queue_command(ctx, record.call, "bring", commands.Replicate(op.group, _near_node(ctx, op)))
 
 
-def _refused(turn: Turn, record: CallRecord, news: News, refusal: Refusal) -> None:
+def _on_refusal(
+    ctx: StepContext, record: CallRecord, completion: Completion, refusal: Refusal
+) -> None:
     op = record.op
-    if goes_on(refusal):
-        sleep(turn, let_go(turn, record), why=refusal)
+    if can_restart_call(refusal):
+        pause_call(ctx, release_call_resources(ctx, record), refusal=refusal)
         return
     if record.step == "read":
-        if refusal.reason in ASK_AGAIN or refusal.reason in ("Unreachable", "BreakerOpen"):
-            stale(turn, record, refusal)
+        if refusal.reason in STALE_ROUTE_REASONS or refusal.reason in (
+            "Unreachable",
+            "BreakerOpen",
+        ):
+            on_stale_route(ctx, record, refusal)
         else:
-            give_up(turn, record, refusal, news.definite)
+            fail_call(ctx, record, refusal, completion.definite)
         return
     assert isinstance(op, GetGroup)
     reason = refusal.reason
-    if reason == "MoveInProgress" and (op.policy in PATIENT or record.step == "bring"):
-        _await(turn, record, "settled", NO_COPY)
-    elif reason == "NotSealed" and op.policy in PATIENT:
-        _await(turn, record, "readable", NO_COPY)
-    elif reason in BRING_LATER and record.step == "bring":
-        slow = Refusal(
+    if reason == "MoveInProgress" and (op.policy in WAITING_POLICIES or record.step == "bring"):
+        _await_group(ctx, record, "settled", NO_COPY)
+    elif reason == "NotSealed" and op.policy in WAITING_POLICIES:
+        _await_group(ctx, record, "readable", NO_COPY)
+    elif reason in RETRY_LOAD_REASONS and record.step == "bring":
+        still_loading = Refusal(
             "DeadlineReached",
             "a node is still fetching the group from its shared store: see `pinfold status`",
         )
-        sleep(turn, record, refusal.retry_after_ms, slow if reason == "AlreadyThere" else refusal)
+        pause_call(
+            ctx,
+            record,
+            refusal.retry_after_ms,
+            still_loading if reason == "AlreadyThere" else refusal,
+        )
     elif reason in ("UnknownGroup", "Unreadable") and record.rotten is not None:
-        give_up(turn, record, record.rotten)
+        fail_call(ctx, record, record.rotten)
     else:
-        give_up(turn, record, refusal, news.definite)
+        fail_call(ctx, record, refusal, completion.definite)
 
 
-def _await(turn: Turn, record: CallRecord, want: str, copy: CopyId) -> None:
+def _await_group(ctx: StepContext, record: CallRecord, want: str, copy: CopyId) -> None:
     op = record.op
     assert isinstance(op, GetGroup)
-    record = turn.update(record, step="await")
-    await_end(turn, record, want, op.group, copy)
+    record = ctx.update_call(record, step="await")
+    send_await(ctx, record, want, op.group, copy)
 
 
-def wake(turn: Turn, record: CallRecord) -> None:
+def resume_get(ctx: StepContext, record: CallRecord) -> None:
     """Start the next read attempt after a pause."""
-    find(turn, record)
+    start_read_attempt(ctx, record)

@@ -4,173 +4,189 @@ from __future__ import annotations
 
 from typing import Final
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
+from pinfold.core import answers, commands
 from pinfold.core.client import rpc
-from pinfold.core.client.routes import learn
-from pinfold.core.client.rpc import Turn
-from pinfold.core.client.state import BACKGROUND, Held, Numbered
+from pinfold.core.client.routes import update_route_cache
+from pinfold.core.client.rpc import StepContext
+from pinfold.core.client.state import BACKGROUND, HoldInfo, PendingCommand
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, HoldId, HoldKind, Peer
 from pinfold.core.requests import AbortWrite
 
-_KINDS: Final[dict[type, tuple[type, ...]]] = {
-    c.Create: (a.Created, a.Joined, a.Exists),
-    c.Pin: (a.Pinned,),
-    c.PinPrefix: (a.PrefixPinned,),
-    c.Unpin: (a.Released,),
-    c.Unref: (a.Released,),
-    c.Ref: (a.Referred,),
-    c.Move: (a.MoveAccepted,),
-    c.CancelMove: (a.MoveCancelled,),
-    c.Replicate: (a.ReplicaAccepted,),
-    c.DropReplica: (a.ReplicaDropped,),
-    c.Evict: (a.EvictAccepted,),
-    c.ReleaseRequest: (a.RequestReleased,),
-    c.Drain: (a.DrainAccepted,),
-    c.Purge: (a.PurgeAccepted,),
-    c.SetLimits: (a.LimitsSet,),
+_ANSWER_TYPES: Final[dict[type, tuple[type, ...]]] = {
+    commands.Create: (answers.Created, answers.Joined, answers.Exists),
+    commands.Pin: (answers.Pinned,),
+    commands.PinPrefix: (answers.PrefixPinned,),
+    commands.Unpin: (answers.Released,),
+    commands.Unref: (answers.Released,),
+    commands.Ref: (answers.Referred,),
+    commands.Move: (answers.MoveAccepted,),
+    commands.CancelMove: (answers.MoveCancelled,),
+    commands.Replicate: (answers.ReplicaAccepted,),
+    commands.DropReplica: (answers.ReplicaDropped,),
+    commands.Evict: (answers.EvictAccepted,),
+    commands.ReleaseRequest: (answers.RequestReleased,),
+    commands.Drain: (answers.DrainAccepted,),
+    commands.Purge: (answers.PurgeAccepted,),
+    commands.SetLimits: (answers.LimitsSet,),
 }
 
 
-def fits(number: Numbered, answer: a.ItemAnswer | a.BatchAnswer) -> bool:
+def is_valid_answer(
+    pending: PendingCommand, answer: answers.ItemAnswer | answers.BatchAnswer
+) -> bool:
     """Whether `answer` is a possible response to the pending command.
 
     If not, the responding directory is not the one that opened this session.
     """
-    if isinstance(answer, a.CommandCancelled):
-        return number.cancelled
-    if isinstance(number.body, c.Batch):
-        if not isinstance(answer, a.BatchAnswer) or len(answer.items) != len(number.body.items):
+    if isinstance(answer, answers.CommandCancelled):
+        return pending.cancelled
+    if isinstance(pending.body, commands.Batch):
+        if not isinstance(answer, answers.BatchAnswer) or len(answer.items) != len(
+            pending.body.items
+        ):
             return False
-        return all(map(_item_fits, number.body.items, answer.items))
-    return not isinstance(answer, a.BatchAnswer) and _item_fits(number.body, answer)
+        return all(map(_is_valid_item_answer, pending.body.items, answer.items))
+    return not isinstance(answer, answers.BatchAnswer) and _is_valid_item_answer(
+        pending.body, answer
+    )
 
 
-def _item_fits(body: c.Body, answer: a.ItemAnswer) -> bool:
-    if isinstance(answer, a.Refused):
+def _is_valid_item_answer(body: commands.Body, answer: answers.ItemAnswer) -> bool:
+    if isinstance(answer, answers.Refused):
         return True
-    if not isinstance(answer, _KINDS.get(type(body), ())):
+    if not isinstance(answer, _ANSWER_TYPES.get(type(body), ())):
         return False
-    if isinstance(answer, a.PrefixPinned):
-        run = tuple(route.group for route in answer.routes)
-        if not isinstance(body, c.PinPrefix):
+    if isinstance(answer, answers.PrefixPinned):
+        groups = tuple(route.group for route in answer.routes)
+        if not isinstance(body, commands.PinPrefix):
             return False
-        return body.groups[: len(run)] == run if body.prefix else set(run) <= set(body.groups)
+        return (
+            body.groups[: len(groups)] == groups if body.prefix else set(groups) <= set(body.groups)
+        )
     for name in ("group", "hold", "request", "node"):
-        asked = (
+        requested = (
             body.spec.group
-            if name == "group" and isinstance(body, c.Create)
+            if name == "group" and isinstance(body, commands.Create)
             else getattr(body, name, None)
         )
-        got = getattr(answer, name, None)
+        returned = getattr(answer, name, None)
         # In a `Create`, these fields are preferences, so the response may differ.
-        wish = isinstance(body, c.Create) and name in ("node", "request")
-        if not wish and asked is not None and got is not None and asked != got:
+        is_preference = isinstance(body, commands.Create) and name in ("node", "request")
+        if (
+            not is_preference
+            and requested is not None
+            and returned is not None
+            and requested != returned
+        ):
             return False
     return True
 
 
-def items(
-    body: c.Body | c.Batch, answer: a.ItemAnswer | a.BatchAnswer
-) -> list[tuple[c.Body, a.ItemAnswer]]:
+def pair_with_answers(
+    body: commands.Body | commands.Batch, answer: answers.ItemAnswer | answers.BatchAnswer
+) -> list[tuple[commands.Body, answers.ItemAnswer]]:
     """Pair each command with its response.
 
     If a batch was refused as a whole, each item is paired with that refusal.
     """
-    if isinstance(body, c.Batch):
-        if isinstance(answer, a.BatchAnswer):
+    if isinstance(body, commands.Batch):
+        if isinstance(answer, answers.BatchAnswer):
             return list(zip(body.items, answer.items, strict=True))
         return [(item, answer) for item in body.items]
-    return [] if isinstance(answer, a.BatchAnswer) else [(body, answer)]
+    return [] if isinstance(answer, answers.BatchAnswer) else [(body, answer)]
 
 
-def holds_in(answer: a.ItemAnswer | a.BatchAnswer) -> list[HoldId]:
+def granted_holds(answer: answers.ItemAnswer | answers.BatchAnswer) -> list[HoldId]:
     """Return the holds that a response grants."""
-    if isinstance(answer, a.BatchAnswer):
-        return [hold for item in answer.items for hold in holds_in(item)]
-    if isinstance(answer, a.PrefixPinned):
+    if isinstance(answer, answers.BatchAnswer):
+        return [hold for item in answer.items for hold in granted_holds(item)]
+    if isinstance(answer, answers.PrefixPinned):
         return list(answer.holds)
-    if isinstance(answer, a.Created | a.Exists | a.Pinned | a.Referred):
+    if isinstance(answer, answers.Created | answers.Exists | answers.Pinned | answers.Referred):
         return [] if answer.hold is None else [answer.hold]
     return []
 
 
-_ENDED: Final = frozenset({"AlreadyDone", "UnknownHold", "HoldLost"})
+_HOLD_ENDED_REASONS: Final = frozenset({"AlreadyDone", "UnknownHold", "HoldLost"})
 
 
-def note(turn: Turn, number: Numbered, event: a.Answered) -> None:
+def apply_answer(ctx: StepContext, pending: PendingCommand, event: answers.Answered) -> None:
     """Update the client's holds and cached routes from a command's response."""
-    holds = turn.state.holds
-    for body, answer in items(number.body, event.answer):
-        kind = HoldKind.REF if isinstance(body, c.Ref) else HoldKind.PIN
+    holds = ctx.state.holds
+    for body, answer in pair_with_answers(pending.body, event.answer):
+        kind = HoldKind.REF if isinstance(body, commands.Ref) else HoldKind.PIN
         request = getattr(body, "request", "")
-        if request not in number.released:
-            for hold in holds_in(answer):
-                holds[hold] = Held(kind, request)
-        if isinstance(body, c.Unpin | c.Unref):
-            refused = answer.refusal.reason if isinstance(answer, a.Refused) else ""
-            if isinstance(answer, a.Released) or refused in _ENDED:
+        if request not in pending.released:
+            for hold in granted_holds(answer):
+                holds[hold] = HoldInfo(kind, request)
+        if isinstance(body, commands.Unpin | commands.Unref):
+            refused = answer.refusal.reason if isinstance(answer, answers.Refused) else ""
+            if isinstance(answer, answers.Released) or refused in _HOLD_ENDED_REASONS:
                 session, sequence, first = body.hold
                 for part in range(getattr(body, "parts", 1)):
                     holds.pop(HoldId(session, sequence, first + part), None)
-        elif isinstance(answer, a.RequestReleased) and answer.request:
+        elif isinstance(answer, answers.RequestReleased) and answer.request:
             # Holds without a request ID are never released this way. Holds inherited when the
             # session opened have an older session ID, so they compare as earlier.
-            now = (turn.state.session.id, number.sequence)
-            over = [
-                h for h, held in holds.items() if held.request == answer.request and h[:2] < now
+            current = (ctx.state.session.id, pending.sequence)
+            ended = [
+                hold_id
+                for hold_id, held in holds.items()
+                if held.request == answer.request and hold_id[:2] < current
             ]
-            forget(turn, tuple(over))
+            forget_holds(ctx, tuple(ended))
             for earlier in [
-                one for one in turn.state.numbers.values() if one.sequence < number.sequence
+                other for other in ctx.state.numbers.values() if other.sequence < pending.sequence
             ]:
                 released = (*earlier.released, answer.request)
-                turn.state.numbers[earlier.sequence] = evolve(earlier, released=released)
-        learn(turn, body, answer, event.term)
+                ctx.state.numbers[earlier.sequence] = evolve(earlier, released=released)
+        update_route_cache(ctx, body, answer, event.term)
 
 
-def still_ours(turn: Turn, hold: HoldId | None) -> HoldId | None:
+def hold_if_active(ctx: StepContext, hold: HoldId | None) -> HoldId | None:
     """Return the hold of a response that has just arrived, or None if the hold has already
     ended.
     """
-    return hold if hold in turn.state.holds else None
+    return hold if hold in ctx.state.holds else None
 
 
-def forget(turn: Turn, over: tuple[HoldId, ...]) -> None:
+def forget_holds(ctx: StepContext, ended: tuple[HoldId, ...]) -> None:
     """Drop holds that have already ended at the directory, without releasing them.
 
     A call that was using one of them continues without it.
     """
-    for hold in over:
-        turn.state.holds.pop(hold, None)
-    for record in [record for record in turn.state.calls.values() if record.hold in over]:
-        turn.update(record, hold=None)
+    for hold in ended:
+        ctx.state.holds.pop(hold, None)
+    for record in [record for record in ctx.state.calls.values() if record.hold in ended]:
+        ctx.update_call(record, hold=None)
 
 
-def release(turn: Turn, hold: HoldId) -> None:
+def release_hold(ctx: StepContext, hold: HoldId) -> None:
     """Release a hold in the background, ahead of all queued commands."""
-    held = turn.state.holds.get(hold)
+    held = ctx.state.holds.get(hold)
     if held is not None:
-        turn.state.releases.append(c.Unpin(hold) if held.kind is HoldKind.PIN else c.Unref(hold))
+        ctx.state.releases.append(
+            commands.Unpin(hold) if held.kind is HoldKind.PIN else commands.Unref(hold)
+        )
 
 
-def give_back(turn: Turn, answer: a.ItemAnswer | a.BatchAnswer) -> None:
+def undo_answer(ctx: StepContext, answer: answers.ItemAnswer | answers.BatchAnswer) -> None:
     """Release the holds and abort the writes granted by a response that no call is waiting for."""
-    for hold in holds_in(answer):
-        release(turn, hold)
-    for item in answer.items if isinstance(answer, a.BatchAnswer) else (answer,):
-        if isinstance(item, a.Created):
-            abort_write(turn, item.address, item.copy)
+    for hold in granted_holds(answer):
+        release_hold(ctx, hold)
+    for item in answer.items if isinstance(answer, answers.BatchAnswer) else (answer,):
+        if isinstance(item, answers.Created):
+            abort_write(ctx, item.address, item.copy)
 
 
-def abort_write(turn: Turn, node: Peer, copy: CopyId) -> None:
+def abort_write(ctx: StepContext, node: Peer, copy: CopyId) -> None:
     """Send `AbortWrite` to a node in the background.
 
     If the message is lost or not sent, the write still ends at its deadline.
     """
-    aborts = sum(1 for exchange in turn.state.exchanges.values() if exchange.slot == "abort")
-    if node and aborts < turn.config.aborts_max:
-        message = AbortWrite(turn.config.client, turn.token(), copy)
-        give_up = turn.now + turn.config.background_ms
-        rpc.ask(turn, BACKGROUND, "abort", node, message, give_up=give_up)
+    aborts = sum(1 for exchange in ctx.state.exchanges.values() if exchange.slot == "abort")
+    if node and aborts < ctx.config.aborts_max:
+        message = AbortWrite(ctx.config.client, ctx.new_token(), copy)
+        give_up_at = ctx.now + ctx.config.background_ms
+        rpc.send_request(ctx, BACKGROUND, "abort", node, message, give_up_at=give_up_at)

@@ -13,8 +13,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from pinfold.core import answers as a
-from pinfold.core import requests as r
+from pinfold.core import answers, requests
 from pinfold.core.client import (
     call_lifecycle,
     cluster_change,
@@ -28,7 +27,12 @@ from pinfold.core.client import (
     session,
     simple_calls,
 )
-from pinfold.core.client.call_lifecycle import cancel, expire, failure, let_go
+from pinfold.core.client.call_lifecycle import (
+    cancel_call,
+    expire_call,
+    make_failure,
+    release_call_resources,
+)
 from pinfold.core.client.calls import (
     AskNode,
     BeginGroup,
@@ -45,7 +49,7 @@ from pinfold.core.client.calls import (
     SendApart,
     WriteBlocks,
 )
-from pinfold.core.client.rpc import DIRECTORY, News, Turn
+from pinfold.core.client.rpc import DIRECTORY, Completion, StepContext
 from pinfold.core.client.state import (
     BACKGROUND,
     CallRecord,
@@ -54,7 +58,7 @@ from pinfold.core.client.state import (
     Degradation,
     Exchange,
     SessionPhase,
-    fresh,
+    make_initial_state,
 )
 from pinfold.core.effects import Ready
 from pinfold.core.errors import DOOR, Refusal
@@ -66,7 +70,7 @@ class Client:
 
     def __init__(self, config: ClientConfig, state: ClientState | None = None) -> None:
         self.config = config
-        self.state = fresh(config) if state is None else state
+        self.state = make_initial_state(config) if state is None else state
 
     def copy(self) -> Client:
         """Return an independent state machine in the same state."""
@@ -74,123 +78,128 @@ class Client:
 
     def step(self, event: ClientEvent, now: int) -> Ready:
         """Apply one event and return its effects. `now` is the caller's monotonic clock, in ms."""
-        turn = Turn(self.state, self.config, now)
-        if isinstance(event, a.Answered):
-            rpc.note_answer(turn, DIRECTORY)
-            sequencing.take(turn, event)
-        elif isinstance(event, a.Told):
-            told(turn, event)
+        ctx = StepContext(self.state, self.config, now)
+        if isinstance(event, answers.Answered):
+            rpc.record_answer(ctx, DIRECTORY)
+            sequencing.on_command_answer(ctx, event)
+        elif isinstance(event, answers.Told):
+            on_query_answer(ctx, event)
         elif isinstance(event, Call):
-            accept(turn, event)
+            on_call(ctx, event)
         elif isinstance(event, Calls):
             for call in event.calls:
-                accept(turn, call)
+                on_call(ctx, call)
         elif isinstance(event, SendApart):
-            sequencing.send_apart(turn, event)
+            sequencing.on_send_apart(ctx, event)
         elif isinstance(event, CancelCall):
-            _cancel(turn, event)
+            _on_cancel_call(ctx, event)
         elif isinstance(event, PeerUnreachable):
-            rpc.unreachable(turn, event.peer)
+            rpc.on_peer_unreachable(ctx, event.peer)
         elif isinstance(event, PeerReturned):
-            rpc.returned(turn, event.peer)
+            rpc.on_peer_returned(ctx, event.peer)
         elif isinstance(event, ClusterReplaced):
-            cluster_change.start_over(turn)
+            cluster_change.on_cluster_replaced(ctx)
         elif not isinstance(event, Tick):
-            node_answered(turn, event)
-        hear(turn)
+            on_node_answer(ctx, event)
+        deliver_completions(ctx)
         fired = self.state.alarm is not None and now >= self.state.alarm
         if fired:
-            timers(turn)
-        sequencing.pump(turn)
-        hear(turn)
-        while turn.eased:
-            go_on(turn)
-            sequencing.pump(turn)
-            hear(turn)
-        if self.config.degradation is Degradation.LOCAL_ONLY and rpc.is_open(turn, DIRECTORY):
-            fall_back(turn)
-        if turn.seeking:
-            routes.ask_for_routes(turn)
+            fire_due_timers(ctx)
+        sequencing.send_queued_commands(ctx)
+        deliver_completions(ctx)
+        while ctx.unblocked_nodes:
+            resume_stalled_calls(ctx)
+            sequencing.send_queued_commands(ctx)
+            deliver_completions(ctx)
+        if self.config.degradation is Degradation.LOCAL_ONLY and rpc.is_breaker_open(
+            ctx, DIRECTORY
+        ):
+            fall_back_to_near_node(ctx)
+        if ctx.pending_lookups:
+            routes.send_lookups(ctx)
         if fired:
-            self.state.alarm = next_alarm(turn)
+            self.state.alarm = next_alarm(ctx)
         elif not (
-            self.state.calls or self.state.exchanges or self.state.numbers or session.needed(turn)
+            self.state.calls
+            or self.state.exchanges
+            or self.state.numbers
+            or session.needs_session(ctx)
         ):
             self.state.alarm = None
-        return Ready((), tuple(turn.sends), (), tuple(turn.replies), self.state.alarm)
+        return Ready((), tuple(ctx.sends), (), tuple(ctx.replies), self.state.alarm)
 
 
-def accept(turn: Turn, event: Call) -> None:
+def on_call(ctx: StepContext, event: Call) -> None:
     """Start a call, or refuse it if admission fails.
 
     Raises ValueError if the call ID is in use, because the two responses would be ambiguous.
     """
-    state, config = turn.state, turn.config
+    state, config = ctx.state, ctx.config
     if event.call in state.calls or event.call == BACKGROUND:
         raise ValueError(f"call id {event.call!r} is in use")
-    refusal = _refuse(turn, event)
+    refusal = _admission_refusal(ctx, event)
     if refusal is not None:
         if isinstance(event.op, PutGroup) and event.op.begun is not None:
-            holds.give_back(turn, event.op.begun)  # no other call will end this write
-        turn.reply(event.call, failure(turn, event.op, refusal, refusal.info.definite))
-        turn.count(f"failed.{refusal.reason}")
+            holds.undo_answer(ctx, event.op.begun)  # no other call will end this write
+        ctx.reply(event.call, make_failure(ctx, event.op, refusal, refusal.info.definite))
+        ctx.count_event(f"failed.{refusal.reason}")
         return
-    deadline = turn.now + (event.timeout_ms or config.timeout_ms)
-    turn.wake(deadline)
+    deadline = ctx.now + (event.timeout_ms or config.timeout_ms)
+    ctx.wake_at(deadline)
     if state.session.phase is SessionPhase.OPEN:
-        turn.wake(state.session.renew_at)
-    state.calls[event.call] = record = CallRecord(event.call, event.op, turn.now, deadline)
+        ctx.wake_at(state.session.renew_at)
+    state.calls[event.call] = record = CallRecord(event.call, event.op, ctx.now, deadline)
     if isinstance(event.op, GetGroup | ReadRoute):
-        get.start(turn, record)
+        get.start_get(ctx, record)
     elif isinstance(event.op, BeginGroup):
-        put.create(turn, record)
+        put.submit_create(ctx, record)
     elif isinstance(event.op, PutGroup):
-        put.start(turn, record)
+        put.start_put(ctx, record)
     elif isinstance(event.op, WriteBlocks):
-        put.write_blocks(turn, record)
+        put.write_blocks(ctx, record)
     else:
-        simple_calls.start(turn, record)
+        simple_calls.start_simple_call(ctx, record)
 
 
-def _refuse(turn: Turn, event: Call) -> Refusal | None:
+def _admission_refusal(ctx: StepContext, event: Call) -> Refusal | None:
     """Return the refusal of a new call, or None to admit it.
 
     Limits are checked first, then the circuit breaker, then the rate limit, so that a refused call
     consumes nothing (REFUSE-1). The last two never refuse a release: it waits for the breaker, or
     continues in the background.
     """
-    state, config, op = turn.state, turn.config, event.op
+    state, config, op = ctx.state, ctx.config, event.op
     if event.timeout_ms < 0:
         return Refusal("BadRequest", "the timeout must not be negative")
-    gives_back = isinstance(op, CloseSessionOp) or (
-        isinstance(op, Do) and sequencing.gives_back(op.body)
+    is_release = isinstance(op, CloseSessionOp) or (
+        isinstance(op, Do) and sequencing.is_release_command(op.body)
     )
     if state.session.phase is SessionPhase.CLOSING:
         return Refusal("SessionEnded", "the session is being closed")
-    room = config.calls_max + (config.holds_max if gives_back else 0)
-    if len(state.calls) >= room:
+    calls_limit = config.calls_max + (config.holds_max if is_release else 0)
+    if len(state.calls) >= calls_limit:
         return Refusal("Overloaded", check="calls_max")
-    by_route = isinstance(op, GetGroup) and get.known_route(turn, op) is not None
-    numbered = isinstance(op, (Do, PutGroup, BeginGroup, GetGroup)) and not by_route
-    if numbered and not gives_back:
+    has_cached_route = isinstance(op, GetGroup) and get.usable_cached_route(ctx, op) is not None
+    needs_sequence = isinstance(op, (Do, PutGroup, BeginGroup, GetGroup)) and not has_cached_route
+    if needs_sequence and not is_release:
         if len(state.queue) >= config.queue_max:
             return Refusal("Overloaded", check="queue_max")
         if len(state.holds) >= config.holds_max:
             return Refusal("Overloaded", check="holds_max")
-    if gives_back:
+    if is_release:
         return None
-    refusal = None if by_route else _breaker(turn, op)
+    refusal = None if has_cached_route else _breaker_refusal(ctx, op)
     if refusal is not None or config.calls_per_s <= 0:
         return refusal
-    state.calls_bucket, wait = pacing.take(
-        state.calls_bucket, turn.now, config.calls_per_s, config.calls_burst
+    state.calls_bucket, wait = pacing.take_token(
+        state.calls_bucket, ctx.now, config.calls_per_s, config.calls_burst
     )
     return Refusal("RateLimited", retry_after_ms=wait) if wait else None
 
 
-def _breaker(turn: Turn, op: Any) -> Refusal | None:
+def _breaker_refusal(ctx: StepContext, op: Any) -> Refusal | None:
     """Return a refusal if the call's first peer is blocked by its circuit breaker, else None."""
-    if isinstance(op, GetGroup) and turn.config.degradation is Degradation.LOCAL_ONLY:
+    if isinstance(op, GetGroup) and ctx.config.degradation is Degradation.LOCAL_ONLY:
         return None
     target = DIRECTORY
     if isinstance(op, ReadRoute):
@@ -201,84 +210,86 @@ def _breaker(turn: Turn, op: Any) -> Refusal | None:
             )
     elif isinstance(op, AskNode):
         target = op.target
-    until = rpc.held_until(turn, target)
+    until = rpc.blocked_until(ctx, target)
     if not until:
         return None
     return Refusal(
-        "BreakerOpen", f"{turn.peer(target)} is not responding", retry_after_ms=until - turn.now
+        "BreakerOpen",
+        f"{ctx.resolve_peer(target)} is not responding",
+        retry_after_ms=until - ctx.now,
     )
 
 
-def _cancel(turn: Turn, event: CancelCall) -> None:
-    record = turn.state.calls.get(event.call)
-    cancel(turn, event.call)
+def _on_cancel_call(ctx: StepContext, event: CancelCall) -> None:
+    record = ctx.state.calls.get(event.call)
+    cancel_call(ctx, event.call)
     if record is not None and isinstance(record.op, CloseSessionOp):
-        simple_calls.end_closing(turn)
+        simple_calls.abandon_closing_session(ctx)
 
 
-def hear(turn: Turn) -> None:
+def deliver_completions(ctx: StepContext) -> None:
     """Deliver this step's completions to their calls, in order."""
-    while turn.news:
-        news = turn.news.popleft()
-        record = turn.state.calls.get(news.call)
+    while ctx.completions:
+        completion = ctx.completions.popleft()
+        record = ctx.state.calls.get(completion.call)
         if record is not None:
-            _hear(turn, record, news)
-        elif isinstance(news.answer, a.ItemAnswer | a.BatchAnswer):
-            holds.give_back(turn, news.answer)  # an earlier completion ended the call
+            _dispatch_completion(ctx, record, completion)
+        elif isinstance(completion.answer, answers.ItemAnswer | answers.BatchAnswer):
+            holds.undo_answer(ctx, completion.answer)  # an earlier completion ended the call
 
 
-def _hear(turn: Turn, record: CallRecord, news: News) -> None:
+def _dispatch_completion(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
     if isinstance(record.op, (PutGroup, BeginGroup)):
-        put.hear(turn, record, news)
+        put.on_completion(ctx, record, completion)
     elif isinstance(record.op, (GetGroup, ReadRoute)):
-        get.hear(turn, record, news)
+        get.on_completion(ctx, record, completion)
     elif isinstance(record.op, WriteBlocks):
-        put.blocks_written(turn, record, news)
+        put.on_write_blocks_completion(ctx, record, completion)
     else:
-        simple_calls.hear(turn, record, news)
+        simple_calls.on_completion(ctx, record, completion)
 
 
-def fall_back(turn: Turn) -> None:
+def fall_back_to_near_node(ctx: StepContext) -> None:
     """Switch the gets that wait for an unreachable directory to the near node (`LOCAL_ONLY`)."""
-    for call in list(turn.state.calls):
-        record = turn.state.calls[call]
+    for call in list(ctx.state.calls):
+        record = ctx.state.calls[call]
         if isinstance(record.op, GetGroup) and record.step in ("seek", "pin", "await", "bring"):
-            get.read_locally(turn, let_go(turn, record))
-    hear(turn)
+            get.read_from_near_node(ctx, release_call_resources(ctx, record))
+    deliver_completions(ctx)
 
 
-def told(turn: Turn, event: a.Told) -> None:
+def on_query_answer(ctx: StepContext, event: answers.Told) -> None:
     """Handle the directory's response to a query or a session message."""
-    rpc.note_answer(turn, DIRECTORY)
-    state = turn.state
+    rpc.record_answer(ctx, DIRECTORY)
+    state = ctx.state
     exchange = state.exchanges.get(event.token)
     if exchange is None or exchange.target != DIRECTORY:
         return
     answer = event.answer
-    if isinstance(answer, a.Refused) and answer.refusal.reason in DOOR:
-        rpc.put_off(turn, exchange, answer.refusal)
+    if isinstance(answer, answers.Refused) and answer.refusal.reason in DOOR:
+        rpc.defer_exchange(ctx, exchange, answer.refusal)
         return
-    of_session = (exchange.owner == BACKGROUND and exchange.slot != "refresh") or isinstance(
-        answer, a.SessionClosed
+    is_session_answer = (exchange.owner == BACKGROUND and exchange.slot != "refresh") or isinstance(
+        answer, answers.SessionClosed
     )
-    if event.term < state.term or (event.revision < state.revision and not of_session):
-        turn.count("old_answers")
-        rpc.put_off(turn, exchange)
+    if event.term < state.term or (event.revision < state.revision and not is_session_answer):
+        ctx.count_event("old_answers")
+        rpc.defer_exchange(ctx, exchange)
         return
     state.term, state.revision = max(state.term, event.term), max(state.revision, event.revision)
-    rpc.drop(turn, exchange)
-    if isinstance(answer, a.Located):
+    rpc.drop_exchange(ctx, exchange)
+    if isinstance(answer, answers.Located):
         for route in answer.routes:
-            routes.remember(turn, route, exchange.message.near, event.term, event.revision)
+            routes.cache_route(ctx, route, exchange.message.near, event.term, event.revision)
     if exchange.owner == BACKGROUND:
         if exchange.slot == "seek":
-            routes.found(turn, exchange, answer, event.term, event.revision)
+            routes.on_located(ctx, exchange, answer, event.term, event.revision)
         elif exchange.slot == "open":
-            session.opened(turn, exchange, answer)
+            session.on_open_answer(ctx, exchange, answer)
         elif exchange.slot == "keep":
-            session.kept(turn, exchange, answer)
+            session.on_keepalive_answer(ctx, exchange, answer)
         return
-    news = News(
+    completion = Completion(
         exchange.owner,
         exchange.slot,
         answer,
@@ -286,128 +297,132 @@ def told(turn: Turn, event: a.Told) -> None:
         term=event.term,
         revision=event.revision,
     )
-    turn.news.append(news)
+    ctx.completions.append(completion)
 
 
-def node_answered(turn: Turn, event: r.NodeAnswer) -> None:
+def on_node_answer(ctx: StepContext, event: requests.NodeAnswer) -> None:
     """Handle a node's response to a request."""
-    exchange = turn.state.exchanges.get(event.token)
+    exchange = ctx.state.exchanges.get(event.token)
     if exchange is None or exchange.target == DIRECTORY:
         return
-    rpc.note_answer(turn, exchange.target)
-    if isinstance(event, r.NodeRefused) and event.refusal.check == r.QUEUED:
+    rpc.record_answer(ctx, exchange.target)
+    if isinstance(event, requests.NodeRefused) and event.refusal.check == requests.QUEUED:
         return
-    if isinstance(event, r.NodeRefused) and (
-        event.refusal.reason == "Overloaded" or _is_early(turn, exchange, event.refusal)
+    if isinstance(event, requests.NodeRefused) and (
+        event.refusal.reason == "Overloaded" or _is_early_abort(ctx, exchange, event.refusal)
     ):
-        rpc.put_off(turn, exchange, event.refusal)
+        rpc.defer_exchange(ctx, exchange, event.refusal)
         return
-    rpc.drop(turn, exchange)
+    rpc.drop_exchange(ctx, exchange)
     if exchange.owner != BACKGROUND:
-        again = exchange.timer.attempts > 1
-        turn.news.append(
-            News(
+        was_resent = exchange.timer.attempts > 1
+        ctx.completions.append(
+            Completion(
                 exchange.owner,
                 exchange.slot,
                 event,
                 message=exchange.message,
-                repeated=again,
+                repeated=was_resent,
                 size=exchange.size,
             )
         )
 
 
-def _is_early(turn: Turn, exchange: Exchange, refusal: Refusal) -> bool:
+def _is_early_abort(ctx: StepContext, exchange: Exchange, refusal: Refusal) -> bool:
     """Whether a refused `AbortWrite` may have reached the node before the copy's reservation.
 
     Such an abort is retried, because nothing else would end the write.
     """
-    unknown = isinstance(exchange.message, r.AbortWrite) and refusal.check == "copy_known"
-    return unknown and turn.now < exchange.started + turn.config.reserve_wait_ms
+    unknown = isinstance(exchange.message, requests.AbortWrite) and refusal.check == "copy_known"
+    return unknown and ctx.now < exchange.started + ctx.config.reserve_wait_ms
 
 
-def go_on(turn: Turn) -> None:
+def resume_stalled_calls(ctx: StepContext) -> None:
     """Resume, in order, the stalled calls of a node that now has fewer bytes in flight."""
-    node = next(iter(turn.eased))
-    del turn.eased[node]
-    while node in turn.state.stalled and rpc.has_room(turn, node):
-        record = call_lifecycle.unstall(
-            turn, turn.state.calls[next(iter(turn.state.stalled[node]))]
+    node = next(iter(ctx.unblocked_nodes))
+    del ctx.unblocked_nodes[node]
+    while node in ctx.state.stalled and rpc.has_window_space(ctx, node):
+        record = call_lifecycle.unstall_call(
+            ctx, ctx.state.calls[next(iter(ctx.state.stalled[node]))]
         )
         if isinstance(record.op, WriteBlocks):
-            put.write_blocks(turn, record)
+            put.write_blocks(ctx, record)
         else:
-            (put.fill if isinstance(record.op, PutGroup) else get.fill)(turn, record)
-        hear(turn)
+            (put.fill_write_window if isinstance(record.op, PutGroup) else get.fill_read_window)(
+                ctx, record
+            )
+        deliver_completions(ctx)
 
 
-def timers(turn: Turn) -> None:
+def fire_due_timers(ctx: StepContext) -> None:
     """Fire all due timers in a fixed order.
 
     The order is call deadlines, pauses, command retries, exchange retries and lease renewal.
     """
-    state, now = turn.state, turn.now
+    state, now = ctx.state, ctx.now
     for call in [call for call, record in state.calls.items() if record.deadline <= now]:
         record = state.calls.get(call)
         if record is not None:
-            expire(turn, record)
+            expire_call(ctx, record)
             if isinstance(record.op, CloseSessionOp):
-                simple_calls.end_closing(turn)
-                hear(turn)
-    for call in [call for call, record in state.calls.items() if is_awake(record, now)]:
+                simple_calls.abandon_closing_session(ctx)
+                deliver_completions(ctx)
+    for call in [call for call, record in state.calls.items() if is_pause_over(record, now)]:
         record = state.calls[call]
-        (put.wake if isinstance(record.op, PutGroup | BeginGroup) else get.wake)(turn, record)
+        (put.resume_put if isinstance(record.op, PutGroup | BeginGroup) else get.resume_get)(
+            ctx, record
+        )
     for sequence in [
-        sequence for sequence, number in state.numbers.items() if number.timer.due <= now
+        sequence for sequence, pending in state.numbers.items() if pending.timer.due <= now
     ]:
-        number = state.numbers.get(sequence)
-        if number is not None:
-            sequencing.overdue(turn, number)
-    hear(turn)
+        pending = state.numbers.get(sequence)
+        if pending is not None:
+            sequencing.on_command_timer(ctx, pending)
+    deliver_completions(ctx)
     for token in [
         token for token, exchange in state.exchanges.items() if exchange.timer.due <= now
     ]:
         exchange = state.exchanges.get(token)
         if exchange is not None:
-            _overdue(turn, exchange)
-            hear(turn)
+            _on_exchange_timer(ctx, exchange)
+            deliver_completions(ctx)
     if (
         state.session.phase is SessionPhase.OPEN
         and state.session.renew_at <= now
-        and session.needed(turn)
+        and session.needs_session(ctx)
     ):
-        session.renew(turn)
+        session.renew_session(ctx)
 
 
-def is_awake(record: CallRecord, now: int) -> bool:
+def is_pause_over(record: CallRecord, now: int) -> bool:
     return record.step == "pause" and record.sleep_until <= now
 
 
-def _overdue(turn: Turn, exchange: Exchange) -> None:
-    if exchange.slot == "open" and not session.needed(turn) and not turn.state.queue:
+def _on_exchange_timer(ctx: StepContext, exchange: Exchange) -> None:
+    if exchange.slot == "open" and not session.needs_session(ctx) and not ctx.state.queue:
         # No call needs a session any more. The next attempt to open one reuses the token.
-        rpc.drop(turn, exchange)
-        session.stop_opening(turn)
-    elif exchange.slot in ("seek", "refresh") and not routes.is_wanted(turn, exchange):
-        rpc.drop(turn, exchange)
+        rpc.drop_exchange(ctx, exchange)
+        session.cancel_session_open(ctx)
+    elif exchange.slot in ("seek", "refresh") and not routes.has_waiting_calls(ctx, exchange):
+        rpc.drop_exchange(ctx, exchange)
     else:
-        rpc.overdue(turn, exchange)
+        rpc.on_exchange_timer(ctx, exchange)
 
 
-def next_alarm(turn: Turn) -> int | None:
+def next_alarm(ctx: StepContext) -> int | None:
     """Return the time of the earliest timer, or None if no timer is set."""
-    state = turn.state
-    instants = [number.timer.due for number in state.numbers.values()]
+    state = ctx.state
+    instants = [pending.timer.due for pending in state.numbers.values()]
     instants += [exchange.timer.due for exchange in state.exchanges.values()]
     for record in state.calls.values():
         instants.append(record.deadline)
         if record.step == "pause":
             instants.append(record.sleep_until)
     if state.session.phase is SessionPhase.OPEN:
-        if session.needed(turn):
+        if session.needs_session(ctx):
             instants.append(state.session.renew_at)
         if state.queue or state.releases:
-            held = rpc.held_until(turn, DIRECTORY)
-            if held:
-                instants.append(held)
+            blocked_until = rpc.blocked_until(ctx, DIRECTORY)
+            if blocked_until:
+                instants.append(blocked_until)
     return min(instants, default=None)

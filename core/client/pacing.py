@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from attrs import define
 
-from pinfold.core.prng import below
+from pinfold.core.prng import random_below
 
 
 @define
@@ -18,11 +18,11 @@ class TokenBucket:
     at_ms: int = 0
 
 
-def full(burst: int) -> TokenBucket:
+def make_full_bucket(burst: int) -> TokenBucket:
     return TokenBucket(burst * 1000)
 
 
-def level_at(bucket: TokenBucket, now: int, per_s: int, burst: int) -> int:
+def bucket_level(bucket: TokenBucket, now: int, per_s: int, burst: int) -> int:
     """Return the bucket's level at `now`, in thousandths of a token.
 
     A clock that goes backward adds no tokens.
@@ -30,12 +30,12 @@ def level_at(bucket: TokenBucket, now: int, per_s: int, burst: int) -> int:
     return min(burst * 1000, bucket.level + max(0, now - bucket.at_ms) * per_s)
 
 
-def take(bucket: TokenBucket, now: int, per_s: int, burst: int) -> tuple[TokenBucket, int]:
+def take_token(bucket: TokenBucket, now: int, per_s: int, burst: int) -> tuple[TokenBucket, int]:
     """Take one token and return `(new bucket, 0)`.
 
     If the bucket is empty, return it unchanged with the milliseconds until the next token.
     """
-    level = level_at(bucket, now, per_s, burst)
+    level = bucket_level(bucket, now, per_s, burst)
     if level >= 1000:
         return TokenBucket(level - 1000, max(now, bucket.at_ms)), 0
     missing = 1000 - level
@@ -46,13 +46,13 @@ NEVER_MS = 3_600_000
 """The wait reported by a bucket that never refills. A call's deadline always comes first."""
 
 
-def backoff_ms(seed: int, attempt: int, base_ms: int, max_ms: int) -> tuple[int, int]:
+def compute_backoff_ms(seed: int, attempt: int, base_ms: int, max_ms: int) -> tuple[int, int]:
     """Return the next seed and a random delay before retry number `attempt`.
 
     The delay is 1 to min(max_ms, base_ms * 2**attempt) ms. It is never 0, which would busy-loop.
     """
     bound = min(max_ms, base_ms << min(attempt, 32))
-    seed, drawn = below(seed, max(1, bound))
+    seed, drawn = random_below(seed, max(1, bound))
     return seed, drawn + 1
 
 
@@ -92,20 +92,20 @@ class Breaker:
 CLOSED = Breaker()
 
 
-def phase(breaker: Breaker, now: int) -> str:
+def breaker_phase(breaker: Breaker, now: int) -> str:
     """Return the breaker's phase: `closed`, `open` or `half-open`."""
     if breaker.open_until_ms == 0:
         return "closed"
     return "open" if now < breaker.open_until_ms else "half-open"
 
 
-def held_until(breaker: Breaker, now: int) -> int:
+def breaker_blocked_until(breaker: Breaker, now: int) -> int:
     """Return the time until which the breaker blocks sending, or 0 if sending is allowed now."""
     until = max(breaker.open_until_ms, breaker.probe_until_ms)
     return until if until > now else 0
 
 
-def sent(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:
+def breaker_after_send(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:
     """Return the breaker after a request was sent. When half-open, that request is the probe."""
     if breaker.open_until_ms == 0:
         return breaker
@@ -118,7 +118,7 @@ def sent(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:
     )
 
 
-def failed(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:
+def breaker_after_failure(breaker: Breaker, now: int, limits: BreakerLimits) -> Breaker:
     """Return the breaker after a timeout or a transport failure.
 
     Late timeouts do not affect a breaker that is already open.

@@ -20,77 +20,75 @@ from __future__ import annotations
 
 from typing import Final
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
-from pinfold.core import requests as r
+from pinfold.core import answers, commands, requests
 from pinfold.core.client import redundancy, routes, rpc, slow_nodes
 from pinfold.core.client.call_lifecycle import (
-    await_end,
-    finish,
-    give_up,
-    let_go,
-    refusal_of,
-    sleep,
-    stall,
+    extract_refusal,
+    fail_call,
+    finish_call,
+    pause_call,
+    release_call_resources,
+    send_await,
+    stall_call,
 )
 from pinfold.core.client.calls import BeginGroup, Done, PutDone, PutGroup, WriteBlocks
-from pinfold.core.client.holds import still_ours
-from pinfold.core.client.rpc import News, Turn
-from pinfold.core.client.sequencing import submit
-from pinfold.core.client.session import goes_on
+from pinfold.core.client.holds import hold_if_active
+from pinfold.core.client.rpc import Completion, StepContext
+from pinfold.core.client.sequencing import queue_command
+from pinfold.core.client.session import can_restart_call
 from pinfold.core.client.state import CallRecord
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, HoldId, NodeName, Peer, manifest_hash
 
-LATER: Final = frozenset(
+TEMPORARY_REASONS: Final = frozenset(
     {"NoSpace", "NodeNotReady", "TooManyHolds", "TooManyRecords", "Leaving", "RateLimited"}
 )
 """Temporary refusals of a `Create` or `Pin`, which is retried until the call's deadline."""
 
-LOST: Final = frozenset(
+COPY_FAILED_REASONS: Final = frozenset(
     {"Unreachable", "BreakerOpen", "StaleCopy", "Freeing", "TierFailed", "NotVerified"}
 )
 """Failures after which this copy cannot be completed, but a new one may be."""
 
 
-def start(turn: Turn, record: CallRecord) -> None:
-    op = _op(record)
+def start_put(ctx: StepContext, record: CallRecord) -> None:
+    op = _put_op(record)
     if len(op.checksums) != len(op.spec.sizes) or len(op.data) not in (0, len(op.spec.sizes)):
-        give_up(
-            turn, record, Refusal("BadRequest", "sizes, checksums and data must have equal lengths")
+        fail_call(
+            ctx, record, Refusal("BadRequest", "sizes, checksums and data must have equal lengths")
         )
     elif op.begun is None:
-        create(turn, record)
+        submit_create(ctx, record)
     else:
-        hear(
-            turn,
-            turn.update(record, promise=turn.token()),
-            News(record.call, "create", op.begun, revision=op.begun.revision),
+        on_completion(
+            ctx,
+            ctx.update_call(record, promise=ctx.new_token()),
+            Completion(record.call, "create", op.begun, revision=op.begun.revision),
         )
 
 
-def _op(record: CallRecord) -> PutGroup:
+def _put_op(record: CallRecord) -> PutGroup:
     assert isinstance(record.op, PutGroup)
     return record.op
 
 
-def _manifest(op: PutGroup) -> bytes:
+def _expected_manifest(op: PutGroup) -> bytes:
     return manifest_hash(op.spec.checksum, op.spec.sizes, op.checksums)
 
 
-def create(turn: Turn, record: CallRecord) -> None:
+def submit_create(ctx: StepContext, record: CallRecord) -> None:
     op = record.op
     assert isinstance(op, PutGroup | BeginGroup)
-    record = turn.update(
+    record = ctx.update_call(
         record,
         step="create",
         sleep_until=0,
-        promise=turn.token() if isinstance(op, PutGroup) else "",
+        promise=ctx.new_token() if isinstance(op, PutGroup) else "",
     )
-    write_ms = max(1, record.deadline - turn.now)
-    slow = slow_nodes.avoided(turn) if turn.state.slow_nodes and not op.node else ()
-    body = c.Create(
+    write_ms = max(1, record.deadline - ctx.now)
+    slow = slow_nodes.nodes_to_avoid(ctx) if ctx.state.slow_nodes and not op.node else ()
+    body = commands.Create(
         op.spec,
         op.node,
         op.tier,
@@ -100,53 +98,60 @@ def create(turn: Turn, record: CallRecord) -> None:
         record.promise,
         record.avoid,
         wait=True,
-        host=turn.config.host,
+        host=ctx.config.host,
         beside=op.beside if isinstance(op, PutGroup) else None,
-        unreachable=slow + (_unreachable(turn) if turn.state.breakers else ()),
+        unreachable=slow + (_unreachable_nodes(ctx) if ctx.state.breakers else ()),
     )
-    submit(turn, record.call, "create", body)
+    queue_command(ctx, record.call, "create", body)
 
 
-def _unreachable(turn: Turn) -> tuple[NodeName, ...]:
+def _unreachable_nodes(ctx: StepContext) -> tuple[NodeName, ...]:
     """Return the nodes that have failed repeatedly since their last response.
 
     A failed put keeps resending `AbortWrite`, which detects when its node is back.
     """
-    names, since = turn.state.node_names, turn.now - turn.config.background_ms
+    names, since = ctx.state.node_names, ctx.now - ctx.config.background_ms
     failing = [
         peer
-        for peer, breaker in turn.state.breakers.items()
+        for peer, breaker in ctx.state.breakers.items()
         if breaker.failures > 1 and breaker.failed_at_ms > since
     ]
     return tuple([names[peer] for peer in failing if peer in names])
 
 
-def hear(turn: Turn, record: CallRecord, news: News) -> None:
+def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
     """Advance a put after a response or a local failure."""
-    answer = news.answer
+    answer = completion.answer
     if record.stored is not None:
-        redundancy.hear(turn, record, record.stored, news)
-    elif isinstance(record.op, BeginGroup) and isinstance(answer, a.Created | a.Joined | a.Exists):
-        finish(turn, record, Done(answer, news.term, news.revision))
-    elif isinstance(answer, r.Written):
-        fill(turn, turn.update(record, unknown_until=0))
-    elif isinstance(answer, a.Created):
-        _created(turn, record, answer)
-    elif isinstance(answer, r.WriteEnded):
-        _ended(turn, record, answer)
-    elif isinstance(answer, a.Awaited):
-        _awaited(turn, record, answer, news)
-    elif isinstance(answer, a.Exists | a.Pinned):
-        _there(turn, turn.update(record, hold=still_ours(turn, answer.hold)), answer.route, news)
-    elif isinstance(answer, a.Route):
-        _there(turn, record, answer, news)
-    elif isinstance(answer, a.Joined):
-        _joined(turn, record, answer)
+        redundancy.on_completion(ctx, record, record.stored, completion)
+    elif isinstance(record.op, BeginGroup) and isinstance(
+        answer, answers.Created | answers.Joined | answers.Exists
+    ):
+        finish_call(ctx, record, Done(answer, completion.term, completion.revision))
+    elif isinstance(answer, requests.Written):
+        fill_write_window(ctx, ctx.update_call(record, unknown_until=0))
+    elif isinstance(answer, answers.Created):
+        _on_created(ctx, record, answer)
+    elif isinstance(answer, requests.WriteEnded):
+        _on_write_ended(ctx, record, answer)
+    elif isinstance(answer, answers.Awaited):
+        _on_awaited(ctx, record, answer, completion)
+    elif isinstance(answer, answers.Exists | answers.Pinned):
+        _on_existing_copy(
+            ctx,
+            ctx.update_call(record, hold=hold_if_active(ctx, answer.hold)),
+            answer.route,
+            completion,
+        )
+    elif isinstance(answer, answers.Route):
+        _on_existing_copy(ctx, record, answer, completion)
+    elif isinstance(answer, answers.Joined):
+        _on_joined(ctx, record, answer)
     else:
-        _refused(turn, record, news, refusal_of(answer))
+        _on_refusal(ctx, record, completion, extract_refusal(answer))
 
 
-def chunk_end(sizes: tuple[int, ...], start: int, bytes_max: int, blocks_max: int) -> int:
+def write_request_end(sizes: tuple[int, ...], start: int, bytes_max: int, blocks_max: int) -> int:
     """Return the end index of the write request that begins at block `start`.
 
     A request has at least one block, and otherwise stays within both limits.
@@ -158,296 +163,337 @@ def chunk_end(sizes: tuple[int, ...], start: int, bytes_max: int, blocks_max: in
     return end
 
 
-def _created(turn: Turn, record: CallRecord, answer: a.Created) -> None:
-    op, spec = _op(record), _op(record).spec
-    route = a.Route(
+def _on_created(ctx: StepContext, record: CallRecord, answer: answers.Created) -> None:
+    op, spec = _put_op(record), _put_op(record).spec
+    route = answers.Route(
         spec.group,
         answer.copy,
         answer.node,
         answer.address,
         op.tier,
         answer.epoch,
-        _manifest(op),
+        _expected_manifest(op),
         len(spec.sizes),
         spec.size_bytes,
     )
-    record = turn.update(
+    record = ctx.update_call(
         record,
         step="write",
-        hold=still_ours(turn, answer.hold),
+        hold=hold_if_active(ctx, answer.hold),
         writing=answer.address,
         copy=answer.copy,
         route=route,
         cursor=0,
         waits=0,
-        unknown_until=turn.now + turn.config.reserve_wait_ms,
+        unknown_until=ctx.now + ctx.config.reserve_wait_ms,
     )
     if route.size_bytes >= slow_nodes.SAMPLE_BYTES_MIN and op.begun is None:
-        record.write_began = turn.now
-    names = turn.state.node_names
+        record.write_began = ctx.now
+    names = ctx.state.node_names
     names[answer.address] = answer.node
-    if len(names) > turn.config.peers_max:
+    if len(names) > ctx.config.peers_max:
         del names[next(iter(names))]
-    _listen(turn, record, answer.copy)
-    record = turn.state.calls[record.call]
-    fill(
-        turn,
-        record if op.begun is None else turn.update(record, cursor=len(spec.sizes), unsure=True),
+    _await_readable(ctx, record, answer.copy)
+    record = ctx.state.calls[record.call]
+    fill_write_window(
+        ctx,
+        record
+        if op.begun is None
+        else ctx.update_call(record, cursor=len(spec.sizes), unsure=True),
     )
 
 
-def _listen(turn: Turn, record: CallRecord, copy: CopyId) -> None:
+def _await_readable(ctx: StepContext, record: CallRecord, copy: CopyId) -> None:
     """Wait for the directory's promised notification that the copy is readable or was aborted."""
-    after_ms = turn.config.await_slice_ms
-    await_end(
-        turn,
+    after_ms = ctx.config.await_slice_ms
+    send_await(
+        ctx,
         record,
         "readable",
-        _op(record).spec.group,
+        _put_op(record).spec.group,
         copy,
         promise=record.promise,
         after_ms=after_ms,
     )
 
 
-def fill(turn: Turn, record: CallRecord) -> None:
+def fill_write_window(ctx: StepContext, record: CallRecord) -> None:
     """Keep `write_window` write requests in flight.
 
     The last request also ends the write. If the node was still missing blocks at that point,
     `EndWrite` is sent once all requests are acknowledged.
     """
-    op, config = _op(record), turn.config
+    op, config = _put_op(record), ctx.config
     sizes, node, copy, route = op.spec.sizes, record.writing, record.copy, record.route
     assert node is not None
     assert copy is not None
     assert route is not None
-    under_way = len(record.tokens) - 1  # one token is the promised notification
-    if record.cursor >= len(sizes) and not under_way:
-        turn.update(record, step="end")
-        rpc.ask(
-            turn,
+    in_flight = len(record.tokens) - 1  # one token is the promised notification
+    if record.cursor >= len(sizes) and not in_flight:
+        ctx.update_call(record, step="end")
+        rpc.send_request(
+            ctx,
             record.call,
             "end",
             node,
-            r.EndWrite(config.client, turn.token(), copy, route.manifest),
+            requests.EndWrite(config.client, ctx.new_token(), copy, route.manifest),
         )
         return
-    while record.cursor < len(sizes) and under_way < config.write_window:
-        if not rpc.has_room(turn, node):
-            stall(turn, record, node)
+    while record.cursor < len(sizes) and in_flight < config.write_window:
+        if not rpc.has_window_space(ctx, node):
+            stall_call(ctx, record, node)
             return
         start, end = (
             record.cursor,
-            chunk_end(sizes, record.cursor, config.write_chunk_bytes, config.chunk_blocks_max),
+            write_request_end(
+                sizes, record.cursor, config.write_chunk_bytes, config.chunk_blocks_max
+            ),
         )
-        last = end == len(sizes)
-        turn.update(record, cursor=end, unsure=record.unsure or last)
+        is_last = end == len(sizes)
+        ctx.update_call(record, cursor=end, unsure=record.unsure or is_last)
         checksums, data = op.checksums[start:end], op.data[start:end]
-        manifest = route.manifest if last else b""
-        message = r.Write(
-            config.client, turn.token(), copy, tuple(range(start, end)), checksums, data, manifest
+        manifest = route.manifest if is_last else b""
+        message = requests.Write(
+            config.client,
+            ctx.new_token(),
+            copy,
+            tuple(range(start, end)),
+            checksums,
+            data,
+            manifest,
         )
-        if not rpc.ask(turn, record.call, "write", node, message, size=sum(sizes[start:end])):
+        if not rpc.send_request(
+            ctx, record.call, "write", node, message, size=sum(sizes[start:end])
+        ):
             return
-        record, under_way = turn.state.calls[record.call], under_way + 1
+        record, in_flight = ctx.state.calls[record.call], in_flight + 1
 
 
-def _ended(turn: Turn, record: CallRecord, answer: r.WriteEnded) -> None:
+def _on_write_ended(ctx: StepContext, record: CallRecord, answer: requests.WriteEnded) -> None:
     assert record.route is not None
     if answer.manifest != record.route.manifest:
-        _again(turn, record, Refusal("ManifestMismatch", f"{answer.node} sealed different data"))
+        _restart_put(
+            ctx, record, Refusal("ManifestMismatch", f"{answer.node} sealed different data")
+        )
         return
-    _sample(turn, record, record.route)
+    _record_write_time(ctx, record, record.route)
     for token in record.tokens:
         if token != record.promise:  # a write request whose acknowledgment was lost
-            rpc.drop(turn, turn.state.exchanges[token])
-    turn.update(record, step="await")
-    rpc.hurry(turn, record.promise, turn.config.attempt_ms)
+            rpc.drop_exchange(ctx, ctx.state.exchanges[token])
+    ctx.update_call(record, step="await")
+    rpc.reschedule_request(ctx, record.promise, ctx.config.attempt_ms)
 
 
-def _sample(turn: Turn, record: CallRecord, route: a.Route) -> None:
+def _record_write_time(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
     """Record the write's duration at its first confirmation, from the node or the directory."""
     if record.write_began is not None:
-        slow_nodes.note_write(turn, route.node, route.size_bytes, record.write_began)
+        slow_nodes.record_write(ctx, route.node, route.size_bytes, record.write_began)
         record.write_began = None
 
 
-def _joined(turn: Turn, record: CallRecord, answer: a.Joined) -> None:
-    if not turn.config.wait_joined:
-        give_up(
-            turn,
+def _on_joined(ctx: StepContext, record: CallRecord, answer: answers.Joined) -> None:
+    if not ctx.config.wait_joined:
+        fail_call(
+            ctx,
             record,
             Refusal("NotSealed", "another client is writing the group", holder=str(answer.copy)),
         )
         return
-    _listen(turn, turn.update(record, step="join", copy=answer.copy), answer.copy)
+    _await_readable(ctx, ctx.update_call(record, step="join", copy=answer.copy), answer.copy)
 
 
-def _awaited(turn: Turn, record: CallRecord, answer: a.Awaited, news: News) -> None:
-    op = _op(record)
+def _on_awaited(
+    ctx: StepContext, record: CallRecord, answer: answers.Awaited, completion: Completion
+) -> None:
+    op = _put_op(record)
     if answer.outcome == "timeout":
-        await_end(turn, record, "readable", op.spec.group, record.copy or NO_COPY)
+        send_await(ctx, record, "readable", op.spec.group, record.copy or NO_COPY)
     elif answer.outcome != "readable" and record.step == "join" and record.avoid:
         # The joined write was most likely this call's previous attempt, which it aborted.
-        sleep(turn, let_go(turn, record))
+        pause_call(ctx, release_call_resources(ctx, record))
     elif answer.outcome != "readable":
-        _again(turn, record, Refusal("Unreadable", f"the write has ended: {answer.reason.name}"))
+        _restart_put(
+            ctx, record, Refusal("Unreadable", f"the write has ended: {answer.reason.name}")
+        )
     elif record.step != "join":
         assert record.copy is not None
         assert record.route is not None
         route = evolve(record.route, epoch=answer.epoch)
-        _sample(turn, record, route)
-        routes.remember(turn, route, turn.config.near, news.term, news.revision)
-        _done(turn, record, record.copy, True, news)
+        _record_write_time(ctx, record, route)
+        routes.cache_route(ctx, route, ctx.config.near, completion.term, completion.revision)
+        _complete_put(ctx, record, record.copy, True, completion)
     elif op.keep_pin:
-        record = turn.update(record, step="pin", copy=None)
-        submit(turn, record.call, "pin", c.Pin(op.spec.group, request=op.request))
+        record = ctx.update_call(record, step="pin", copy=None)
+        queue_command(ctx, record.call, "pin", commands.Pin(op.spec.group, request=op.request))
     else:
-        routes.seek(turn, turn.update(record, copy=None), op.spec.group, turn.config.near)
+        routes.queue_lookup(ctx, ctx.update_call(record, copy=None), op.spec.group, ctx.config.near)
 
 
-def _there(turn: Turn, record: CallRecord, route: a.Route, news: News) -> None:
+def _on_existing_copy(
+    ctx: StepContext, record: CallRecord, route: answers.Route, completion: Completion
+) -> None:
     """Finish a put whose group another client has written. It succeeds only if the data is
     equal.
     """
-    if route.manifest == _manifest(_op(record)):
-        _done(turn, record, route.copy, False, news)
+    if route.manifest == _expected_manifest(_put_op(record)):
+        _complete_put(ctx, record, route.copy, False, completion)
     else:
-        other = (
+        detail = (
             "different data is already stored under this key: read it, evict the group first, or "
             "use another prefix"
         )
-        give_up(turn, record, Refusal("ManifestMismatch", other, check="manifest_equal"))
+        fail_call(ctx, record, Refusal("ManifestMismatch", detail, check="manifest_equal"))
 
 
-def _done(turn: Turn, record: CallRecord, copy: CopyId, created: bool, news: News) -> None:
-    op = _op(record)
+def _complete_put(
+    ctx: StepContext, record: CallRecord, copy: CopyId, created: bool, completion: Completion
+) -> None:
+    op = _put_op(record)
     hold: HoldId | None = None
-    record = turn.update(record, writing=None)
+    record = ctx.update_call(record, writing=None)
     if op.keep_pin:
         hold = record.hold
-        record = turn.update(record, hold=None)
+        record = ctx.update_call(record, hold=None)
     done = PutDone(op.spec.group, copy, hold, created)
-    (redundancy.start if op.copies > 1 else finish)(
-        turn, record, Done(done, news.term, news.revision)
+    (redundancy.start_replication if op.copies > 1 else finish_call)(
+        ctx, record, Done(done, completion.term, completion.revision)
     )
 
 
-def _refused(turn: Turn, record: CallRecord, news: News, refusal: Refusal) -> None:
+def _on_refusal(
+    ctx: StepContext, record: CallRecord, completion: Completion, refusal: Refusal
+) -> None:
     reason = refusal.reason
-    if goes_on(refusal) and (isinstance(record.op, BeginGroup) or _op(record).begun is None):
-        sleep(turn, let_go(turn, record), why=refusal)
+    if can_restart_call(refusal) and (
+        isinstance(record.op, BeginGroup) or _put_op(record).begun is None
+    ):
+        pause_call(ctx, release_call_resources(ctx, record), refusal=refusal)
     elif record.step in ("write", "end"):
-        if _is_unheard(turn, record, refusal) and record.writing is not None:
-            _repeat(turn, record, record.writing, news)
-        elif reason in LOST or reason == "Incomplete":
-            _again(turn, record, refusal, news)
+        if _is_reservation_pending(ctx, record, refusal) and record.writing is not None:
+            _resend_write(ctx, record, record.writing, completion)
+        elif reason in COPY_FAILED_REASONS or reason == "Incomplete":
+            _restart_put(ctx, record, refusal, completion)
         elif (
             reason == "NoSpace"
-            and len(turn.state.node_names) > 1
-            and record.attempt + 1 < turn.config.put_attempts
+            and len(ctx.state.node_names) > 1
+            and record.attempt + 1 < ctx.config.put_attempts
         ):
-            _again(turn, record, refusal, news)  # this node's disk is full, and there are others
+            # This node's disk is full, and there are others.
+            _restart_put(ctx, record, refusal, completion)
         else:
-            give_up(
-                turn,
-                turn.update(record, unsure=record.unsure and not _settles(refusal, news)),
+            fail_call(
+                ctx,
+                ctx.update_call(
+                    record, unsure=record.unsure and not _proves_write_failed(refusal, completion)
+                ),
                 refusal,
             )
     elif record.step in ("pin", "seek") and reason in ("Unreadable", "UnknownGroup", "NotSealed"):
-        _again(turn, record, refusal)
-    elif record.step in ("create", "pin") and reason in LATER:
-        sleep(turn, record, refusal.retry_after_ms, refusal)
+        _restart_put(ctx, record, refusal)
+    elif record.step in ("create", "pin") and reason in TEMPORARY_REASONS:
+        pause_call(ctx, record, refusal.retry_after_ms, refusal)
     else:
-        give_up(turn, record, refusal, news.definite)
+        fail_call(ctx, record, refusal, completion.definite)
 
 
-def _is_unheard(turn: Turn, record: CallRecord, refusal: Refusal) -> bool:
+def _is_reservation_pending(ctx: StepContext, record: CallRecord, refusal: Refusal) -> bool:
     """Whether the refusal may only mean that the copy's reservation has not reached the node
     yet.
     """
     return (
         refusal.reason == "StaleCopy"
         and refusal.check != "not_failed"
-        and turn.now < record.unknown_until
+        and ctx.now < record.unknown_until
     )
 
 
-def _repeat(turn: Turn, record: CallRecord, node: Peer, news: News) -> None:
+def _resend_write(ctx: StepContext, record: CallRecord, node: Peer, completion: Completion) -> None:
     """Resend a write request that reached the node before the directory's reservation did."""
-    pause = turn.backoff(record.waits)
-    record = turn.update(record, waits=record.waits + 1)
-    message = evolve(news.message, token=turn.token())
-    rpc.ask(turn, record.call, news.slot, node, message, after_ms=pause, size=news.size)
+    pause = ctx.draw_backoff_ms(record.waits)
+    record = ctx.update_call(record, waits=record.waits + 1)
+    message = evolve(completion.message, token=ctx.new_token())
+    rpc.send_request(
+        ctx, record.call, completion.slot, node, message, after_ms=pause, size=completion.size
+    )
 
 
-def _again(turn: Turn, record: CallRecord, refusal: Refusal, news: News | None = None) -> None:
+def _restart_put(
+    ctx: StepContext, record: CallRecord, refusal: Refusal, completion: Completion | None = None
+) -> None:
     """Abort this attempt and start over with a new `Create`.
 
     The directory responds with `Joined` until it has ended the old write, and the call then waits
     for that end. The `Create` also names the failed node in `avoid`, because that node may be
     unreachable from this client, or may not have the reservation yet.
     """
-    unsure = record.unsure and not _settles(refusal, news)
+    unsure = record.unsure and not _proves_write_failed(refusal, completion)
     avoid = (
         record.route.node
         if record.route is not None and record.step in ("write", "end")
         else record.avoid
     )
-    record = turn.update(let_go(turn, record), unsure=unsure, avoid=avoid)
-    if _op(record).begun is not None:
-        give_up(turn, record, refusal)
-    elif record.attempt + 1 >= turn.config.put_attempts:
-        give_up(
-            turn,
+    record = ctx.update_call(release_call_resources(ctx, record), unsure=unsure, avoid=avoid)
+    if _put_op(record).begun is not None:
+        fail_call(ctx, record, refusal)
+    elif record.attempt + 1 >= ctx.config.put_attempts:
+        fail_call(
+            ctx,
             record,
             Refusal("AttemptsUsed", f"tried {record.attempt + 1} writes; last error: {refusal}"),
         )
     else:
-        turn.count("puts_started_again")
-        sleep(turn, turn.update(record, attempt=record.attempt + 1))
+        ctx.count_event("puts_started_again")
+        pause_call(ctx, ctx.update_call(record, attempt=record.attempt + 1))
 
 
-def _settles(refusal: Refusal, news: News | None) -> bool:
+def _proves_write_failed(refusal: Refusal, completion: Completion | None) -> bool:
     """Whether `refusal` proves that the write did not become readable.
 
     A timeout proves nothing. Neither does the refusal of a resent request, because the original may
     have succeeded and ended the write.
     """
-    twice = news is not None and news.repeated
+    was_resent = completion is not None and completion.repeated
     return (
-        refusal.info.definite and refusal.reason not in ("Unreachable", "BreakerOpen") and not twice
+        refusal.info.definite
+        and refusal.reason not in ("Unreachable", "BreakerOpen")
+        and not was_resent
     )
 
 
-def wake(turn: Turn, record: CallRecord) -> None:
+def resume_put(ctx: StepContext, record: CallRecord) -> None:
     """Resume a put after a pause: create the group again, or request the next replica."""
-    (create if record.stored is None else redundancy.request)(turn, record)
+    (submit_create if record.stored is None else redundancy.request_replica)(ctx, record)
 
 
-def write_blocks(turn: Turn, record: CallRecord) -> None:
+def write_blocks(ctx: StepContext, record: CallRecord) -> None:
     """Send the blocks of a `WriteBlocks` call as soon as the node's flow control window allows."""
     op = record.op
     assert isinstance(op, WriteBlocks)
     node, copy = op.begun.address, op.begun.copy
-    if not rpc.has_room(turn, node):
-        stall(turn, record, node)
+    if not rpc.has_window_space(ctx, node):
+        stall_call(ctx, record, node)
         return
-    record = turn.update(record, step="write", unknown_until=turn.now + turn.config.reserve_wait_ms)
-    message = r.Write(turn.config.client, turn.token(), copy, op.blocks, op.checksums, op.data)
+    record = ctx.update_call(
+        record, step="write", unknown_until=ctx.now + ctx.config.reserve_wait_ms
+    )
+    message = requests.Write(
+        ctx.config.client, ctx.new_token(), copy, op.blocks, op.checksums, op.data
+    )
     size = sum(
         [(block if hasattr(block, "nbytes") else memoryview(block)).nbytes for block in op.data]
     )
-    rpc.ask(turn, record.call, "write", node, message, size=size)
+    rpc.send_request(ctx, record.call, "write", node, message, size=size)
 
 
-def blocks_written(turn: Turn, record: CallRecord, news: News) -> None:
-    answer, op = news.answer, record.op
+def on_write_blocks_completion(
+    ctx: StepContext, record: CallRecord, completion: Completion
+) -> None:
+    answer, op = completion.answer, record.op
     assert isinstance(op, WriteBlocks)
-    refusal = None if isinstance(answer, r.Written) else refusal_of(answer)
+    refusal = None if isinstance(answer, requests.Written) else extract_refusal(answer)
     if refusal is None:
-        finish(turn, record, Done(answer))
-    elif _is_unheard(turn, record, refusal):
-        _repeat(turn, record, op.begun.address, news)
+        finish_call(ctx, record, Done(answer))
+    elif _is_reservation_pending(ctx, record, refusal):
+        _resend_write(ctx, record, op.begun.address, completion)
     else:
-        give_up(turn, record, refusal)
+        fail_call(ctx, record, refusal)

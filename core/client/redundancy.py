@@ -7,73 +7,79 @@ from __future__ import annotations
 
 from typing import Final
 
-from pinfold.core import answers as a
+from pinfold.core import answers
 from pinfold.core.client.call_lifecycle import (
     REPLICATING_MAX,
-    await_end,
-    finish,
-    give_up,
-    let_go,
-    refusal_of,
-    sleep,
+    extract_refusal,
+    fail_call,
+    finish_call,
+    pause_call,
+    release_call_resources,
+    send_await,
 )
 from pinfold.core.client.calls import Done, PutGroup
-from pinfold.core.client.rpc import News, Turn
-from pinfold.core.client.sequencing import submit
-from pinfold.core.client.session import goes_on
+from pinfold.core.client.rpc import Completion, StepContext
+from pinfold.core.client.sequencing import queue_command
+from pinfold.core.client.session import can_restart_call
 from pinfold.core.client.state import CallRecord
 from pinfold.core.commands import Replicate
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NodeName
 
-TEMPORARY: Final = frozenset({"NoSpace", "MoveInProgress"})
-CAUSES: Final = {
+TEMPORARY_REASONS: Final = frozenset({"NoSpace", "MoveInProgress"})
+FAILURE_DETAILS: Final = {
     "AlreadyThere": "the directory must be upgraded first",
     "UnknownGroup": "it was evicted or lost in the meantime",
 }
 
 
-def start(turn: Turn, record: CallRecord, stored: Done) -> None:
+def start_replication(ctx: StepContext, record: CallRecord, stored: Done) -> None:
     """Start replicating a group whose first copy has become readable.
 
     A later failure leaves that copy in the cache, and releases the caller's pin.
     """
-    turn.update(
-        let_go(turn, record),
+    ctx.update_call(
+        release_call_resources(ctx, record),
         step="await copies",
         stored=stored,
         hold=stored.value.hold,
         unsure=True,
         waits=0,
     )
-    turn.state.replicating[record.call] = None
-    if len(turn.state.replicating) <= REPLICATING_MAX:
-        request(turn, record)
+    ctx.state.replicating[record.call] = None
+    if len(ctx.state.replicating) <= REPLICATING_MAX:
+        request_replica(ctx, record)
 
 
-def request(turn: Turn, record: CallRecord) -> None:
+def request_replica(ctx: StepContext, record: CallRecord) -> None:
     op = record.op
     assert isinstance(op, PutGroup)
-    turn.update(record, step="replicate", sleep_until=0)
-    submit(turn, record.call, "replicate", Replicate(op.spec.group, NodeName(""), copies=op.copies))
+    ctx.update_call(record, step="replicate", sleep_until=0)
+    queue_command(
+        ctx, record.call, "replicate", Replicate(op.spec.group, NodeName(""), copies=op.copies)
+    )
 
 
-def hear(turn: Turn, record: CallRecord, stored: Done, news: News) -> None:
-    answer = news.answer
-    if news.slot == "admitted":
+def on_completion(
+    ctx: StepContext, record: CallRecord, stored: Done, completion: Completion
+) -> None:
+    answer = completion.answer
+    if completion.slot == "admitted":
         if record.step == "await copies":
-            request(turn, record)
-    elif isinstance(answer, a.ReplicaAccepted) and answer.enough:
-        finish(turn, turn.update(record, hold=None), stored)
-    elif isinstance(answer, a.ReplicaAccepted):
-        await_end(turn, record, "readable", answer.group, answer.copy)
-    elif isinstance(answer, a.Awaited):
-        (sleep if answer.outcome == "gone" else request)(turn, record)
+            request_replica(ctx, record)
+    elif isinstance(answer, answers.ReplicaAccepted) and answer.enough:
+        finish_call(ctx, ctx.update_call(record, hold=None), stored)
+    elif isinstance(answer, answers.ReplicaAccepted):
+        send_await(ctx, record, "readable", answer.group, answer.copy)
+    elif isinstance(answer, answers.Awaited):
+        (pause_call if answer.outcome == "gone" else request_replica)(ctx, record)
     else:
-        refusal = refusal_of(answer)
-        why = CAUSES.get(refusal.reason, refusal.detail)
-        told = evolve(refusal, detail=f"the group was stored, but not all its copies: {why}")
-        if refusal.reason in TEMPORARY or (goes_on(refusal) and record.hold is None):
-            sleep(turn, record, refusal.retry_after_ms, told)
+        refusal = extract_refusal(answer)
+        cause = FAILURE_DETAILS.get(refusal.reason, refusal.detail)
+        reported = evolve(refusal, detail=f"the group was stored, but not all its copies: {cause}")
+        if refusal.reason in TEMPORARY_REASONS or (
+            can_restart_call(refusal) and record.hold is None
+        ):
+            pause_call(ctx, record, refusal.retry_after_ms, reported)
         else:
-            give_up(turn, record, told)
+            fail_call(ctx, record, reported)

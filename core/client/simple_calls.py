@@ -2,130 +2,140 @@
 
 from __future__ import annotations
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
-from pinfold.core import requests as r
+from pinfold.core import answers, commands, requests
 from pinfold.core.client import rpc, sequencing
-from pinfold.core.client.call_lifecycle import finish, give_up, refusal_of
+from pinfold.core.client.call_lifecycle import extract_refusal, fail_call, finish_call
 from pinfold.core.client.calls import Ask, AskNode, CloseSessionOp, Do, Done
-from pinfold.core.client.rpc import DIRECTORY, News, Turn
-from pinfold.core.client.session import CLOSED, abandon_session, session_over
+from pinfold.core.client.rpc import DIRECTORY, Completion, StepContext
+from pinfold.core.client.session import SESSION_CLOSED, abandon_session, end_session
 from pinfold.core.client.state import CallRecord, SessionPhase
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import SessionId
 
 
-def start(turn: Turn, record: CallRecord) -> None:
+def start_simple_call(ctx: StepContext, record: CallRecord) -> None:
     op = record.op
     if isinstance(op, Do):
-        items = op.body.items if isinstance(op.body, c.Batch) else (op.body,)
-        if not items or any(isinstance(item, c.Cancel) for item in items):
-            give_up(
-                turn,
+        items = op.body.items if isinstance(op.body, commands.Batch) else (op.body,)
+        if not items or any(isinstance(item, commands.Cancel) for item in items):
+            fail_call(
+                ctx,
                 record,
                 Refusal(
                     "BadRequest",
                     "a batch must not be empty, and Cancel is reserved for internal use",
                 ),
             )
-        elif _was_lost(turn, op.body):
-            give_up(turn, record, Refusal("HoldLost", "reported by a session keepalive"))
+        elif _releases_lost_hold(ctx, op.body):
+            fail_call(ctx, record, Refusal("HoldLost", "reported by a session keepalive"))
         else:
-            sequencing.submit(turn, turn.update(record, step="do").call, "do", op.body)
+            sequencing.queue_command(ctx, ctx.update_call(record, step="do").call, "do", op.body)
     elif isinstance(op, Ask):
-        _ask(turn, turn.update(record, step="ask"), op.query)
+        _send_query(ctx, ctx.update_call(record, step="ask"), op.query)
     elif isinstance(op, AskNode):
-        record = turn.update(record, step="ask")
-        message = evolve(op.request, client=turn.config.client, token=turn.token())
-        rpc.ask(turn, record.call, "ask", op.target, message)
+        record = ctx.update_call(record, step="ask")
+        message = evolve(op.request, client=ctx.config.client, token=ctx.new_token())
+        rpc.send_request(ctx, record.call, "ask", op.target, message)
     else:
         assert isinstance(op, CloseSessionOp)
-        _close(turn, record)
+        _close_session(ctx, record)
 
 
-def _was_lost(turn: Turn, body: c.Body | c.Batch) -> bool:
+def _releases_lost_hold(ctx: StepContext, body: commands.Body | commands.Batch) -> bool:
     """Whether `body` releases a lost hold of this session, which the client has already
     released.
     """
-    if not isinstance(body, c.Unpin | c.Unref) or body.hold in turn.state.holds:
+    if not isinstance(body, commands.Unpin | commands.Unref) or body.hold in ctx.state.holds:
         return False
-    return body.hold.session == turn.state.session.id and body.hold in turn.state.lost_holds
+    return body.hold.session == ctx.state.session.id and body.hold in ctx.state.lost_holds
 
 
-def _ask(turn: Turn, record: CallRecord, query: c.Query) -> None:
-    config = turn.config
-    if isinstance(query, c.Await):
-        slice_ms = min(config.await_slice_ms, _await_until(turn, record, query) - turn.now)
-        query = evolve(query, client=config.client, token=turn.token(), timeout_ms=max(1, slice_ms))
-        rpc.ask(turn, record.call, "await", DIRECTORY, query, extra_ms=query.timeout_ms)
+def _send_query(ctx: StepContext, record: CallRecord, query: commands.Query) -> None:
+    config = ctx.config
+    if isinstance(query, commands.Await):
+        slice_ms = min(config.await_slice_ms, _await_deadline(ctx, record, query) - ctx.now)
+        query = evolve(
+            query, client=config.client, token=ctx.new_token(), timeout_ms=max(1, slice_ms)
+        )
+        rpc.send_request(ctx, record.call, "await", DIRECTORY, query, extra_ms=query.timeout_ms)
         return
-    query = evolve(query, client=config.client, token=turn.token())
-    if isinstance(query, c.Explain) and query.session == 0:
-        query = evolve(query, session=turn.state.session.id)
-    rpc.ask(turn, record.call, "ask", DIRECTORY, query)
+    query = evolve(query, client=config.client, token=ctx.new_token())
+    if isinstance(query, commands.Explain) and query.session == 0:
+        query = evolve(query, session=ctx.state.session.id)
+    rpc.send_request(ctx, record.call, "ask", DIRECTORY, query)
 
 
-def _await_until(turn: Turn, record: CallRecord, query: c.Await) -> int:
+def _await_deadline(ctx: StepContext, record: CallRecord, query: commands.Await) -> int:
     """Return the time at which an `Await` call ends with the outcome `timeout`.
 
     If the query has no timeout, this is early enough for the response to beat the call's deadline.
     """
-    most = record.deadline - record.started
+    call_ms = record.deadline - record.started
     return record.started + (
-        query.timeout_ms or most - max(most // 10, min(turn.config.attempt_ms, most // 2))
+        query.timeout_ms or call_ms - max(call_ms // 10, min(ctx.config.attempt_ms, call_ms // 2))
     )
 
 
-def _close(turn: Turn, record: CallRecord) -> None:
-    session = turn.state.session
+def _close_session(ctx: StepContext, record: CallRecord) -> None:
+    session = ctx.state.session
     if session.phase is not SessionPhase.OPEN:
         # A session that is still opening has no holds, and will end when its lease expires.
-        session_over(turn, CLOSED)
-        finish(turn, record, Done(a.SessionClosed(SessionId(0), 0)))
+        end_session(ctx, SESSION_CLOSED)
+        finish_call(ctx, record, Done(answers.SessionClosed(SessionId(0), 0)))
         return
-    turn.state.session = evolve(session, phase=SessionPhase.CLOSING)
-    record = turn.update(record, step="close", unsure=True)
+    ctx.state.session = evolve(session, phase=SessionPhase.CLOSING)
+    record = ctx.update_call(record, step="close", unsure=True)
     assert isinstance(record.op, CloseSessionOp)
-    message = c.CloseSession(turn.config.client, turn.token(), session.id, record.op.everything)
-    rpc.ask(turn, record.call, "close", DIRECTORY, message)
+    message = commands.CloseSession(
+        ctx.config.client, ctx.new_token(), session.id, record.op.everything
+    )
+    rpc.send_request(ctx, record.call, "close", DIRECTORY, message)
 
 
-def hear(turn: Turn, record: CallRecord, news: News) -> None:
+def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
     """Finish a single-request call with its response, or poll again for an `Await`."""
-    op, answer = record.op, news.answer
+    op, answer = record.op, completion.answer
     if isinstance(op, CloseSessionOp):
-        _closed(turn, record, news)
-    elif isinstance(answer, Refusal | a.Refused | r.NodeRefused):
-        give_up(turn, record, refusal_of(answer), news.definite)
-    elif isinstance(op, Ask) and isinstance(op.query, c.Await) and isinstance(answer, a.Awaited):
-        if answer.outcome == "timeout" and turn.now < _await_until(turn, record, op.query):
-            _ask(turn, record, op.query)
+        _on_close_answer(ctx, record, completion)
+    elif isinstance(answer, Refusal | answers.Refused | requests.NodeRefused):
+        fail_call(ctx, record, extract_refusal(answer), completion.definite)
+    elif (
+        isinstance(op, Ask)
+        and isinstance(op.query, commands.Await)
+        and isinstance(answer, answers.Awaited)
+    ):
+        if answer.outcome == "timeout" and ctx.now < _await_deadline(ctx, record, op.query):
+            _send_query(ctx, record, op.query)
         else:
-            finish(turn, record, Done(answer, news.term, news.revision))
+            finish_call(ctx, record, Done(answer, completion.term, completion.revision))
     else:
-        finish(turn, record, Done(answer, news.term, news.revision))
+        finish_call(ctx, record, Done(answer, completion.term, completion.revision))
 
 
-def _closed(turn: Turn, record: CallRecord, news: News) -> None:
-    answer = news.answer
-    session = turn.state.session.id
-    if isinstance(answer, a.SessionClosed):
-        session_over(turn, CLOSED)
-        finish(turn, record, Done(answer, news.term, news.revision))
-    elif refusal_of(answer).reason == "SessionEnded":
-        session_over(turn, refusal_of(answer))
-        finish(turn, record, Done(a.SessionClosed(session, 0), news.term, news.revision))
+def _on_close_answer(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
+    answer = completion.answer
+    session = ctx.state.session.id
+    if isinstance(answer, answers.SessionClosed):
+        end_session(ctx, SESSION_CLOSED)
+        finish_call(ctx, record, Done(answer, completion.term, completion.revision))
+    elif extract_refusal(answer).reason == "SessionEnded":
+        end_session(ctx, extract_refusal(answer))
+        finish_call(
+            ctx,
+            record,
+            Done(answers.SessionClosed(session, 0), completion.term, completion.revision),
+        )
     else:
-        record = turn.update(record, unsure=False)
-        end_closing(turn)
-        give_up(turn, record, refusal_of(answer), news.definite)
+        record = ctx.update_call(record, unsure=False)
+        abandon_closing_session(ctx)
+        fail_call(ctx, record, extract_refusal(answer), completion.definite)
 
 
-def end_closing(turn: Turn) -> None:
+def abandon_closing_session(ctx: StepContext) -> None:
     """Abandon the session after a close that failed or was not answered in time.
 
     At the directory, the session ends at the latest when its lease expires.
     """
-    if turn.state.session.phase is SessionPhase.CLOSING:
-        abandon_session(turn)
+    if ctx.state.session.phase is SessionPhase.CLOSING:
+        abandon_session(ctx)

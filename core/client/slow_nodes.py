@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from pinfold.core.client.rpc import Turn
+from pinfold.core.client.rpc import StepContext
 from pinfold.core.ids import NodeName
 
 SAMPLE_BYTES_MIN: Final = 32 * 1024
@@ -21,28 +21,26 @@ The next write then tests the node again.
 """
 
 
-def note_write(turn: Turn, node: NodeName, size: int, began: int) -> None:
+def record_write(ctx: StepContext, node: NodeName, size: int, began: int) -> None:
     """Record a finished write. Time spent behind this client's earlier writes does not count."""
-    writes = turn.state.slow_writes
+    writes = ctx.state.slow_writes
     count, previous = writes.pop(node, (0, began))
-    is_slow = turn.now - max(began, previous) > BASE_MS + size // BYTES_PER_MS
-    writes[node] = count + 1 if is_slow else 0, turn.now
-    if len(writes) > turn.config.peers_max:
+    is_slow = ctx.now - max(began, previous) > BASE_MS + size // BYTES_PER_MS
+    writes[node] = count + 1 if is_slow else 0, ctx.now
+    if len(writes) > ctx.config.peers_max:
         del writes[next(iter(writes))]
-    if is_slow or node in turn.state.slow_nodes:
-        turn.state.slow_nodes = tuple(
+    if is_slow or node in ctx.state.slow_nodes:
+        ctx.state.slow_nodes = tuple(
             [name for name, (count, _) in writes.items() if count >= SLOW_WRITES]
         )
 
 
-def avoided(turn: Turn) -> tuple[NodeName, ...]:
+def nodes_to_avoid(ctx: StepContext) -> tuple[NodeName, ...]:
     """Return the slow nodes that puts should avoid.
 
     If most nodes are slow, none is avoided: the cause is then this client or a general overload.
     """
-    writes, slow = turn.state.slow_writes, turn.state.slow_nodes
+    writes, slow = ctx.state.slow_writes, ctx.state.slow_nodes
     if 2 * len(slow) > len(writes):
         return ()
-    return tuple(
-        [node for node in slow if node in writes and turn.now - writes[node][1] < AVOID_MS]
-    )
+    return tuple([node for node in slow if node in writes and ctx.now - writes[node][1] < AVOID_MS])

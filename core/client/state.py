@@ -17,7 +17,7 @@ from attrs import define, field
 
 from pinfold.core.answers import HoldLine, Route
 from pinfold.core.client.calls import CallId, Done, Op
-from pinfold.core.client.pacing import Breaker, BreakerLimits, TokenBucket, full
+from pinfold.core.client.pacing import Breaker, BreakerLimits, TokenBucket, make_full_bucket
 from pinfold.core.commands import Batch, Body, Unpin, Unref
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
@@ -178,7 +178,7 @@ class Timer:
 
 
 @define
-class Queued:
+class QueuedCommand:
     """A command without a sequence number, which has therefore had no effect yet.
 
     If `alone`, it is not batched with other commands.
@@ -191,7 +191,7 @@ class Queued:
 
 
 @define
-class Numbered:
+class PendingCommand:
     """An unanswered sequence number, and the commands that were sent under it.
 
     If `cancelled`, `Cancel` is now sent instead of `body`. `early` means that the directory refused
@@ -199,11 +199,11 @@ class Numbered:
     """
 
     sequence: int
-    items: tuple[Queued, ...]
+    items: tuple[QueuedCommand, ...]
     timer: Timer
     cancelled: bool = False
     early: bool = False
-    give_up: int = 0
+    give_up_at: int = 0
     released: tuple[str, ...] = ()
     """Request IDs released under a later sequence number.
 
@@ -239,7 +239,7 @@ class Exchange:
     slot: str
     started: int
     timer: Timer
-    give_up: int = 0
+    give_up_at: int = 0
     extra_ms: int = 0
     """Extra time allowed for the response, because an `Await` blocks at the directory."""
     size: int = 0
@@ -277,7 +277,7 @@ class Session:
 
 
 @define
-class Held:
+class HoldInfo:
     """A hold that this client must release."""
 
     kind: HoldKind
@@ -299,7 +299,7 @@ class CachedRoute:
 
 
 @define
-class Part:
+class ReadPart:
     """The data of one `Blocks` response. `at` orders it among the requested blocks."""
 
     at: int
@@ -358,7 +358,7 @@ class CallRecord:
     """Whether an earlier attempt may have taken effect."""
     cursor: int = 0
     """The position of the next block to read or write."""
-    parts: tuple[Part, ...] = ()
+    parts: tuple[ReadPart, ...] = ()
     rotten: Refusal | None = None
     """The first refusal that reported corrupt data, or None."""
     stored: Done | None = None
@@ -391,14 +391,14 @@ class ClientState:
     next_sequence: int = 1
     term: int = 0
     revision: int = 0
-    numbers: dict[int, Numbered] = field(factory=dict)
+    numbers: dict[int, PendingCommand] = field(factory=dict)
     """The unanswered commands by sequence number, in ascending order."""
-    queue: deque[Queued] = field(factory=deque)
+    queue: deque[QueuedCommand] = field(factory=deque)
     releases: deque[Unpin | Unref] = field(factory=deque)
     """Background releases, which get sequence numbers before anything in `queue`."""
     exchanges: dict[str, Exchange] = field(factory=dict)
     calls: dict[CallId, CallRecord] = field(factory=dict)
-    holds: dict[HoldId, Held] = field(factory=dict)
+    holds: dict[HoldId, HoldInfo] = field(factory=dict)
     """The holds that callers have received or that calls are using (the client's side of
     HOLD-1).
     """
@@ -495,28 +495,30 @@ _SCALARS = (
 )
 
 
-def fresh(config: ClientConfig) -> ClientState:
-    return ClientState(config.seed, full(config.calls_burst), full(config.retries_burst))
+def make_initial_state(config: ClientConfig) -> ClientState:
+    return ClientState(
+        config.seed, make_full_bucket(config.calls_burst), make_full_bucket(config.retries_burst)
+    )
 
 
-def audit(state: ClientState, config: ClientConfig) -> tuple[str, ...]:
+def audit_client_state(state: ClientState, config: ClientConfig) -> tuple[str, ...]:
     """Return the violated invariants of a client state. The result should always be empty.
 
     Every call must have a pending event that will resume it, no table may exceed its limit, and
     every sequence number, exchange and hold must have an owner (the client's side of ANSWER-1,
     ONCE-1 and HOLD-1).
     """
-    wrong: list[str] = []
+    violations: list[str] = []
     if list(state.numbers) != sorted(state.numbers) or any(
         n >= state.next_sequence for n in state.numbers
     ):
-        wrong.append("sequence numbers out of order")
+        violations.append("sequence numbers out of order")
     if state.numbers and state.next_sequence - state.low > config.window:
-        wrong.append("more sequence numbers in flight than the window allows")
+        violations.append("more sequence numbers in flight than the window allows")
     queued = [item.owner for item in state.queue]
     for call, record in state.calls.items():
         if record.queued != (call in queued):
-            wrong.append(f"call {call}: queued is {record.queued}")
+            violations.append(f"call {call}: queued is {record.queued}")
         if not (
             record.queued
             or record.sequence
@@ -525,31 +527,33 @@ def audit(state: ClientState, config: ClientConfig) -> tuple[str, ...]:
             or record.stalled
             or record.sleep_until
         ):
-            wrong.append(f"call {call} is stuck in step {record.step}: no event will resume it")
+            violations.append(
+                f"call {call} is stuck in step {record.step}: no event will resume it"
+            )
         if record.sequence and call not in state.numbers[record.sequence].owners:
-            wrong.append(f"call {call} waits for another call's sequence number")
+            violations.append(f"call {call} waits for another call's sequence number")
         waits_for = (*record.tokens, *([record.sought] if record.sought else ()))
-        wrong.extend(
-            f"call {call} waits for a lost exchange {t}"
-            for t in waits_for
-            if t not in state.exchanges
+        violations.extend(
+            f"call {call} waits for a lost exchange {awaited_token}"
+            for awaited_token in waits_for
+            if awaited_token not in state.exchanges
         )
         if record.stalled and call not in state.stalled.get(record.stalled, ()):
-            wrong.append(f"call {call} waits for capacity but is not queued")
+            violations.append(f"call {call} waits for capacity but is not queued")
         if record.hold is not None and record.hold not in state.holds:
-            wrong.append(f"call {call} uses an unknown hold {record.hold}")
-    wrong += [
-        f"sequence number {number.sequence} has the wrong owner"
-        for number in state.numbers.values()
-        if any(state.calls[owner].sequence != number.sequence for owner in number.owners)
+            violations.append(f"call {call} uses an unknown hold {record.hold}")
+    violations += [
+        f"sequence number {pending.sequence} has the wrong owner"
+        for pending in state.numbers.values()
+        if any(state.calls[owner].sequence != pending.sequence for owner in pending.owners)
     ]
     flights: dict[Peer, int] = {}
     for exchange in state.exchanges.values():
         if exchange.size:
             flights[exchange.target] = flights.get(exchange.target, 0) + exchange.size
     if flights != state.flights:
-        wrong.append(f"{state.flights} bytes are recorded as in flight, expected {flights}")
-    wrong += [
+        violations.append(f"{state.flights} bytes are recorded as in flight, expected {flights}")
+    violations += [
         f"exchange {token} has a wrong owner"
         for token, exchange in state.exchanges.items()
         if exchange.owner != BACKGROUND and token not in state.calls[exchange.owner].tokens
@@ -562,5 +566,5 @@ def audit(state: ClientState, config: ClientConfig) -> tuple[str, ...]:
         ("lost holds", len(state.lost_holds), config.lost_holds_max),
     ):
         if size > limit:
-            wrong.append(f"{size} {name}, the limit is {limit}")
-    return tuple(wrong)
+            violations.append(f"{size} {name}, the limit is {limit}")
+    return tuple(violations)

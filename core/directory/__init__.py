@@ -10,6 +10,6 @@ Each of the following imports only those after it:
 - `context` and `state`: the outputs of one step, and the directory's data.
 """
 
-from pinfold.core.directory.machine import Directory, apply, apply_batch
+from pinfold.core.directory.machine import Directory, apply_batch, apply_command
 
-__all__ = ["Directory", "apply", "apply_batch"]
+__all__ = ["Directory", "apply_batch", "apply_command"]

@@ -14,13 +14,13 @@ from pinfold.core.directory.state import DirectoryConfig, DirectoryState, Group
 from pinfold.core.effects import Reply, Send, Write
 from pinfold.core.ids import NO_COPY, CopyId, GroupId, HoldId, NodeName
 
-SOME: Final = 100
-OF_OTHERS: Final = "groups_of_others"
+HOLD_SAMPLE_MAX: Final = 100
+CROSS_TENANT_COUNTER: Final = "groups_of_others"
 """Name of the counter of requests that named another tenant's group."""
 
 
 @define
-class Turn:
+class StepContext:
     """The inputs and the accumulated outputs of one step.
 
     `now` is directory time in ms. `persist`, `send` and `reply` become the step's `Ready`.
@@ -43,23 +43,25 @@ class Turn:
     tenant: str = ""
     """The only tenant whose groups the caller may see, or "" if the caller may see all."""
 
-    def group(self, group_id: GroupId) -> Group | None:
+    def visible_group(self, group_id: GroupId) -> Group | None:
         """Return a group's record, or None if it is unknown or belongs to another tenant."""
         group = self.state.groups.get(group_id)
         if group is None or not self.tenant or self.tenant == group.spec.key.tenant:
             return group
-        self.count(OF_OTHERS)
+        self.increment_counter(CROSS_TENANT_COUNTER)
         return None
 
-    def routes(self, groups: tuple[GroupId, ...]) -> Iterator[Route | None]:
+    def cached_routes(self, groups: tuple[GroupId, ...]) -> Iterator[Route | None]:
         """Yield each group's cached route, or None if it has none or belongs to another tenant."""
-        found = map(self.state.routes.get, groups)
+        cached = map(self.state.routes.get, groups)
         if not self.tenant:
-            return found
-        known = self.state.groups
+            return cached
+        records = self.state.groups
         return (
-            one if one is not None and known[one.group].spec.key.tenant == self.tenant else None
-            for one in found
+            route
+            if route is not None and records[route.group].spec.key.tenant == self.tenant
+            else None
+            for route in cached
         )
 
     def next_revision(self, changes: int = 1) -> int:
@@ -67,16 +69,16 @@ class Turn:
         self.revision += changes
         return self.revision
 
-    def wake(self, at: int) -> None:
+    def request_tick(self, at: int) -> None:
         """Request a `Tick` no later than directory time `at`."""
         if at < self.state.alarm_at:
             self.state.alarm_at = at
 
-    def count(self, name: str, by: int = 1) -> None:
+    def increment_counter(self, name: str, by: int = 1) -> None:
         counters = self.state.counters
         counters[name] = counters.get(name, 0) + by
 
-    def order(self, node: NodeName, body: orders.Instruction, copy: CopyId) -> int:
+    def send_order(self, node: NodeName, body: orders.Instruction, copy: CopyId) -> int:
         """Send an order to a node, and return the order's number.
 
         Return 0 and send nothing if the node is not alive. Reconciliation sends the order later.
@@ -98,29 +100,33 @@ class Turn:
         )
         return number
 
-    def holds_on(self, place: CopyId | GroupId) -> tuple[HoldId, ...]:
+    def holds_on(self, target: CopyId | GroupId) -> tuple[HoldId, ...]:
         """Return the sorted IDs of the live pins on a copy, or of the live refs on a group."""
-        if place not in self.state.holders:
+        if target not in self.state.holders:
             return ()
-        found = (
-            hold for record in self.state.holders[place] for hold in self._parts_on(record, place)
+        holds = (
+            hold
+            for record in self.state.holders[target]
+            for hold in self._hold_ids_on(record, target)
         )
-        return tuple(sorted(found))
+        return tuple(sorted(holds))
 
-    def some_hold_on(self, place: CopyId | GroupId) -> HoldId:
+    def pick_hold_on(self, target: CopyId | GroupId) -> HoldId:
         """Return one hold on a copy or group, to name it in a refusal.
 
         The result is the lowest ID among the first `HOLD_SAMPLE_MAX` hold records.
         """
-        return min(self._parts_on(min(islice(self.state.holders[place], SOME)), place))
+        return min(
+            self._hold_ids_on(min(islice(self.state.holders[target], HOLD_SAMPLE_MAX)), target)
+        )
 
-    def _parts_on(self, record: HoldId, place: CopyId | GroupId) -> list[HoldId]:
+    def _hold_ids_on(self, record: HoldId, target: CopyId | GroupId) -> list[HoldId]:
         """Return the IDs of the holds in one hold record that are on `target`."""
         if record.ordinal >= 0:
             return [record]
         run = self.state.holds[record].run
         return [
-            HoldId(record.session, record.sequence, ~record.ordinal + at)
-            for at, copy in enumerate(run)
-            if copy == place
+            HoldId(record.session, record.sequence, ~record.ordinal + offset)
+            for offset, copy in enumerate(run)
+            if copy == target
         ]

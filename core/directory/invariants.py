@@ -15,62 +15,76 @@ from itertools import chain
 from typing import Any, Final
 
 from pinfold.core.answers import Refused
-from pinfold.core.directory.policy.ranking import ranks_of
-from pinfold.core.directory.records.holds import parts_of
-from pinfold.core.directory.records.indexes import is_offloaded, left_to_do, route
-from pinfold.core.directory.records.ledger import NO_COPIES, authority_of, copy_in
-from pinfold.core.directory.records.quotas import copies_counted, counts, quota_of
-from pinfold.core.directory.records.table import MOVING, READABLE, On, find
-from pinfold.core.directory.records.transitions import Known, can_be_heir, is_readable
-from pinfold.core.directory.state import OWN, Copy, DirectoryConfig, DirectoryState, Group, Lease
+from pinfold.core.directory.policy.ranking import compute_ranks
+from pinfold.core.directory.records.holds import expand_run
+from pinfold.core.directory.records.indexes import compute_pending_work, is_offloaded, make_route
+from pinfold.core.directory.records.ledger import NO_COPIES, authority_of, find_copy
+from pinfold.core.directory.records.quotas import count_charged_copies, is_live_group, quota_of
+from pinfold.core.directory.records.table import MOVING, READABLE, On, find_transition
+from pinfold.core.directory.records.transitions import Facts, can_be_promoted, is_readable
+from pinfold.core.directory.state import (
+    SELF_KEY,
+    Copy,
+    DirectoryConfig,
+    DirectoryState,
+    Group,
+    Lease,
+)
 from pinfold.core.errors import DOOR, InvariantViolation
 from pinfold.core.ids import FREEING, NO_COPY, CopyId, GroupId, Reason, Role, State
 
 
-def _fail(
-    invariant: str, what: str, state: DirectoryState, group_id: GroupId | None = None
+def _raise_violation(
+    invariant: str, message: str, state: DirectoryState, group_id: GroupId | None = None
 ) -> None:
     """Raise `InvariantViolation`, with a dump of the group's record if `group_id` is given."""
-    story: list[str] = []
+    trace: list[str] = []
     if group_id is not None:
         group = state.groups.get(group_id)
         if group is not None:
-            story.append(
+            trace.append(
                 f"group {group_id.hex()[:8]} {group.state.name} epoch {group.epoch} version "
                 f"{group.version} target {group.target} source {group.source} reason "
                 f"{group.reason.name}"
             )
-        story += [
+        trace += [
             (
                 f"copy {copy.id} {copy.role.name}{' absent' * copy.absent} at {copy.node}, pins "
                 f"{state.pinned.get(copy.id, 0)}"
             )
             for copy in state.copies.get(group_id, NO_COPIES)
         ]
-    raise InvariantViolation(invariant, what, tuple(story))
+    raise InvariantViolation(invariant, message, tuple(trace))
 
 
-def one_authority(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
+def check_single_authority(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
     """COPY-2: a readable group has exactly one authoritative copy, and other groups have none.
 
     That copy is on a node or in a store, as the state implies. A move that lost its source has
     none.
     """
-    found = [copy for copy in copies if copy.role is Role.AUTHORITATIVE]
-    carried = g.state in MOVING and g.source == NO_COPY
-    wanted = 1 if g.state in READABLE and not carried else 0
-    if len(found) != wanted:
-        _fail("COPY-2", f"{g.state.name} with {len(found)} authoritative copies", state, g.id)
-    if found and found[0].store is not (g.state in (State.REMOTE, State.MIGRATING_IN)):
-        _fail(
+    authorities = [copy for copy in copies if copy.role is Role.AUTHORITATIVE]
+    source_lost = group.state in MOVING and group.source == NO_COPY
+    expected = 1 if group.state in READABLE and not source_lost else 0
+    if len(authorities) != expected:
+        _raise_violation(
             "COPY-2",
-            f"{g.state.name}, but the authoritative copy is at {found[0].node}",
+            f"{group.state.name} with {len(authorities)} authoritative copies",
             state,
-            g.id,
+            group.id,
+        )
+    if authorities and authorities[0].store is not (
+        group.state in (State.REMOTE, State.MIGRATING_IN)
+    ):
+        _raise_violation(
+            "COPY-2",
+            f"{group.state.name}, but the authoritative copy is at {authorities[0].node}",
+            state,
+            group.id,
         )
 
 
-def one_owner(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
+def check_single_owner(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
     """OWN-1: a group has at most one owner per epoch, the node with its authoritative copy."""
     owners = {
         (copy.node, copy.incarnation)
@@ -78,83 +92,92 @@ def one_owner(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None
         if copy.role is Role.AUTHORITATIVE and not copy.store
     }
     if len(owners) > 1:
-        _fail("OWN-1", f"owners {sorted(owners)}", state, g.id)
+        _raise_violation("OWN-1", f"owners {sorted(owners)}", state, group.id)
 
 
-def live_move(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
+def check_move_roles(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
     """MOVE-1: a move's target is INCOMING and its source is AUTHORITATIVE.
 
     Only a moving group has a source, and only a moving or WRITING group has a target.
     """
-    target = copy_in(copies, g.target)
-    if (g.state is State.WRITING or g.state in MOVING) != (
+    target = find_copy(copies, group.target)
+    if (group.state is State.WRITING or group.state in MOVING) != (
         target is not None and target.role is Role.INCOMING
     ):
-        _fail("MOVE-1", "the target does not fit the state", state, g.id)
-    if g.target != NO_COPY and target is None:
-        _fail("MOVE-1", "the target is not in the list", state, g.id)
-    source = copy_in(copies, g.source)
-    if g.source != NO_COPY and (
-        g.state not in MOVING or source is None or source.role is not Role.AUTHORITATIVE
+        _raise_violation("MOVE-1", "the target does not fit the state", state, group.id)
+    if group.target != NO_COPY and target is None:
+        _raise_violation("MOVE-1", "the target is not in the list", state, group.id)
+    source = find_copy(copies, group.source)
+    if group.source != NO_COPY and (
+        group.state not in MOVING or source is None or source.role is not Role.AUTHORITATIVE
     ):
-        _fail("MOVE-1", "the source is not the authoritative copy of a moving group", state, g.id)
-    if g.state in (State.EVICTING, State.EVICTED) and any(
+        _raise_violation(
+            "MOVE-1", "the source is not the authoritative copy of a moving group", state, group.id
+        )
+    if group.state in (State.EVICTING, State.EVICTED) and any(
         copy.role is Role.INCOMING for copy in copies
     ):
-        _fail("MOVE-1", "a group being evicted has an incoming copy", state, g.id)
-    if g.state is State.EVICTED and copies:
-        _fail("MOVE-1", "EVICTED with copies", state, g.id)
+        _raise_violation("MOVE-1", "a group being evicted has an incoming copy", state, group.id)
+    if group.state is State.EVICTED and copies:
+        _raise_violation("MOVE-1", "EVICTED with copies", state, group.id)
 
 
-def readable_is_sealed(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
+def check_readable_is_sealed(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
     """COPY-1: a readable copy's record has the manifest hash that the copy's node verified."""
-    if any(is_readable(copy) for copy in copies) and (g.state not in READABLE or not g.manifest):
-        _fail("COPY-1", "a readable copy of a group that is not sealed", state, g.id)
+    if any(is_readable(copy) for copy in copies) and (
+        group.state not in READABLE or not group.manifest
+    ):
+        _raise_violation("COPY-1", "a readable copy of a group that is not sealed", state, group.id)
 
 
-def ids_are_unique(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
+def check_unique_copy_ids(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
     """COPY-3: each copy ID is unique, not newer than the revision, and indexed under its group."""
     for copy in copies:
-        if copy.id.revision > state.meta.revision or state.group_of.get(copy.id) != g.id:
-            _fail(
-                "COPY-3", f"{copy.id} is newer than the directory or indexed elsewhere", state, g.id
+        if copy.id.revision > state.meta.revision or state.group_of.get(copy.id) != group.id:
+            _raise_violation(
+                "COPY-3",
+                f"{copy.id} is newer than the directory or indexed elsewhere",
+                state,
+                group.id,
             )
     if len({copy.id for copy in copies}) != len(copies):
-        _fail("COPY-3", "a copy ID appears twice in one record", state, g.id)
+        _raise_violation("COPY-3", "a copy ID appears twice in one record", state, group.id)
 
 
-def held_is_not_freed(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
+def check_pinned_not_freed(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
     """USE-1, MOVE-2: a pinned copy is never FREEING. INCOMING and FREEING copies are never
     absent.
     """
     for copy in copies:
         if copy.role is Role.FREEING and copy.id in state.pinned:
-            _fail("USE-1", f"{copy.id} is FREEING under a pin", state, g.id)
+            _raise_violation("USE-1", f"{copy.id} is FREEING under a pin", state, group.id)
         if copy.absent and copy.role in (Role.INCOMING, Role.FREEING):
-            _fail("MOVE-2", f"{copy.id} is {copy.role.name} and absent", state, g.id)
+            _raise_violation("MOVE-2", f"{copy.id} is {copy.role.name} and absent", state, group.id)
 
 
-def numbers_rise(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
+def check_epoch_and_version(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
     """EPOCH-1: the epoch does not exceed the current revision, and the version is at least 1."""
-    if not 0 <= g.epoch <= state.meta.revision or g.version < 1:
-        _fail("EPOCH-1", f"epoch {g.epoch} at revision {state.meta.revision}", state, g.id)
+    if not 0 <= group.epoch <= state.meta.revision or group.version < 1:
+        _raise_violation(
+            "EPOCH-1", f"epoch {group.epoch} at revision {state.meta.revision}", state, group.id
+        )
 
 
-def leaving_is_there(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
+def check_deferred_eviction(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
     """HOLD-1: only a readable or WRITING group can have a deferred eviction."""
-    if g.leaving and g.state in (State.EVICTING, State.EVICTED):
-        _fail("HOLD-1", f"leaving in {g.state.name}", state, g.id)
+    if group.leaving and group.state in (State.EVICTING, State.EVICTED):
+        _raise_violation("HOLD-1", f"leaving in {group.state.name}", state, group.id)
 
 
-LOCAL: Final = (
-    one_authority,
-    one_owner,
-    live_move,
-    readable_is_sealed,
-    ids_are_unique,
-    held_is_not_freed,
-    numbers_rise,
-    leaving_is_there,
+RECORD_CHECKS: Final = (
+    check_single_authority,
+    check_single_owner,
+    check_move_roles,
+    check_readable_is_sealed,
+    check_unique_copy_ids,
+    check_pinned_not_freed,
+    check_epoch_and_version,
+    check_deferred_eviction,
 )
 
 
@@ -163,18 +186,18 @@ def check_group(state: DirectoryState, group_id: GroupId) -> None:
     group = state.groups.get(group_id)
     if group is not None:
         copies = state.copies.get(group_id, NO_COPIES)
-        for check in LOCAL:
+        for check in RECORD_CHECKS:
             check(state, group, copies)
 
 
-def space_adds_up(state: DirectoryState, config: DirectoryConfig) -> None:
+def check_space_accounting(state: DirectoryState, config: DirectoryConfig) -> None:
     """CAP-1: the slots in use at each location equal the sum of its copies and fit its capacity."""
     used: dict[Any, int] = {}
     for copies in state.copies.values():
         for copy in copies:
             used[copy.node] = used.get(copy.node, 0) + copy.slots
     if used != state.used:
-        _fail("CAP-1", f"used {state.used}, recounted {used}", state)
+        _raise_violation("CAP-1", f"used {state.used}, recounted {used}", state)
     capacity = {
         store.name: store.capacity for store in config.stores if store.name not in state.shrunk
     }
@@ -187,57 +210,61 @@ def space_adds_up(state: DirectoryState, config: DirectoryConfig) -> None:
     )
     for name, limit in capacity.items():
         if used.get(name, 0) > limit:
-            _fail("CAP-1", f"{name}: {used[name]} slots used of {limit}", state)
+            _raise_violation("CAP-1", f"{name}: {used[name]} slots used of {limit}", state)
 
 
-def holds_add_up(state: DirectoryState, config: DirectoryConfig) -> None:
+def check_hold_counts(state: DirectoryState, config: DirectoryConfig) -> None:
     """HOLD-1, HOLD-2: the hold counts match the live hold records.
 
     Each hold also names a recorded copy or group, and has a live session or is being released.
     """
     pins: dict[Any, int] = {}
     refs: dict[Any, int] = {}
-    on: dict[Any, dict[Any, None]] = {}
+    holders: dict[Any, dict[Any, None]] = {}
     owners = {session.owner for session in state.sessions.values()}
-    count: Counter[Any] = Counter()
+    holds_per_owner: Counter[Any] = Counter()
     for record in state.holds.values():
-        if record.owner not in owners and record.owner not in state.released:
-            _fail("HOLD-2", f"{record.id} has no session", state)
+        if record.owner not in owners and record.owner not in state.orphaned_owners:
+            _raise_violation("HOLD-2", f"{record.id} has no session", state)
         for copy in record.run:
             if copy != NO_COPY and copy not in state.group_of:
-                _fail("HOLD-1", f"{record.id} names unknown copy {copy}", state)
-        for hold in parts_of(state, record):
-            count[hold.owner] += 1
+                _raise_violation("HOLD-1", f"{record.id} names unknown copy {copy}", state)
+        for hold in expand_run(state, record):
+            holds_per_owner[hold.owner] += 1
             if hold.lost:
                 continue
             if hold.group not in state.groups:
-                _fail("HOLD-1", f"{hold.id} names an unknown group", state)
-            on.setdefault(hold.group if hold.copy == NO_COPY else hold.copy, {})[record.id] = None
+                _raise_violation("HOLD-1", f"{hold.id} names an unknown group", state)
+            holders.setdefault(hold.group if hold.copy == NO_COPY else hold.copy, {})[record.id] = (
+                None
+            )
             if hold.copy == NO_COPY:
                 refs[hold.group] = refs.get(hold.group, 0) + 1
             else:
                 pins[hold.copy] = pins.get(hold.copy, 0) + 1
-                if copy_in(state.copies[hold.group], hold.copy) is None:
-                    _fail("HOLD-1", f"{hold.id} names unknown copy {hold.copy}", state, hold.group)
+                if find_copy(state.copies[hold.group], hold.copy) is None:
+                    _raise_violation(
+                        "HOLD-1", f"{hold.id} names unknown copy {hold.copy}", state, hold.group
+                    )
     if (
         pins != state.pinned
         or refs != state.referred
-        or on != state.holders
-        or count != state.holding
+        or holders != state.holders
+        or holds_per_owner != state.holding
     ):
-        _fail("HOLD-1", "counts differ from live hold records", state)
+        _raise_violation("HOLD-1", "counts differ from live hold records", state)
 
 
-def answers_add_up(state: DirectoryState, config: DirectoryConfig) -> None:
+def check_stored_responses(state: DirectoryState, config: DirectoryConfig) -> None:
     """ONCE-1: each session stores exactly the responses from `low` to its last applied command.
 
     No stored response is a refusal that tells the client to retry the same sequence number.
     """
     for session, (applied, low) in state.progress.items():
         if session not in state.sessions:
-            _fail("ONCE-1", f"progress of a session {session} that has ended", state)
+            _raise_violation("ONCE-1", f"progress of a session {session} that has ended", state)
         if any((session, number) not in state.answers for number in range(low, applied + 1)):
-            _fail(
+            _raise_violation(
                 "ONCE-1",
                 f"session {session} lacks a stored response between {low} and {applied}",
                 state,
@@ -245,115 +272,152 @@ def answers_add_up(state: DirectoryState, config: DirectoryConfig) -> None:
     if len(state.answers) != sum(
         applied + 1 - low for applied, low in state.progress.values() if applied
     ):
-        _fail("ONCE-1", "a stored response is outside its session's window", state)
-    for (asker, number), answered in state.answers.items():
+        _raise_violation("ONCE-1", "a stored response is outside its session's window", state)
+    for (session_id, number), answered in state.answers.items():
         if isinstance(answered.answer, Refused) and answered.answer.refusal.reason in DOOR:
             reason = answered.answer.refusal.reason
-            _fail(
+            _raise_violation(
                 "ONCE-1",
-                f"number {number} of session {asker} was consumed by {reason}: its caller would "
-                "retry forever",
+                f"number {number} of session {session_id} was consumed by {reason}: its caller "
+                "would retry forever",
                 state,
             )
 
 
-def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
+def check_indexes(state: DirectoryState, config: DirectoryConfig) -> None:
     """DUR-1: the indexes equal those that a restart would rebuild from the metadata store.
 
     Soft state refers only to recorded copies, groups and nodes. Otherwise it would grow without
     bound.
     """
-    at: dict[Any, dict[Any, Any]] = {}
+    copies_at: dict[Any, dict[Any, Any]] = {}
     group_of = {}
     unsettled, routes = {}, {}
     for group_id, copies in state.copies.items():
-        g = state.groups[group_id]
+        group = state.groups[group_id]
         for copy in copies:
-            at.setdefault(copy.node, {})[copy.id] = group_id
+            copies_at.setdefault(copy.node, {})[copy.id] = group_id
             group_of[copy.id] = group_id
-        left = left_to_do(state, g, copies)
-        if left is not None:
-            unsettled[group_id] = left
-        elif len(copies) == 1 and _may_be_pinned(g, copies[0]):
-            routes[group_id] = route(state, g, copies[0])
-    linked = [g for g in state.groups.values() if g.spec.parent is not None and counts(g)]
-    freeing = [
-        (c.node, c.slots) for copies in state.copies.values() for c in copies if c.role is FREEING
+        pending = compute_pending_work(state, group, copies)
+        if pending is not None:
+            unsettled[group_id] = pending
+        elif len(copies) == 1 and _can_pin_only_copy(group, copies[0]):
+            routes[group_id] = make_route(state, group, copies[0])
+    with_parent = [
+        group
+        for group in state.groups.values()
+        if group.spec.parent is not None and is_live_group(group)
     ]
-    requests = {(g.spec.request, g.id) for g in state.groups.values() if g.spec.request}
-    blocks = {(block, g.id) for g in state.groups.values() for block in g.spec.block_ids}
+    freeing = [
+        (other.node, other.slots)
+        for copies in state.copies.values()
+        for other in copies
+        if other.role is FREEING
+    ]
+    requests = {
+        (group.spec.request, group.id) for group in state.groups.values() if group.spec.request
+    }
+    blocks = {
+        (block, group.id) for group in state.groups.values() for block in group.spec.block_ids
+    }
     charged = state.charged
     if state.last_now is not None and state.recounting is None:
-        limited = [
-            g for g in state.groups.values() if quota_of(config, g.spec.key.tenant, state.tenants)
+        with_quota = [
+            group
+            for group in state.groups.values()
+            if quota_of(config, group.spec.key.tenant, state.tenants)
         ]
         charged = {
-            g.id: (count * g.spec.slots, count)
-            for g in limited
-            if (count := copies_counted(state, g))
+            group.id: (count * group.spec.slots, count)
+            for group in with_quota
+            if (count := count_charged_copies(state, group))
         }
     pairs = {
         "group_of": (group_of, state.group_of),
-        "copies_at": (at, state.copies_at),
-        "children": (Counter([g.spec.parent for g in linked]), state.children),
+        "copies_at": (copies_at, state.copies_at),
+        "children": (Counter([group.spec.parent for group in with_parent]), state.children),
         "offloaded": (
-            Counter([g.spec.parent for g in linked if is_offloaded(g, state.copies[g.id])]),
+            Counter(
+                [
+                    group.spec.parent
+                    for group in with_parent
+                    if is_offloaded(group, state.copies[group.id])
+                ]
+            ),
             state.offloaded,
         ),
-        "freeing": (_sums(freeing), state.freeing),
+        "freeing": (_sum_by_key(freeing), state.freeing),
         "claimed": (
-            _sums([claim for waiting in state.deferred.values() for claim in waiting.claims]),
+            _sum_by_key(
+                [claim for deferral in state.deferred.values() for claim in deferral.claims]
+            ),
             state.claimed,
         ),
         "sorted_groups": (
             sorted(state.groups),
-            [group for part in state.in_order for group in part],
+            [sorted_id for sublist in state.sorted_groups for sorted_id in sublist],
         ),
         "sorted_copies": (
-            {place: sorted(there) for place, there in at.items()},
-            {place: list(chain.from_iterable(parts)) for place, parts in state.listed.items()},
+            {location: sorted(copy_ids) for location, copy_ids in copies_at.items()},
+            {
+                location: list(chain.from_iterable(sublists))
+                for location, sublists in state.sorted_copies.items()
+            },
         ),
         "unsettled": (unsettled, state.unsettled),
         "routes": (routes, {**routes, **state.routes}),
         "timed": (
-            {(due, copy) for left in unsettled.values() for due, copy in left.due},
-            _pairs(state.timed),
+            {(due, copy) for pending in unsettled.values() for due, copy in pending.due},
+            _flatten_to_pairs(state.timed),
         ),
         "writes": (
-            {(left.writer, g) for g, left in unsettled.items() if left.writer},
-            _pairs(state.writes),
+            {(pending.writer, group) for group, pending in unsettled.items() if pending.writer},
+            _flatten_to_pairs(state.writes),
         ),
         "moves": (
-            {(left.source, g) for g, left in unsettled.items() if left.source},
-            _pairs(state.moves),
+            {(pending.source, group) for group, pending in unsettled.items() if pending.source},
+            _flatten_to_pairs(state.moves),
         ),
         "unfreed": (
-            {one for left in unsettled.values() for one in left.unfreed},
-            _pairs(state.unfreed),
+            {entry for pending in unsettled.values() for entry in pending.unfreed},
+            _flatten_to_pairs(state.unfreed),
         ),
-        "ending": ({g for g, left in unsettled.items() if left.ends}, set(state.ending)),
+        "ending": (
+            {group for group, pending in unsettled.items() if pending.is_removable},
+            set(state.ending),
+        ),
         "coming": (
-            Counter([place for left in unsettled.values() for place in left.coming]),
+            Counter([location for pending in unsettled.values() for location in pending.incoming]),
             state.coming,
         ),
         "leaving": (
-            _sums([one for left in unsettled.values() for one in left.leaving]),
+            _sum_by_key([entry for pending in unsettled.values() for entry in pending.leaving]),
             state.leaving,
         ),
         "tenant_slots": (
-            _sums([(state.groups[g].spec.key.tenant, slots) for g, (slots, _) in charged.items()]),
-            state.taken,
+            _sum_by_key(
+                [
+                    (state.groups[group].spec.key.tenant, slots)
+                    for group, (slots, _) in charged.items()
+                ]
+            ),
+            state.tenant_slots,
         ),
         "tenant_records": (
-            _sums([(state.groups[g].spec.key.tenant, count) for g, (_, count) in charged.items()]),
-            state.records,
+            _sum_by_key(
+                [
+                    (state.groups[group].spec.key.tenant, count)
+                    for group, (_, count) in charged.items()
+                ]
+            ),
+            state.tenant_records,
         ),
-        "by_request": (requests, _pairs(state.by_request)),
-        "by_block": (blocks, _pairs(state.by_block)),
+        "by_request": (requests, _flatten_to_pairs(state.by_request)),
+        "by_block": (blocks, _flatten_to_pairs(state.by_block)),
     }
-    for name, (wanted, kept) in pairs.items():
-        if wanted != kept:
-            _fail("DUR-1", f"index {name} differs from the records", state)
+    for name, (expected, actual) in pairs.items():
+        if expected != actual:
+            _raise_violation("DUR-1", f"index {name} differs from the records", state)
     soft: tuple[tuple[str, Collection[Any], Collection[Any]], ...] = (
         ("ordered", state.ordered, group_of),
         ("hints", state.hints, group_of),
@@ -362,14 +426,14 @@ def indexes_agree(state: DirectoryState, config: DirectoryConfig) -> None:
         ("links", state.links, state.nodes),
         ("numbers", state.numbers, state.nodes),
     )
-    for name, remembered, known in soft:
-        if any(key not in known for key in remembered):
-            _fail("DUR-1", f"{name} has an entry without a record", state)
+    for name, entries, recorded in soft:
+        if any(key not in recorded for key in entries):
+            _raise_violation("DUR-1", f"{name} has an entry without a record", state)
     if state.last_now is not None:
-        _order_agrees(state, config)
+        _check_eviction_order(state, config)
 
 
-def _order_agrees(state: DirectoryState, config: DirectoryConfig) -> None:
+def _check_eviction_order(state: DirectoryState, config: DirectoryConfig) -> None:
     """DUR-1: the eviction order matches the records, holds and access statistics.
 
     A tenant without a quota is exempt, because its own index starts only with its first group that
@@ -378,81 +442,94 @@ def _order_agrees(state: DirectoryState, config: DirectoryConfig) -> None:
     entries: dict[Any, list[Any]] = {}
     for scope, rank in chain.from_iterable(state.ranks.values()):
         entries.setdefault(scope, []).append(rank)
-    kept = {
+    actual = {
         scope: (list(chain.from_iterable(parts)), state.evictable[scope])
-        for scope, parts in state.order.items()
+        for scope, parts in state.eviction_order.items()
     }
-    if kept != {
+    if actual != {
         scope: (sorted(ranks), sum([rank[-2] for rank in ranks]))
         for scope, ranks in entries.items()
     }:
-        _fail("DUR-1", "index order differs from the ranks", state)
-    for g in [g for g in state.groups.values() if g.id not in state.unranked]:
-        for scope, _ in set(ranks_of(state, config, g)).symmetric_difference(
-            state.ranks.get(g.id, ())
+        _raise_violation("DUR-1", "index order differs from the ranks", state)
+    for group in [group for group in state.groups.values() if group.id not in state.unranked]:
+        for scope, _ in set(compute_ranks(state, config, group)).symmetric_difference(
+            state.ranks.get(group.id, ())
         ):
             if (
                 isinstance(scope, str)
                 or not scope
                 or (state.recounting is None and quota_of(config, scope[1], state.tenants))
             ):
-                _fail("DUR-1", "index ranks differs from the records", state, g.id)
+                _raise_violation("DUR-1", "index ranks differs from the records", state, group.id)
 
 
-def _may_be_pinned(g: Group, c: Copy) -> bool:
+def _can_pin_only_copy(group: Group, copy: Copy) -> bool:
     """Return whether the transition table allows a pin on the only copy of a group."""
-    row, known = find(g, On.PIN, c), Known(0, readable=int(is_readable(c)))
-    return row is not None and all(check.says(g, c, known) for check in row.checks)
+    transition, facts = (
+        find_transition(group, On.PIN, copy),
+        Facts(0, readable=int(is_readable(copy))),
+    )
+    return transition is not None and all(
+        check.predicate(group, copy, facts) for check in transition.checks
+    )
 
 
-def _pairs(table: Mapping[Any, Collection[Any]]) -> set[tuple[Any, Any]]:
+def _flatten_to_pairs(table: Mapping[Any, Collection[Any]]) -> set[tuple[Any, Any]]:
     return {(key, item) for key, items in table.items() for item in items}
 
 
-def _sums(slots: Collection[tuple[str, int]]) -> Counter[str]:
+def _sum_by_key(amounts: Collection[tuple[str, int]]) -> Counter[str]:
     total: Counter[str] = Counter()
-    for place, more in slots:
-        total[place] += more
+    for key, amount in amounts:
+        total[key] += amount
     return total
 
 
-def leases_end_as_fixed(state: DirectoryState, config: DirectoryConfig) -> None:
+def check_lease_tracking(state: DirectoryState, config: DirectoryConfig) -> None:
     """DUR-1: each session and live node has a tracked lease, which matches any persisted expiry."""
-    living = {name for name, node in state.nodes.items() if node.alive}
-    _leases_of("session", set(state.sessions), state.session_due, state.session_leases, state)
-    _leases_of("node", living, state.node_due, state.node_leases, state)
+    live_nodes = {name for name, node in state.nodes.items() if node.alive}
+    _check_lease_table(
+        "session", set(state.sessions), state.session_due, state.session_leases, state
+    )
+    _check_lease_table("node", live_nodes, state.node_due, state.node_leases, state)
 
 
-def _leases_of(
+def _check_lease_table(
     kind: str,
     holders: set[Any],
-    counted: dict[Any, int],
-    fixed: dict[Any, Lease],
+    tracked: dict[Any, int],
+    persisted: dict[Any, Lease],
     state: DirectoryState,
 ) -> None:
-    if not fixed.keys() <= holders:
-        _fail("DUR-1", f"a lease is persisted for an unknown {kind}", state)
+    if not persisted.keys() <= holders:
+        _raise_violation("DUR-1", f"a lease is persisted for an unknown {kind}", state)
     if state.last_now is None:
         return  # leases are not tracked until the directory has started
-    if holders != counted.keys():
-        _fail("DUR-1", f"the tracked {kind} leases differ from the records", state)
-    for key, lease in fixed.items():
-        if counted[key] != lease.due:
-            _fail(
+    if holders != tracked.keys():
+        _raise_violation("DUR-1", f"the tracked {kind} leases differ from the records", state)
+    for key, lease in persisted.items():
+        if tracked[key] != lease.due:
+            _raise_violation(
                 "DUR-1",
-                f"{kind} {key}: persisted lease expiry {lease.due}, tracked expiry {counted[key]}",
+                f"{kind} {key}: persisted lease expiry {lease.due}, tracked expiry {tracked[key]}",
                 state,
             )
 
 
-WHOLE: Final = (space_adds_up, holds_add_up, answers_add_up, indexes_agree, leases_end_as_fixed)
+GLOBAL_CHECKS: Final = (
+    check_space_accounting,
+    check_hold_counts,
+    check_stored_responses,
+    check_indexes,
+    check_lease_tracking,
+)
 
 
 def check_all(state: DirectoryState, config: DirectoryConfig) -> None:
     """Check the invariants of every record, then those of the whole directory."""
     for group_id in state.groups:
         check_group(state, group_id)
-    for check in WHOLE:
+    for check in GLOBAL_CHECKS:
         check(state, config)
 
 
@@ -463,93 +540,102 @@ def check_progress(before: DirectoryState, after: DirectoryState) -> None:
     """
     for name in ("term", "revision", "clock_ms"):
         if getattr(after.meta, name) < getattr(before.meta, name):
-            _fail("EPOCH-1", f"{name} decreased", after)
-    for name, registered in before.nodes.items():
-        known = after.nodes.get(name)
-        if known is None and (registered.alive or name in before.copies_at):
-            _fail("EPOCH-1", f"{name} was forgotten while alive or holding copies", after)
-        if known is not None and known.incarnation < registered.incarnation:
-            _fail("EPOCH-1", f"incarnation of {name} decreased", after)
-    _leases_stay_fixed(before.session_leases, after.session_leases, after)
-    _leases_stay_fixed(before.node_leases, after.node_leases, after)
+            _raise_violation("EPOCH-1", f"{name} decreased", after)
+    for name, earlier_node in before.nodes.items():
+        later_node = after.nodes.get(name)
+        if later_node is None and (earlier_node.alive or name in before.copies_at):
+            _raise_violation(
+                "EPOCH-1", f"{name} was forgotten while alive or holding copies", after
+            )
+        if later_node is not None and later_node.incarnation < earlier_node.incarnation:
+            _raise_violation("EPOCH-1", f"incarnation of {name} decreased", after)
+    _check_expiries_unchanged(before.session_leases, after.session_leases, after)
+    _check_expiries_unchanged(before.node_leases, after.node_leases, after)
     for group_id, group in before.groups.items():
         later = after.groups.get(group_id)
         if later is None or later.created != group.created:
             continue
         if later.epoch < group.epoch or later.version < group.version:
-            _fail("EPOCH-1", "epoch or version decreased", after, group_id)
+            _raise_violation("EPOCH-1", "epoch or version decreased", after, group_id)
         if (
             group.leaving
             and not later.leaving
             and later.state not in (State.EVICTING, State.EVICTED)
         ):
-            _fail("HOLD-1", "a deferred eviction was dropped", after, group_id)
+            _raise_violation("HOLD-1", "a deferred eviction was dropped", after, group_id)
         if later.epoch == group.epoch and (
-            later.state is not group.state or _owner(before, group_id) != _owner(after, group_id)
+            later.state is not group.state
+            or _authority_id_of(before, group_id) != _authority_id_of(after, group_id)
         ):
-            _fail("OWN-1", f"owner or state changed within epoch {group.epoch}", after, group_id)
+            _raise_violation(
+                "OWN-1", f"owner or state changed within epoch {group.epoch}", after, group_id
+            )
         if group.state in READABLE:
-            _heirs_are_kept(before, after, group, later)
+            _check_intact_copies_kept(before, after, group, later)
     for copy_id, group_id in after.group_of.items():
-        was = copy_in(before.copies.get(group_id, NO_COPIES), copy_id)
-        now = copy_in(after.copies[group_id], copy_id)
+        earlier_copy = find_copy(before.copies.get(group_id, NO_COPIES), copy_id)
+        later_copy = find_copy(after.copies[group_id], copy_id)
         if (
-            was is None
+            earlier_copy is None
             and copy_id.revision <= before.meta.revision
-            and not _is_missed(before, copy_id, now)
+            and not _can_be_adopted(before, copy_id, later_copy)
         ):
-            _fail("COPY-3", f"{copy_id} reappeared after its removal", after, group_id)
+            _raise_violation("COPY-3", f"{copy_id} reappeared after its removal", after, group_id)
         if (
-            was is not None
-            and was.role is Role.FREEING
-            and now is not None
-            and now.role is not Role.FREEING
+            earlier_copy is not None
+            and earlier_copy.role is Role.FREEING
+            and later_copy is not None
+            and later_copy.role is not Role.FREEING
         ):
-            _fail("COPY-3", f"{copy_id} is live again after FREEING", after, group_id)
+            _raise_violation("COPY-3", f"{copy_id} is live again after FREEING", after, group_id)
 
 
-def _is_missed(state: DirectoryState, copy_id: CopyId, copy: Copy | None) -> bool:
+def _can_be_adopted(state: DirectoryState, copy_id: CopyId, copy: Copy | None) -> bool:
     """Return whether a copy from before a restore may reappear in the records.
 
     The copy may return once, until its node or store has reported all of its contents.
     """
-    last = state.restored.get(OWN)
+    restore = state.restored.get(SELF_KEY)
     return (
         copy is not None
-        and last is not None
-        and copy_id.revision <= last.revision
-        and state.restored.get(copy.node) != last
+        and restore is not None
+        and copy_id.revision <= restore.revision
+        and state.restored.get(copy.node) != restore
     )
 
 
-def _leases_stay_fixed(was: dict[Any, Lease], now: dict[Any, Lease], state: DirectoryState) -> None:
+def _check_expiries_unchanged(
+    before: dict[Any, Lease], after: dict[Any, Lease], state: DirectoryState
+) -> None:
     """DUR-1: a restart never changes a lease expiry that an earlier start persisted."""
-    for key, lease in was.items():
-        if now.get(key, lease) != lease:
-            _fail(
+    for key, lease in before.items():
+        if after.get(key, lease) != lease:
+            _raise_violation(
                 "DUR-1",
-                f"the persisted lease of {key} changed from {lease.due} to {now[key].due}",
+                f"the persisted lease of {key} changed from {lease.due} to {after[key].due}",
                 state,
             )
 
 
-def _heirs_are_kept(
+def _check_intact_copies_kept(
     before: DirectoryState, after: DirectoryState, group: Group, later: Group
 ) -> None:
     """MOVE-1, MOVE-2: a group is never reported LOST while it has an intact copy.
 
     No intact copy is freed while the group has no readable copy.
     """
-    was = {copy.id: copy for copy in before.copies[group.id] if can_be_heir(group, copy)}
+    intact = {copy.id: copy for copy in before.copies[group.id] if can_be_promoted(group, copy)}
     copies = after.copies[group.id]
     if later.state in (State.EVICTING, State.EVICTED) and later.reason is Reason.LOST:
-        if any(copy.id in was and can_be_heir(later, copy) for copy in copies):
-            _fail("MOVE-1", "a loss is reported while an intact copy exists", after, group.id)
+        if any(copy.id in intact and can_be_promoted(later, copy) for copy in copies):
+            _raise_violation(
+                "MOVE-1", "a loss is reported while an intact copy exists", after, group.id
+            )
     elif later.state in READABLE and not any(map(is_readable, (*before.copies[group.id], *copies))):
-        if any(copy.id in was and copy.role is Role.FREEING for copy in copies):
-            _fail("MOVE-2", "the last intact copy is freed", after, group.id)
+        if any(copy.id in intact and copy.role is Role.FREEING for copy in copies):
+            _raise_violation("MOVE-2", "the last intact copy is freed", after, group.id)
 
 
-def _owner(state: DirectoryState, group_id: GroupId) -> Any:
+def _authority_id_of(state: DirectoryState, group_id: GroupId) -> Any:
     authority = authority_of(state.copies.get(group_id, NO_COPIES))
     return authority.id if authority is not None else None

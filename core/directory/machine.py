@@ -20,7 +20,7 @@ from pinfold.core import commands, effects, reports
 from pinfold.core.answers import Answered, BatchAnswer, CommandCancelled, ItemAnswer, Refused
 from pinfold.core.commands import Batch, Body, Command
 from pinfold.core.directory import invariants, timers
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import (
     admission,
     creation,
@@ -35,7 +35,14 @@ from pinfold.core.directory.handlers import (
 from pinfold.core.directory.policy import balancing, ranking, redundancy, tenants, usage
 from pinfold.core.directory.records import holds, indexes, leases, migration, quotas
 from pinfold.core.directory.recovery import reconcile, restoration, rollback
-from pinfold.core.directory.state import OWN, DirectoryConfig, DirectoryState, Link, Mark, Meta
+from pinfold.core.directory.state import (
+    SELF_KEY,
+    DirectoryConfig,
+    DirectoryState,
+    Mark,
+    Meta,
+    NodeLink,
+)
 from pinfold.core.effects import NOTHING, Ready, Reply
 from pinfold.core.errors import Refusal, WorldError
 from pinfold.core.events import DirectoryEvent, ForTenant, Tick
@@ -83,47 +90,47 @@ class Directory:
             state.copies_at,
             state.used,
         )
-        restless = []
-        found: dict[NodeName, list[CopyId]] = {}
+        unsettled = []
+        copy_ids_at: dict[NodeName, list[CopyId]] = {}
         for group_id, record in tables.get(effects.GROUPS, {}).items():
             group = groups[group_id] = record.group
-            there = copies[group_id] = record.copies
+            group_copies = copies[group_id] = record.copies
             spec = group.spec
             group.id = spec.group = group_id  # share one ID object to save memory
             if spec.request or spec.block_ids:
-                indexes.index(state, group)
+                indexes.index_group(state, group)
             if spec.parent is not None or spec.priority:
-                indexes.count_group(state, group, there, 1)
+                indexes.update_group_counts(state, group, group_copies, 1)
             if record.used:
                 state.last_used[group_id] = record.used
-            for copy in there:
+            for copy in group_copies:
                 copy_id, node = copy.id, copy.node
                 group_of[copy_id] = group_id
-                found.setdefault(node, []).append(copy_id)
+                copy_ids_at.setdefault(node, []).append(copy_id)
                 used[node] = used.get(node, 0) + copy.slots
-            if not indexes.is_at_rest(group, there):
-                restless.append(group_id)
+            if not indexes.is_settled(group, group_copies):
+                unsettled.append(group_id)
         for session in tables.get(effects.SESSIONS, {}).values():
-            sessions.enter(state, session, 0, 1)
-        for (number, sequence), answered in sorted(tables.get(effects.ANSWERS, {}).items()):
-            state.answers[(number, sequence)] = answered
-            if number not in state.progress:
+            sessions.index_session(state, session, 0, 1)
+        for (session_id, sequence), answered in sorted(tables.get(effects.ANSWERS, {}).items()):
+            state.answers[(session_id, sequence)] = answered
+            if session_id not in state.progress:
                 raise WorldError(
-                    f"the store is damaged: it has a response for unknown session {number}"
+                    f"the store is damaged: it has a response for unknown session {session_id}"
                 )
-            applied, low = state.progress[number]
-            state.progress[number] = (max(applied, sequence), low if applied else sequence)
+            applied, low = state.progress[session_id]
+            state.progress[session_id] = (max(applied, sequence), low if applied else sequence)
         for hold in tables.get(effects.HOLDS, {}).values():
-            holds.enter(state, hold)
-        state.in_order = indexes.in_parts(sorted(groups))
-        for place, here in found.items():
-            oldest_first = indexes.sorted_copies(here)
-            state.listed[place] = indexes.in_parts(oldest_first)
-            copies_at[place] = {copy_id: group_of[copy_id] for copy_id in oldest_first}
-        for group_id in restless:
-            indexes.settle(state, group_id)
+            holds.index_hold(state, hold)
+        state.sorted_groups = indexes.split_into_sublists(sorted(groups))
+        for location, copy_ids in copy_ids_at.items():
+            oldest_first = indexes.sort_copy_ids(copy_ids)
+            state.sorted_copies[location] = indexes.split_into_sublists(oldest_first)
+            copies_at[location] = {copy_id: group_of[copy_id] for copy_id in oldest_first}
+        for group_id in unsettled:
+            indexes.index_pending_work(state, group_id)
             for copy in [copy for copy in copies[group_id] if copy.role is FREEING]:
-                indexes.add(state.freeing, copy.node, copy.slots)
+                indexes.add_count(state.freeing, copy.node, copy.slots)
         state.nodes.update(tables.get(effects.NODES, {}))
         state.session_leases.update(tables.get(effects.SESSION_LEASES, {}))
         state.node_leases.update(tables.get(effects.NODE_LEASES, {}))
@@ -149,10 +156,10 @@ class Directory:
             meta.store_id, meta.shard, meta.shards, term, meta.revision, meta.clock_ms
         )
         state.last_now = now
-        fixed = leases.fix(state, self.config)
+        writes = leases.persist_lease_expiries(state, self.config)
         for node in state.nodes.values():
             if node.alive:
-                state.links[node.name] = Link()
+                state.links[node.name] = NodeLink()
         capacities = {node.name: node.capacity for node in state.nodes.values()}
         capacities.update({store.name: store.capacity for store in self.config.stores})
         state.shrunk = {
@@ -160,19 +167,19 @@ class Directory:
             for name, capacity in capacities.items()
             if state.used.get(name, 0) > capacity
         }
-        quotas.count_all(state, self.config)
-        usage.recover(state)
-        balancing.recover(state)
-        ranking.rebuild(state, self.config)
-        state.lapsing = membership.still_lapsing(state)
-        state.released = holds.still_released(state)
-        state.passes = purging.still_going(state)
+        quotas.recount_all_tenants(state, self.config)
+        usage.rebuild_access_stats(state)
+        balancing.rebuild_hot_groups(state)
+        ranking.rebuild_ranks(state, self.config)
+        state.expiring_nodes = membership.find_expiring_nodes(state)
+        state.orphaned_owners = holds.find_orphaned_owners(state)
+        state.purge_passes = purging.restart_purge_passes(state)
         state.alarm_at = meta.clock_ms
-        if cluster and OWN not in state.marks:
-            state.marks[OWN] = Mark(cluster)
-            fixed.append((effects.MARKS, OWN, state.marks[OWN]))
-        fixed += rollback.skip_to(state, floor)
-        return Ready((*fixed, (effects.META, effects.META, state.meta)), alarm=now)
+        if cluster and SELF_KEY not in state.marks:
+            state.marks[SELF_KEY] = Mark(cluster)
+            writes.append((effects.MARKS, SELF_KEY, state.marks[SELF_KEY]))
+        writes += rollback.skip_to_revision(state, floor)
+        return Ready((*writes, (effects.META, effects.META, state.meta)), alarm=now)
 
     def restore(self, now: int, beyond: int, *, cluster: str = "", adopt: bool = True) -> Ready:
         """Like `start`, for a store restored from a backup or a blank one.
@@ -181,22 +188,22 @@ class Directory:
         far (`restoration.beyond`). With `adopt`, unrecorded data on nodes and shared stores is
         recovered; otherwise it is freed.
         """
-        cleared = rollback.clear(self.state)
+        cleared = rollback.clear_skipped_ranges(self.state)
         started = self.start(now, beyond, cluster)
         meta = self.state.meta
-        turn = Turn(self.state, self.config, meta.clock_ms, revision=beyond)
-        (restoration.await_all if adopt else restoration.await_nobody)(turn)
-        restoration.forget(turn)
-        restoration.renew_epochs(turn)
+        ctx = StepContext(self.state, self.config, meta.clock_ms, revision=beyond)
+        (restoration.enable_adoption if adopt else restoration.disable_adoption)(ctx)
+        restoration.fence_sessions_and_nodes(ctx)
+        restoration.renew_epochs(ctx)
         self.state.meta = Meta(
-            meta.store_id, meta.shard, meta.shards, meta.term, turn.revision, meta.clock_ms
+            meta.store_id, meta.shard, meta.shards, meta.term, ctx.revision, meta.clock_ms
         )
         invariants.check_all(self.state, self.config)
         return Ready(
             (
                 *cleared,
                 *started.persist,
-                *turn.persist,
+                *ctx.persist,
                 (effects.META, effects.META, self.state.meta),
             ),
             alarm=now,
@@ -211,44 +218,46 @@ class Directory:
         state = self.state
         if state.halted:
             return NOTHING
-        handler = _HANDLERS.get(type(event))
+        handler = _EVENT_HANDLERS.get(type(event))
         if handler is None:
             raise TypeError(f"a directory cannot handle {type(event).__name__}")
         meta = state.meta
-        last = state.last_now
+        previous_now = state.last_now
         elapsed = 0
-        if last is None or now > last:
-            elapsed = 0 if last is None else min(now - last, self.config.max_step_ms)
+        if previous_now is None or now > previous_now:
+            elapsed = (
+                0 if previous_now is None else min(now - previous_now, self.config.max_step_ms)
+            )
             state.last_now = now
         clock = meta.clock_ms + elapsed
-        turn = Turn(state, self.config, clock, revision=meta.revision)
-        handler(turn, event)
-        if state.deferred and type(event) in _MAY_RESUME:
-            _resume(turn)
+        ctx = StepContext(state, self.config, clock, revision=meta.revision)
+        handler(ctx, event)
+        if state.deferred and type(event) in _RESUMING_EVENTS:
+            _resume_deferred(ctx)
         if len(state.unranked) > ranking.UNRANKED_BATCHES * self.config.housekeeping_items:
-            ranking.refresh(turn)
-        if state.awaited:
-            queries.look(turn)
+            ranking.refresh_ranks(ctx)
+        if state.waiters_on:
+            queries.notify_waiters(ctx)
         if type(event) is Tick:
-            state.alarm_at = timers.next_due(turn)
-        if turn.touched:
-            state.in_vain.clear()
-        commits = bool(turn.persist) or (type(event) is Tick and leases.must_save(turn))
-        if commits or elapsed or turn.revision != meta.revision:
+            state.alarm_at = timers.next_tick_time(ctx)
+        if ctx.touched:
+            state.futile_visits.clear()
+        commits = bool(ctx.persist) or (type(event) is Tick and leases.needs_clock_save(ctx))
+        if commits or elapsed or ctx.revision != meta.revision:
             state.meta = Meta(
-                meta.store_id, meta.shard, meta.shards, meta.term, turn.revision, clock
+                meta.store_id, meta.shard, meta.shards, meta.term, ctx.revision, clock
             )
             if commits:
-                turn.persist.append((effects.META, effects.META, state.meta))
+                ctx.persist.append((effects.META, effects.META, state.meta))
                 state.saved_ms = clock
         if self.config.checks:
-            self._check(turn)
-        ahead = state.alarm_at - clock
-        alarm = now + min(ahead, self.config.max_step_ms) if ahead > 0 else now
-        return Ready(tuple(turn.persist), tuple(turn.send), (), tuple(turn.reply), alarm)
+            self._check_invariants(ctx)
+        delay_ms = state.alarm_at - clock
+        alarm = now + min(delay_ms, self.config.max_step_ms) if delay_ms > 0 else now
+        return Ready(tuple(ctx.persist), tuple(ctx.send), (), tuple(ctx.reply), alarm)
 
-    def _check(self, turn: Turn) -> None:
-        for group_id in turn.touched:
+    def _check_invariants(self, ctx: StepContext) -> None:
+        for group_id in ctx.touched:
             invariants.check_group(self.state, group_id)
         self._steps += 1
         every = self.config.check_all_every
@@ -256,162 +265,172 @@ class Directory:
             invariants.check_all(self.state, self.config)
 
 
-_MAY_RESUME: Final = (Tick, reports.Report, reports.Heartbeat)
+_RESUMING_EVENTS: Final = (Tick, reports.Report, reports.Heartbeat)
 
 
-def _resume(turn: Turn) -> None:
+def _resume_deferred(ctx: StepContext) -> None:
     """Apply the deferred commands whose wait is over, and those queued behind them."""
-    for waiting in admission.resumable(turn):
-        turn.tenant = waiting.tenant
-        for command in waiting.commands:
-            _command(turn, command, may_wait=command is not waiting.commands[0])
-    turn.tenant = ""
+    for deferral in admission.pop_resumable_commands(ctx):
+        ctx.tenant = deferral.tenant
+        for command in deferral.commands:
+            _on_command(ctx, command, may_wait=command is not deferral.commands[0])
+    ctx.tenant = ""
 
 
-def _command(turn: Turn, command: Command, *, may_wait: bool = True) -> None:
+def _on_command(ctx: StepContext, command: Command, *, may_wait: bool = True) -> None:
     """Apply a command exactly once and in sequence order (see `sessions.py`).
 
     The response is stored in the same commit as the command's effect (ONCE-1).
     """
-    meta = turn.state.meta
-    admitted = sessions.admit(turn, command)
+    meta = ctx.state.meta
+    admitted = sessions.check_sequence(ctx, command)
     is_next = admitted is None or (isinstance(admitted, Refusal) and admitted.reason == "Early")
-    if is_next and command.session in turn.state.deferred:
-        admission.enqueue(turn, command)
+    if is_next and command.session in ctx.state.deferred:
+        admission.enqueue_behind_deferred(ctx, command)
         return
     if admitted is not None:
         if isinstance(admitted, Refusal):
             if admitted.check == "acknowledged":
                 return
-            turn.count(f"refused_{admitted.reason}")
+            ctx.increment_counter(f"refused_{admitted.reason}")
             admitted = Answered(
                 meta.shard,
                 meta.term,
                 command.session,
                 command.sequence,
-                Refused(admitted, turn.revision),
+                Refused(admitted, ctx.revision),
             )
-        turn.reply.append(Reply(command.client, admitted))
+        ctx.reply.append(Reply(command.client, admitted))
         return
-    placed = admission.admit(turn, command) if may_wait else command
+    placed = admission.place_or_defer_puts(ctx, command) if may_wait else command
     if placed is None:
         return
     body = placed.body
-    first = HoldId(command.session, command.sequence, 0)
-    answer: ItemAnswer | BatchAnswer
+    first_hold = HoldId(command.session, command.sequence, 0)
+    response: ItemAnswer | BatchAnswer
     if type(body) is Batch:
-        answer = apply_batch(turn, command.session, first, body)
+        response = apply_batch(ctx, command.session, first_hold, body)
     else:
-        answer = apply(turn, command.session, first, body)  # type: ignore[arg-type]
-    answered = Answered(meta.shard, meta.term, command.session, command.sequence, answer)
-    sessions.record(turn, command, answered)
-    turn.reply.append(Reply(command.client, answered))
+        response = apply_command(ctx, command.session, first_hold, body)  # type: ignore[arg-type]
+    answered = Answered(meta.shard, meta.term, command.session, command.sequence, response)
+    sessions.store_response(ctx, command, answered)
+    ctx.reply.append(Reply(command.client, answered))
 
 
-def apply(turn: Turn, session: SessionId, hold: HoldId, body: Body) -> ItemAnswer:
+def apply_command(ctx: StepContext, session: SessionId, hold: HoldId, body: Body) -> ItemAnswer:
     """Apply one command body and return its response. A refusal changes nothing."""
-    answer = validation.too_long(turn.config, body) or _BODIES[type(body)](
-        turn, session, hold, body
+    response = validation.check_text_lengths(ctx.config, body) or _COMMAND_HANDLERS[type(body)](
+        ctx, session, hold, body
     )
-    if isinstance(answer, Refusal):
-        turn.count(f"refused_{answer.reason}")
-        return Refused(answer, turn.revision)
-    return answer
+    if isinstance(response, Refusal):
+        ctx.increment_counter(f"refused_{response.reason}")
+        return Refused(response, ctx.revision)
+    return response
 
 
-_BODIES: Final[dict[type, Callable[[Turn, SessionId, HoldId, Any], ItemAnswer | Refusal]]] = {
-    commands.Create: creation.create,
-    commands.Pin: pinning.pin,
-    commands.PinPrefix: pinning.pin_prefix,
-    commands.Unpin: lambda turn, session, hold, body: holds.release(
-        turn, session, body.hold, HoldKind.PIN, body.parts
+_COMMAND_HANDLERS: Final[
+    dict[type, Callable[[StepContext, SessionId, HoldId, Any], ItemAnswer | Refusal]]
+] = {
+    commands.Create: creation.handle_create,
+    commands.Pin: pinning.handle_pin,
+    commands.PinPrefix: pinning.handle_pin_prefix,
+    commands.Unpin: lambda ctx, session, hold, body: holds.release_hold(
+        ctx, session, body.hold, HoldKind.PIN, body.parts
     ),
-    commands.Ref: pinning.ref,
-    commands.Unref: lambda turn, session, hold, body: holds.release(
-        turn, session, body.hold, HoldKind.REF
+    commands.Ref: pinning.handle_ref,
+    commands.Unref: lambda ctx, session, hold, body: holds.release_hold(
+        ctx, session, body.hold, HoldKind.REF
     ),
-    commands.Move: lambda turn, session, hold, body: migration.move(turn, body),
-    commands.CancelMove: lambda turn, session, hold, body: migration.cancel(turn, body),
-    commands.Replicate: lambda turn, session, hold, body: redundancy.replicate(turn, body),
-    commands.DropReplica: lambda turn, session, hold, body: migration.drop_replica(turn, body),
-    commands.Evict: lambda turn, session, hold, body: migration.evict_group(turn, body),
-    commands.ReleaseRequest: lambda turn, session, hold, body: holds.release_request(
-        turn, session, body.request
+    commands.Move: lambda ctx, session, hold, body: migration.handle_move(ctx, body),
+    commands.CancelMove: lambda ctx, session, hold, body: migration.handle_cancel_move(ctx, body),
+    commands.Replicate: lambda ctx, session, hold, body: redundancy.handle_replicate(ctx, body),
+    commands.DropReplica: lambda ctx, session, hold, body: migration.handle_drop_replica(ctx, body),
+    commands.Evict: lambda ctx, session, hold, body: migration.handle_evict(ctx, body),
+    commands.ReleaseRequest: lambda ctx, session, hold, body: holds.handle_release_request(
+        ctx, session, body.request
     ),
-    commands.Drain: lambda turn, session, hold, body: membership.drain(turn, body),
-    commands.Purge: lambda turn, session, hold, body: purging.purge(turn, body),
-    commands.SetLimits: lambda turn, session, hold, body: tenants.set_limits(turn, body),
-    commands.Cancel: lambda turn, session, hold, body: CommandCancelled(turn.revision),
+    commands.Drain: lambda ctx, session, hold, body: membership.handle_drain(ctx, body),
+    commands.Purge: lambda ctx, session, hold, body: purging.handle_purge(ctx, body),
+    commands.SetLimits: lambda ctx, session, hold, body: tenants.handle_set_limits(ctx, body),
+    commands.Cancel: lambda ctx, session, hold, body: CommandCancelled(ctx.revision),
 }
 
 
 def apply_batch(
-    turn: Turn, session: SessionId, first: HoldId, batch: Batch
+    ctx: StepContext, session: SessionId, first_hold: HoldId, batch: Batch
 ) -> BatchAnswer | Refused:
     """Apply a batch's items in order, under one sequence number and in one commit.
 
     Each item gets its own response. Hold ordinals increase across the whole batch.
     """
-    if len(batch.items) > turn.config.batch_items:
+    if len(batch.items) > ctx.config.batch_items:
         return Refused(
             Refusal(
                 "TooLarge",
-                f"a batch has at most {turn.config.batch_items} items",
+                f"a batch has at most {ctx.config.batch_items} items",
                 check="batch_items",
             ),
-            turn.revision,
+            ctx.revision,
         )
-    answers = []
+    responses = []
     ordinal = 0
     for body in batch.items:
-        answers.append(apply(turn, session, HoldId(first.session, first.sequence, ordinal), body))
+        responses.append(
+            apply_command(
+                ctx, session, HoldId(first_hold.session, first_hold.sequence, ordinal), body
+            )
+        )
         ordinal += len(body.groups) if type(body) is commands.PinPrefix else 1
-    return BatchAnswer(tuple(answers), turn.revision)
+    return BatchAnswer(tuple(responses), ctx.revision)
 
 
-def _query(answer: Callable[[Turn, Any], Any]) -> Callable[[Turn, Any], None]:
+def _make_query_handler(
+    handler: Callable[[StepContext, Any], Any],
+) -> Callable[[StepContext, Any], None]:
     """Wrap a query handler so that it validates the query and sends the response."""
 
-    def handle(turn: Turn, event: Any) -> None:
-        refusal = validation.too_long(turn.config, event)
-        sessions.told(
-            turn,
+    def on_query(ctx: StepContext, event: Any) -> None:
+        refusal = validation.check_text_lengths(ctx.config, event)
+        sessions.send_response(
+            ctx,
             event.client,
             event.token,
-            Refused(refusal, turn.revision) if refusal else answer(turn, event),
+            Refused(refusal, ctx.revision) if refusal else handler(ctx, event),
         )
 
-    return handle
+    return on_query
 
 
-def _for_tenant(turn: Turn, event: ForTenant) -> None:
+def _on_tenant_event(ctx: StepContext, event: ForTenant) -> None:
     """Dispatch an event on behalf of one tenant.
 
     Session names get the prefix `tenant/`, so that two tenants can use the same name. The prefix is
     unambiguous, because a tenant's name has no slash.
     """
-    said = event.event
-    turn.tenant = event.tenant
-    if isinstance(said, commands.OpenSession) and said.name:
-        said = evolve(said, name=f"{event.tenant}/{said.name}")
-    _HANDLERS[type(said)](turn, said)
+    inner = event.event
+    ctx.tenant = event.tenant
+    if isinstance(inner, commands.OpenSession) and inner.name:
+        inner = evolve(inner, name=f"{event.tenant}/{inner.name}")
+    _EVENT_HANDLERS[type(inner)](ctx, inner)
 
 
-_HANDLERS: Final[dict[type, Callable[[Turn, Any], None]]] = {
-    ForTenant: _for_tenant,
-    Tick: lambda turn, event: timers.tick(turn),
-    Command: _command,
-    commands.OpenSession: sessions.open_session,
-    commands.KeepAlive: sessions.keep_alive,
-    commands.CloseSession: sessions.close_session,
-    commands.Locate: _query(queries.locate),
-    commands.Describe: _query(queries.describe),
-    commands.ListGroups: _query(queries.list_groups),
-    commands.Status: _query(queries.status),
-    commands.Explain: _query(lambda turn, event: dry_run.explain(turn, event, apply)),
-    commands.Await: queries.await_,
-    reports.Register: membership.register,
-    reports.Heartbeat: reconcile.heartbeat,
-    reports.Inventory: reconcile.inventory,
-    reports.Report: reconcile.report,
+_EVENT_HANDLERS: Final[dict[type, Callable[[StepContext, Any], None]]] = {
+    ForTenant: _on_tenant_event,
+    Tick: lambda ctx, event: timers.on_tick(ctx),
+    Command: _on_command,
+    commands.OpenSession: sessions.on_open_session,
+    commands.KeepAlive: sessions.on_keep_alive,
+    commands.CloseSession: sessions.on_close_session,
+    commands.Locate: _make_query_handler(queries.handle_locate),
+    commands.Describe: _make_query_handler(queries.handle_describe),
+    commands.ListGroups: _make_query_handler(queries.handle_list_groups),
+    commands.Status: _make_query_handler(queries.handle_status),
+    commands.Explain: _make_query_handler(
+        lambda ctx, event: dry_run.handle_explain(ctx, event, apply_command)
+    ),
+    commands.Await: queries.handle_await,
+    reports.Register: membership.on_register,
+    reports.Heartbeat: reconcile.on_heartbeat,
+    reports.Inventory: reconcile.on_inventory,
+    reports.Report: reconcile.on_report,
 }

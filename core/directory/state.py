@@ -44,7 +44,7 @@ from pinfold.core.ids import (
     Tier,
 )
 from pinfold.core.limits import TenantLimits
-from pinfold.core.plain import added
+from pinfold.core.plain import added_field
 from pinfold.core.reports import InventoryEntry, StoreScanned, Symptom, TierFill
 
 FORMAT: Final = 7
@@ -115,7 +115,7 @@ class GroupRecord:
 
     group: Group
     copies: tuple[Copy, ...]
-    used: int = added(0)
+    used: int = added_field(0)
     """The revision of the group's last persisted use (see `usage.py`), or 0 for none."""
 
 
@@ -185,9 +185,9 @@ class Node:
     draining: bool = False
     group_slots: int = 0
     """Size of the largest group that the node accepts, or 0 for no limit."""
-    copies_max: int = added(0)
-    host: str = added("")
-    retired: bool = added(False)
+    copies_max: int = added_field(0)
+    host: str = added_field("")
+    retired: bool = added_field(False)
     """The node was drained and empty when its lease ended, so no purge waits for it."""
 
 
@@ -211,8 +211,8 @@ class Mark:
     """
 
     cluster: str
-    skipped: tuple[int, ...] = added(())
-    regressed: str = added("")
+    skipped: tuple[int, ...] = added_field(())
+    regressed: str = added_field("")
 
 
 @define
@@ -239,10 +239,10 @@ class Purged:
     model: str
     last: int = 0
     gone: bool = False
-    revision: str = added("")
+    revision: str = added_field("")
 
 
-OWN: Final = NodeName("")
+SELF_KEY: Final = NodeName("")
 
 
 @define
@@ -286,7 +286,7 @@ RECORD_TYPES: Final[dict[str, type]] = {
 """
 
 
-Access = tuple[int, int, int, int, int, int]
+AccessStats = tuple[int, int, int, int, int, int]
 """Access statistics of one group, by position:
 
 - 0, 1: the serial number and the time (ms) of the last use
@@ -294,13 +294,13 @@ Access = tuple[int, int, int, int, int, int]
 - 3, 4: the value (`Candidate.value`), and the bonus within that value
 - 5: the number of chain lookups that named the group
 """
-UNUSED: Final[Access] = (0, 0, 0, 0, 0, 0)
+NEVER_USED: Final[AccessStats] = (0, 0, 0, 0, 0, 0)
 Scope = NodeName | tuple[NodeName, str] | tuple[()]
 Rank = tuple[Any, ...]
 
 
 @define
-class Deferred:
+class DeferredCommands:
     """A session's queued commands, in order (see `admission.py`).
 
     The first command waits until `due` for the slots in `claims`.
@@ -314,7 +314,7 @@ class Deferred:
 
 
 @define
-class Heat:
+class NodeReadRates:
     """A node's read load at time `at`, and the read rates of its hottest groups.
 
     `rates` is ordered hottest first. Each value holds the rates of all reads and of served reads.
@@ -326,7 +326,7 @@ class Heat:
 
 
 @define
-class Hot:
+class HotGroup:
     """A group with automatic replicas.
 
     `rate` is the read rate that triggered them, `warm_at` the last time that the group was warm,
@@ -339,12 +339,12 @@ class Hot:
 
 
 @define
-class Unsettled:
+class PendingWork:
     """The pending deadlines and background work of one group, maintained by `indexes.py`."""
 
     due: tuple[tuple[int, CopyId], ...] = ()
     """Copies that will be aborted, dropped or freed at a deadline, as (deadline, copy ID)."""
-    coming: tuple[NodeName, ...] = ()
+    incoming: tuple[NodeName, ...] = ()
     """The locations of the group's INCOMING copies."""
     leaving: tuple[tuple[NodeName, int], ...] = ()
     """Slots that are about to become free, as (location, slots)."""
@@ -353,7 +353,7 @@ class Unsettled:
     source: NodeName = NodeName("")
     """The location of the source of the move in progress, or "" for none."""
     writer: SessionId = SessionId(0)
-    ends: bool = False
+    is_removable: bool = False
     """The deferred eviction can proceed now, or the EVICTED record can be deleted."""
 
 
@@ -371,7 +371,7 @@ class Waiter:
 
 
 @define
-class Link:
+class NodeLink:
     """The directory's soft state about one node in the current term.
 
     `seen` is the last order number that the node acknowledged, and `seen_at` is when it did so.
@@ -383,12 +383,12 @@ class Link:
     ready: bool = False
     tiers: tuple[TierFill, ...] = ()
     stuck: tuple[str, ...] = ()
-    asked: tuple[int, int] = (0, 0)
+    identify_numbers: tuple[int, int] = (0, 0)
     """Two order numbers: the last order that was not `Identify`, and the last `Identify`.
 
     See `adoption.last_mutating_order`.
     """
-    strange: bool = False
+    has_unknown_copies: bool = False
     """The node's last full inventory had unrecorded copies, which are to be freed."""
     symptoms: tuple[Symptom, ...] = ()
     pages: tuple[tuple[CopyId, ...], ...] = ()
@@ -397,7 +397,7 @@ class Link:
 
 
 @define
-class Parts:
+class PartialInventory:
     """The parts of a node's inventory that have arrived so far."""
 
     incarnation: int
@@ -408,7 +408,7 @@ class Parts:
 
 
 @define
-class Comparison:
+class InventoryComparison:
     """The remainder of a full inventory that is being reconciled, one batch per `Tick`.
 
     - `current`: the node had received every order when it took the inventory (see
@@ -427,7 +427,7 @@ class Comparison:
 
 
 @define
-class Listing:
+class ScanProgress:
     """The progress of a shared-store scan that has several pages.
 
     Every page is judged by the order `number` and the `revision` of the first.
@@ -439,11 +439,11 @@ class Listing:
     unseen: dict[CopyId, GroupId]
     """Recorded copies that no page has listed yet. Updated in place."""
     page: int = 1
-    is_tidy: bool = True
+    is_clean: bool = True
 
 
 @define(frozen=True)
-class ScanNote:
+class OrderedScan:
     """The last scan ordered for a shared store: its steward, order number and revision.
 
     `node` is "" once the result has arrived. `due` is the time of the next scan.
@@ -458,9 +458,9 @@ class ScanNote:
 
     A missed copy is lost if the lookup does not find it either.
     """
-    told: tuple[StoreScanned, ...] = ()
+    received_parts: tuple[StoreScanned, ...] = ()
     """The parts of the scan's result that have arrived."""
-    listing: Listing | None = None
+    listing: ScanProgress | None = None
 
 
 LEASES: Final = ("session_leases", "node_leases")
@@ -480,7 +480,7 @@ DURABLE: Final = (
 """The fields of `DirectoryState`, other than `meta`, that are persisted and survive a restart."""
 
 
-def _dict() -> Any:
+def _dict_field() -> Any:
     return field(factory=dict)
 
 
@@ -491,89 +491,89 @@ class DirectoryState:
     meta: Meta
 
     # Durable state, persisted in the metadata store.
-    groups: dict[GroupId, Group] = _dict()
-    copies: dict[GroupId, tuple[Copy, ...]] = _dict()
-    holds: dict[HoldId, Hold] = _dict()
-    sessions: dict[SessionId, Session] = _dict()
-    answers: dict[tuple[int, int], Answered] = _dict()
-    nodes: dict[NodeName, Node] = _dict()
-    session_leases: dict[SessionId, Lease] = _dict()
-    node_leases: dict[NodeName, Lease] = _dict()
-    marks: dict[NodeName, Mark] = _dict()
-    restored: dict[NodeName, Restored] = _dict()
-    purges: dict[str, Purged] = _dict()
-    tenants: dict[str, TenantLimits] = _dict()
+    groups: dict[GroupId, Group] = _dict_field()
+    copies: dict[GroupId, tuple[Copy, ...]] = _dict_field()
+    holds: dict[HoldId, Hold] = _dict_field()
+    sessions: dict[SessionId, Session] = _dict_field()
+    answers: dict[tuple[int, int], Answered] = _dict_field()
+    nodes: dict[NodeName, Node] = _dict_field()
+    session_leases: dict[SessionId, Lease] = _dict_field()
+    node_leases: dict[NodeName, Lease] = _dict_field()
+    marks: dict[NodeName, Mark] = _dict_field()
+    restored: dict[NodeName, Restored] = _dict_field()
+    purges: dict[str, Purged] = _dict_field()
+    tenants: dict[str, TenantLimits] = _dict_field()
 
     # Indexes, derived from the durable state and rebuilt at load.
-    group_of: dict[CopyId, GroupId] = _dict()
-    copies_at: dict[NodeName, dict[CopyId, GroupId]] = _dict()
-    routes: dict[GroupId, Route] = _dict()
+    group_of: dict[CopyId, GroupId] = _dict_field()
+    copies_at: dict[NodeName, dict[CopyId, GroupId]] = _dict_field()
+    routes: dict[GroupId, Route] = _dict_field()
     """Cached routes of settled groups, which the transition table always allows to be pinned.
 
     Such a group is LOCAL or REMOTE, with one readable copy and no deferred eviction. The route is
     cached when the record settles or, as after a restart, on the first lookup.
     """
-    used: dict[NodeName, int] = _dict()
+    used: dict[NodeName, int] = _dict_field()
     """Slots in use at each location (node or shared store), by copies of any role."""
-    taken: dict[str, int] = _dict()
+    tenant_slots: dict[str, int] = _dict_field()
     """Slots in use by each tenant that has a quota (see `quotas.py`)."""
-    records: dict[str, int] = _dict()
+    tenant_records: dict[str, int] = _dict_field()
     """The number of copies charged to each tenant that has a quota."""
-    charged: dict[GroupId, tuple[int, int]] = _dict()
+    charged: dict[GroupId, tuple[int, int]] = _dict_field()
     """Each group's share of its tenant's usage, as (slots, copies)."""
-    children: dict[GroupId, int] = _dict()
+    children: dict[GroupId, int] = _dict_field()
     """Per group, the number of groups that extend it and are not evicted."""
-    offloaded: dict[GroupId, int] = _dict()
+    offloaded: dict[GroupId, int] = _dict_field()
     """Per group, the number of its children in a shared store or on an unreachable node."""
-    last_used: dict[GroupId, int] = _dict()
+    last_used: dict[GroupId, int] = _dict_field()
     """The nonzero values of `GroupRecord.used`."""
-    freeing: dict[NodeName, int] = _dict()
+    freeing: dict[NodeName, int] = _dict_field()
     """Slots of FREEING copies, per location."""
-    by_request: dict[str, dict[GroupId, None]] = _dict()
-    by_block: dict[str, tuple[GroupId, ...]] = _dict()
-    pinned: dict[CopyId, int] = _dict()
+    by_request: dict[str, dict[GroupId, None]] = _dict_field()
+    by_block: dict[str, tuple[GroupId, ...]] = _dict_field()
+    pinned: dict[CopyId, int] = _dict_field()
     """The number of live pins on each copy. An unpinned copy has no entry."""
-    referred: dict[GroupId, int] = _dict()
+    referred: dict[GroupId, int] = _dict_field()
     """The number of live refs on each group. An unreferenced group has no entry."""
-    holders: dict[CopyId | GroupId, dict[HoldId, None]] = _dict()
+    holders: dict[CopyId | GroupId, dict[HoldId, None]] = _dict_field()
     """The records of the live pins on each copy, and of the live refs on each group."""
-    held: dict[Owner, dict[HoldId, None]] = _dict()
+    held: dict[Owner, dict[HoldId, None]] = _dict_field()
     """The hold records of each owner."""
-    holding: dict[Owner, int] = _dict()
+    holding: dict[Owner, int] = _dict_field()
     """The number of holds of each owner, including lost holds and each part of a run."""
-    requested: dict[tuple[Owner, str], dict[HoldId, None]] = _dict()
+    requested: dict[tuple[Owner, str], dict[HoldId, None]] = _dict_field()
     """The hold records of each owner and request ID."""
-    lost: dict[Owner, dict[HoldId, None]] = _dict()
+    lost: dict[Owner, dict[HoldId, None]] = _dict_field()
     """The lost holds of each owner."""
-    tokens: dict[Peer, dict[str, SessionId]] = _dict()
+    tokens: dict[Peer, dict[str, SessionId]] = _dict_field()
     """The sessions of each client, by the token that opened them."""
-    named: dict[str, dict[SessionId, None]] = _dict()
+    named: dict[str, dict[SessionId, None]] = _dict_field()
     """The sessions of each name, oldest first."""
-    progress: dict[SessionId, tuple[int, int]] = _dict()
+    progress: dict[SessionId, tuple[int, int]] = _dict_field()
     """Per session, the last applied sequence number and the lowest one with a stored response."""
-    listed: dict[NodeName, list[list[CopyId]]] = _dict()
+    sorted_copies: dict[NodeName, list[list[CopyId]]] = _dict_field()
     """The copy IDs at each location, sorted and split into short sublists."""
-    in_order: list[list[GroupId]] = field(factory=list)
+    sorted_groups: list[list[GroupId]] = field(factory=list)
     """All group IDs, sorted and split into short sublists (see `indexes.py`)."""
-    unsettled: dict[GroupId, Unsettled] = _dict()
+    unsettled: dict[GroupId, PendingWork] = _dict_field()
     """The pending work of each group that is not settled. The next seven tables derive from it.
 
     Such a group is WRITING, moving, EVICTING or EVICTED, has a deferred eviction, or has a copy
     with a deadline.
     """
-    timed: dict[int, dict[CopyId, GroupId]] = _dict()
+    timed: dict[int, dict[CopyId, GroupId]] = _dict_field()
     """Copies that will be aborted, dropped or freed at a deadline, by that deadline."""
-    coming: dict[NodeName, int] = _dict()
+    coming: dict[NodeName, int] = _dict_field()
     """The number of INCOMING copies at each location."""
-    leaving: dict[NodeName, int] = _dict()
+    leaving: dict[NodeName, int] = _dict_field()
     """Slots about to be freed per location: FREEING, unpinned RETIRING or a move's source."""
-    moves: dict[NodeName, dict[GroupId, None]] = _dict()
+    moves: dict[NodeName, dict[GroupId, None]] = _dict_field()
     """The groups with a move in progress, by the location of the source."""
-    writes: dict[SessionId, dict[GroupId, None]] = _dict()
+    writes: dict[SessionId, dict[GroupId, None]] = _dict_field()
     """The groups that each session is writing."""
-    ending: dict[GroupId, None] = _dict()
+    ending: dict[GroupId, None] = _dict_field()
     """Groups whose deferred eviction can proceed, or whose record can be deleted."""
-    unfreed: dict[NodeName, dict[CopyId, None]] = _dict()
+    unfreed: dict[NodeName, dict[CopyId, None]] = _dict_field()
     """FREEING copies in each shared store. Their deletion orders are resent to the steward."""
 
     # Soft state, which a restart loses.
@@ -582,156 +582,158 @@ class DirectoryState:
     """Why this directory stopped permanently (`StoreRegressed`), or "" while it runs."""
     saved_ms: int = 0
     """The directory time that the last commit persisted."""
-    session_due: dict[SessionId, int] = _dict()
-    node_due: dict[NodeName, int] = _dict()
-    links: dict[NodeName, Link] = _dict()
-    numbers: dict[NodeName, int] = _dict()
+    session_due: dict[SessionId, int] = _dict_field()
+    node_due: dict[NodeName, int] = _dict_field()
+    links: dict[NodeName, NodeLink] = _dict_field()
+    numbers: dict[NodeName, int] = _dict_field()
     """The number of the last order sent to each node in this term."""
-    ordered: dict[CopyId, int] = _dict()
+    ordered: dict[CopyId, int] = _dict_field()
     """The number of the last order about each copy, in this term and node incarnation (INV-1)."""
-    hints: dict[CopyId, Tier] = _dict()
+    hints: dict[CopyId, Tier] = _dict_field()
     """The tier that a copy's node last reported, if it differs from the tier in the record."""
-    arriving: dict[NodeName, Parts] = _dict()
-    comparing: dict[NodeName, Comparison] = _dict()
-    scans: dict[NodeName, ScanNote] = _dict()
-    tidy: dict[NodeName, int] = _dict()
+    partial_inventories: dict[NodeName, PartialInventory] = _dict_field()
+    comparing: dict[NodeName, InventoryComparison] = _dict_field()
+    scans: dict[NodeName, OrderedScan] = _dict_field()
+    clean_scans: dict[NodeName, int] = _dict_field()
     """Per shared store, the revision at the start of the last scan that found no orphans."""
-    unreadable: dict[NodeName, int] = _dict()
+    unreadable_stores: dict[NodeName, int] = _dict_field()
     """Shared stores from which every fetch has failed, and the time of the first failure."""
-    cut_off: dict[NodeName, int] = _dict()
+    unreachable_stores: dict[NodeName, int] = _dict_field()
     """Shared stores with copies that none of the live nodes can reach, and since when.
 
     Empty while no node is alive.
     """
-    sought: dict[GroupId, None] = _dict()
+    sought: dict[GroupId, None] = _dict_field()
     """Groups in an unreachable store for which a replica was requested."""
-    access: dict[GroupId, Access] = _dict()
+    access: dict[GroupId, AccessStats] = _dict_field()
     touches: int = 0
     """The serial number of the last use of any group."""
-    announced: OrderedDict[GroupId, Access] = field(factory=OrderedDict)
+    announced: OrderedDict[GroupId, AccessStats] = field(factory=OrderedDict)
     """Chunks that a chain lookup missed, with the statistics that they get when they are stored.
 
     The use count holds the chunk's position in the chain instead.
     """
-    unsaved: dict[GroupId, int] = _dict()
+    unsaved: dict[GroupId, int] = _dict_field()
     """Groups whose last use is not yet persisted, with the revision of that use."""
     reuse: ReuseModel = field(factory=ReuseModel)
-    order: dict[Scope, list[list[Rank]]] = _dict()
+    eviction_order: dict[Scope, list[list[Rank]]] = _dict_field()
     """The eviction order of each scope, split into short sublists (see `ranking.py`)."""
-    ranks: dict[GroupId, tuple[tuple[Scope, Rank], ...]] = _dict()
+    ranks: dict[GroupId, tuple[tuple[Scope, Rank], ...]] = _dict_field()
     """Each group's entries in the eviction order."""
-    evictable: dict[Scope, int] = _dict()
+    evictable: dict[Scope, int] = _dict_field()
     """The evictable slots of each scope."""
-    unranked: dict[GroupId, None] = _dict()
+    unranked: dict[GroupId, None] = _dict_field()
     """Groups whose entries in the eviction order are out of date."""
-    prioritized: dict[str, int] = _dict()
+    prioritized: dict[str, int] = _dict_field()
     """The number of groups that have a priority, per tenant."""
-    common_heads: dict[GroupId, None] = _dict()
+    shared_prefixes: dict[GroupId, None] = _dict_field()
     """The last group of each shared prefix that may need a second copy (`shared_prefixes.py`)."""
-    heat: dict[NodeName, Heat] = _dict()
-    hot: dict[GroupId, Hot] = _dict()
-    balancing: dict[tuple[GroupId, NodeName], int] = _dict()
+    read_rates: dict[NodeName, NodeReadRates] = _dict_field()
+    hot: dict[GroupId, HotGroup] = _dict_field()
+    balancing: dict[tuple[GroupId, NodeName], int] = _dict_field()
     """Planned load-balancing tasks, in order (see `balancing.py`)."""
     balance_at: int = 0
     """The time of the next load-balancing round."""
-    balanced_at: dict[NodeName, int] = _dict()
+    balanced_at: dict[NodeName, int] = _dict_field()
     """The time of each node's last load-balancing round."""
-    prefetches: dict[GroupId, NodeName | None] = _dict()
+    prefetches: dict[GroupId, NodeName | None] = _dict_field()
     """Groups to load from a shared store, oldest first (see `prefetch.py`).
 
     The value is the preferred node, or None once the load has started.
     """
-    deferred: dict[SessionId, Deferred] = _dict()
-    claimed: dict[NodeName, int] = _dict()
+    deferred: dict[SessionId, DeferredCommands] = _dict_field()
+    claimed: dict[NodeName, int] = _dict_field()
     """Slots that deferred commands wait for, per node."""
-    extending: dict[GroupId, int] = _dict()
+    extending: dict[GroupId, int] = _dict_field()
     """Groups that deferred commands are about to extend, which therefore do not rank as tails."""
-    slow_to_free: dict[NodeName, None] = _dict()
+    slow_to_free: dict[NodeName, None] = _dict_field()
     """Nodes that freed space too slowly for a deferred command.
 
     No command waits for such a node until it frees a copy or the next repair pass runs.
     """
     last_placed: NodeName = NodeName("")
-    waiters: dict[tuple[str, str], Waiter] = _dict()
-    awaited: dict[GroupId | NodeName, dict[tuple[str, str], None]] = _dict()
+    waiters: dict[tuple[str, str], Waiter] = _dict_field()
+    waiters_on: dict[GroupId | NodeName, dict[tuple[str, str], None]] = _dict_field()
     """The keys of the `waiters` for each group, draining node or purge."""
-    pressure: dict[tuple[NodeName, ...], int] = _dict()
+    pressure: dict[tuple[NodeName, ...], int] = _dict_field()
     """Slots that a refused `Create` or move needed, by its candidate locations.
 
     The next `Tick` evicts at one of those locations. The key `()` means that the number of groups
     is near `groups_max`.
     """
-    crowding: dict[str, int] = _dict()
+    quota_pressure: dict[str, int] = _dict_field()
     """Tenants near their quota, with the slots that a refused `Create` needed.
 
     The next `Tick` evicts for them.
     """
     recounting: GroupId | None = None
     """The last group that was recounted after a quota change, or None if no recount is running."""
-    paced: dict[str, int] = _dict()
+    paced: dict[str, int] = _dict_field()
     """The time (ns) until which each tenant's write bandwidth is booked (see `tenants.py`)."""
-    tickets: dict[tuple[str, GroupId], int] = _dict()
+    tickets: dict[tuple[str, GroupId], int] = _dict_field()
     """The time (ms) at which each paced put may start, by tenant and group."""
-    throttled: dict[str, int] = _dict()
-    easing: dict[NodeName, bool] = _dict()
+    throttled: dict[str, int] = _dict_field()
+    evicting_to_low: dict[NodeName, bool] = _dict_field()
     """Locations that are being evicted down to the low watermark, one batch per `Tick`.
 
     The value is True if the next batch can start now, and False if moves must finish first.
     """
-    shrunk: dict[NodeName, None] = _dict()
+    shrunk: dict[NodeName, None] = _dict_field()
     """Nodes and stores that came back with less capacity than their recorded copies need."""
-    in_vain: dict[NodeName, int] = _dict()
+    futile_visits: dict[NodeName, int] = _dict_field()
     """Per draining node, the copies visited since a record, hold or node last changed."""
-    short_of_room: bool = False
+    eviction_blocked: bool = False
     """Eviction missed a low watermark, so the next released hold triggers another pass."""
     alarm_at: int = 0
     """The directory time at which the next `Tick` is needed."""
     placed: int = 0
     """The number of groups stored so far: the logical clock of eviction and placement."""
-    lapsing: dict[NodeName, int] = _dict()
+    expiring_nodes: dict[NodeName, int] = _dict_field()
     """Nodes whose lease expired, with the number of copies still to mark, one batch per `Tick`."""
-    released: dict[Owner, None] = _dict()
+    orphaned_owners: dict[Owner, None] = _dict_field()
     """Owners whose last session has ended and whose holds are released, one batch per `Tick`."""
-    passes: dict[str, tuple[GroupId, bool]] = _dict()
+    purge_passes: dict[str, tuple[GroupId, bool]] = _dict_field()
     """Per running purge: the last group visited, and whether this pass found a purged copy."""
     repair_at: int = 0
-    idle: dict[NodeName, int] = _dict()
+    idle: dict[NodeName, int] = _dict_field()
     """Unreachable nodes without copies, and the time at which each was first seen in that state."""
-    counters: dict[str, int] = _dict()
+    counters: dict[str, int] = _dict_field()
 
     @property
     def cluster(self) -> str:
         """The cluster ID, or "" if no data is kept in folders (tests and embedded clusters)."""
-        own = self.marks.get(OWN)
-        return "" if own is None else own.cluster
+        mark = self.marks.get(SELF_KEY)
+        return "" if mark is None else mark.cluster
 
     def copy(self) -> DirectoryState:
         """Return an independent state that shares the records but not the tables."""
-        values = list(_READ(self))
-        for at in _FLAT:
-            values[at] = values[at].copy()
-        for at in _NESTED:
-            values[at] = {key: inner.copy() for key, inner in values[at].items()}
+        values = list(_GET_FIELDS(self))
+        for index in _FLAT:
+            values[index] = values[index].copy()
+        for index in _NESTED:
+            values[index] = {key: inner.copy() for key, inner in values[index].items()}
         copied = DirectoryState(*values)
-        copied.in_order = [part.copy() for part in self.in_order]
-        copied.listed = {
-            place: [part.copy() for part in parts] for place, parts in self.listed.items()
+        copied.sorted_groups = [sublist.copy() for sublist in self.sorted_groups]
+        copied.sorted_copies = {
+            location: [sublist.copy() for sublist in sublists]
+            for location, sublists in self.sorted_copies.items()
         }
-        copied.order = {
-            scope: [part.copy() for part in parts] for scope, parts in self.order.items()
+        copied.eviction_order = {
+            scope: [sublist.copy() for sublist in sublists]
+            for scope, sublists in self.eviction_order.items()
         }
         copied.announced, copied.reuse = self.announced.copy(), self.reuse.copy()
         return copied
 
 
-def is_awaited(state: DirectoryState, place: NodeName) -> bool:
+def is_awaited(state: DirectoryState, location: NodeName) -> bool:
     """Return whether a node or store has yet to report all its contents since a restore."""
-    last = state.restored.get(OWN)
-    return last is not None and state.restored.get(place) != last
+    restore = state.restored.get(SELF_KEY)
+    return restore is not None and state.restored.get(location) != restore
 
 
 _FIELDS: Final[tuple[Attribute[Any], ...]] = fields(DirectoryState)
-_READ: Final = attrgetter(*[one.name for one in _FIELDS])
+_GET_FIELDS: Final = attrgetter(*[one.name for one in _FIELDS])
 _NESTED: Final = tuple(at for at, one in enumerate(_FIELDS) if str(one.type).count("dict[") == 2)
 _FLAT: Final = tuple(at for at, one in enumerate(_FIELDS) if str(one.type).count("dict[") == 1)
 
@@ -912,6 +914,6 @@ class DirectoryConfig:
         if self.high < self.low == fields(DirectoryConfig).low.default:
             object.__setattr__(self, "low", max(0, self.high - 5))
         Watermarks(self.high, self.low)
-        for name, known in ((self.eviction, POLICIES), (self.placement, PLACEMENTS)):
-            if name not in known:
-                raise ValueError(f"unknown policy {name!r}: choose one of {', '.join(known)}")
+        for name, choices in ((self.eviction, POLICIES), (self.placement, PLACEMENTS)):
+            if name not in choices:
+                raise ValueError(f"unknown policy {name!r}: choose one of {', '.join(choices)}")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from itertools import chain, islice
 
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership, purging, queries, sessions
 from pinfold.core.directory.policy import (
     balancing,
@@ -21,195 +21,207 @@ from pinfold.core.directory.policy import (
     usage,
 )
 from pinfold.core.directory.records import holds, ledger, migration, quotas
-from pinfold.core.directory.records.indexes import stays
-from pinfold.core.directory.records.ledger import copy_in, happen, read_off
+from pinfold.core.directory.records.indexes import must_keep_retiring_copy
+from pinfold.core.directory.records.ledger import find_copy, gather_facts, try_transition
 from pinfold.core.directory.records.table import On
 from pinfold.core.directory.recovery import reconcile
-from pinfold.core.directory.state import OWN
+from pinfold.core.directory.state import SELF_KEY
 from pinfold.core.ids import CopyId, GroupId, Reason, Role, State
 
 RETIRING = Role.RETIRING
 
 
-def tick(turn: Turn) -> None:
+def on_tick(ctx: StepContext) -> None:
     """Run all work that is due, in a fixed order."""
-    state, now = turn.state, turn.now
-    repairs = now >= state.repair_at
-    if repairs:
-        state.repair_at = now + turn.config.repair_ms
-        state.in_vain.clear()  # a move's backoff may have ended since the last visit
+    state, now = ctx.state, ctx.now
+    is_repair_due = now >= state.repair_at
+    if is_repair_due:
+        state.repair_at = now + ctx.config.repair_ms
+        state.futile_visits.clear()  # a move's backoff may have ended since the last visit
         state.slow_to_free.clear()
-    for session in [number for number, due in state.session_due.items() if due <= now]:
-        left = sessions.end_session(turn, session)
-        if left:
-            turn.count("holds_expired", left)
-    for owner in tuple(state.released):
-        holds.release_some(turn, owner, turn.config.housekeeping_items)
-    for name in tuple(state.lapsing):
-        membership.lapse_some(turn, name)
+    for session in [session_id for session_id, due in state.session_due.items() if due <= now]:
+        released = sessions.end_session(ctx, session)
+        if released:
+            ctx.increment_counter("holds_expired", released)
+    for owner in tuple(state.orphaned_owners):
+        holds.release_orphaned_holds(ctx, owner, ctx.config.housekeeping_items)
+    for name in tuple(state.expiring_nodes):
+        membership.mark_expired_copies(ctx, name)
     for name in [name for name, due in state.node_due.items() if due <= now]:
-        membership.lapse(turn, state.nodes[name])
+        membership.expire_node_lease(ctx, state.nodes[name])
     for name in tuple(state.comparing):
-        reconcile.compare_some(turn, name)
-    _timed_copies(turn)
-    purging.go_on(turn, repairs)
-    _ending(turn)
+        reconcile.compare_inventory_batch(ctx, name)
+    _expire_due_copies(ctx)
+    purging.advance_purges(ctx, is_repair_due)
+    _finish_evictions(ctx)
     if state.recounting is not None:
-        quotas.recount(turn, state.recounting)
-    eviction.make_room(turn)
+        quotas.recount_next_batch(ctx, state.recounting)
+    eviction.run_eviction(ctx)
     for node in [node for node in state.nodes.values() if node.draining]:
-        draining.drain(turn, node)
-    shared_prefixes.replicate(turn)
-    balancing.advance(turn)
-    prefetch.advance(turn)
-    usage.save(turn)
-    if repairs:
-        _stores(turn)
-        _cut_off(turn)
-        _idle_nodes(turn)
-        tenants.expire(turn)
-    queries.expire(turn)
+        draining.advance_drain(ctx, node)
+    shared_prefixes.replicate_shared_prefix(ctx)
+    balancing.advance_balancing(ctx)
+    prefetch.advance_prefetches(ctx)
+    usage.persist_last_uses(ctx)
+    if is_repair_due:
+        _maintain_stores(ctx)
+        _track_unreachable_stores(ctx)
+        _remove_idle_nodes(ctx)
+        tenants.expire_tickets(ctx)
+    queries.expire_waiters(ctx)
 
 
-def _timed_copies(turn: Turn) -> None:
+def _expire_due_copies(ctx: StepContext) -> None:
     """Act on a batch of copies whose deadline has passed.
 
     INCOMING and absent copies come first, because ending one can make a RETIRING copy necessary.
     """
-    state, most = turn.state, turn.config.housekeeping_items
+    state, limit = ctx.state, ctx.config.housekeeping_items
     due = chain.from_iterable(
-        state.timed[due].items() for due in sorted([due for due in state.timed if due <= turn.now])
+        state.timed[due].items() for due in sorted([due for due in state.timed if due <= ctx.now])
     )
-    late = []
-    for copy_id, group_id in sorted(islice(due, most)):
-        copy = copy_in(state.copies[group_id], copy_id)
+    retiring = []
+    for copy_id, group_id in sorted(islice(due, limit)):
+        copy = find_copy(state.copies[group_id], copy_id)
         if copy is not None and copy.role is RETIRING and not copy.absent:
-            late.append((copy_id, group_id))
+            retiring.append((copy_id, group_id))
         else:
-            _time_is_up(turn, copy_id, group_id)
-    for copy_id, group_id in late:
-        _time_is_up(turn, copy_id, group_id)
+            _expire_copy(ctx, copy_id, group_id)
+    for copy_id, group_id in retiring:
+        _expire_copy(ctx, copy_id, group_id)
 
 
-def _time_is_up(turn: Turn, copy_id: CopyId, group_id: GroupId) -> None:
+def _expire_copy(ctx: StepContext, copy_id: CopyId, group_id: GroupId) -> None:
     """Abort, drop or free one copy, if its deadline still applies.
 
     No RETIRING copy is freed while an expired node's copies are being marked absent. The
     authoritative copy may be among the unmarked ones, and the RETIRING copy would then be the last.
     """
-    group = turn.state.groups[group_id]
-    copy = copy_in(turn.state.copies[group_id], copy_id)
-    if copy is None or not 0 < copy.due <= turn.now:
+    group = ctx.state.groups[group_id]
+    copy = find_copy(ctx.state.copies[group_id], copy_id)
+    if copy is None or not 0 < copy.due <= ctx.now:
         return
     if copy.absent:
-        migration.gone(turn, group, copy, Reason.LOST)
+        migration.on_copy_gone(ctx, group, copy, Reason.LOST)
     elif copy.role is Role.INCOMING:
-        migration.end_incoming(turn, group, copy.id, Reason.DEADLINE)
-    elif copy.role is RETIRING and not turn.state.lapsing and not stays(turn.state, group, copy):
-        happen(turn, group, On.DUE, copy, read_off(turn, group, copy))
+        migration.abort_incoming_copy(ctx, group, copy.id, Reason.DEADLINE)
+    elif (
+        copy.role is RETIRING
+        and not ctx.state.expiring_nodes
+        and not must_keep_retiring_copy(ctx.state, group, copy)
+    ):
+        try_transition(ctx, group, On.DUE, copy, gather_facts(ctx, group, copy))
 
 
-def _ending(turn: Turn) -> None:
+def _finish_evictions(ctx: StepContext) -> None:
     """Run a batch of unblocked deferred evictions, and delete EVICTED records."""
-    state = turn.state
-    for group_id in list(islice(state.ending, turn.config.housekeeping_items)):
+    state = ctx.state
+    for group_id in list(islice(state.ending, ctx.config.housekeeping_items)):
         group = state.groups[group_id]
         if group.state is State.EVICTED:
-            ledger.forget(turn, group)
-        elif migration.evict(turn, group, Reason.EVICTED) is None:
-            turn.count("evictions_asked")
+            ledger.delete_group_record(ctx, group)
+        elif migration.try_evict_group(ctx, group, Reason.EVICTED) is None:
+            ctx.increment_counter("evictions_asked")
 
 
-def _stores(turn: Turn) -> None:
+def _maintain_stores(ctx: StepContext) -> None:
     """Resend deletion orders to each shared store's steward, and order a scan when one is due."""
-    state, now = turn.state, turn.now
-    for store in turn.config.stores:
+    state, now = ctx.state, ctx.now
+    for store in ctx.config.stores:
         steward = ledger.steward_of(state, store.name)
         if not steward:
             continue
         unfreed = state.unfreed.get(store.name, {})
-        for copy_id in list(islice(unfreed, turn.config.housekeeping_items)):
+        for copy_id in list(islice(unfreed, ctx.config.housekeeping_items)):
             unfreed[copy_id] = unfreed.pop(copy_id)
-            _repeat_free(turn, copy_id)
-        note = state.scans.get(store.name)
-        if note is None or note.due <= now:
-            ledger.order_scan(turn, store.name, steward, now + turn.config.scan_ms)
+            _resend_free_order(ctx, copy_id)
+        scan = state.scans.get(store.name)
+        if scan is None or scan.due <= now:
+            ledger.order_scan(ctx, store.name, steward, now + ctx.config.scan_ms)
 
 
-def _repeat_free(turn: Turn, copy_id: CopyId) -> None:
-    copy = copy_in(turn.state.copies[turn.state.group_of[copy_id]], copy_id)
+def _resend_free_order(ctx: StepContext, copy_id: CopyId) -> None:
+    copy = find_copy(ctx.state.copies[ctx.state.group_of[copy_id]], copy_id)
     if copy is not None:
-        ledger.order_freeing(turn, copy)
+        ledger.order_copy_deletion(ctx, copy)
 
 
-def _cut_off(turn: Turn) -> None:
+def _track_unreachable_stores(ctx: StepContext) -> None:
     """Track the shared stores that no live node can reach, as after a change of node settings.
 
     Such a store counts as unreadable, so groups that are requested from it are eventually lost.
     """
-    state, now = turn.state, turn.now
-    stores = [place for place in state.copies_at if place not in state.nodes]
-    some_node = any(node.alive for node in state.nodes.values())
-    places = [store for store in stores if some_node and not ledger.steward_of(state, store)]
-    state.cut_off = {place: state.cut_off.get(place, now) for place in places}
+    state, now = ctx.state, ctx.now
+    stores = [location for location in state.copies_at if location not in state.nodes]
+    has_live_node = any(node.alive for node in state.nodes.values())
+    unreachable = [
+        store for store in stores if has_live_node and not ledger.steward_of(state, store)
+    ]
+    state.unreachable_stores = {
+        location: state.unreachable_stores.get(location, now) for location in unreachable
+    }
     for group_id in state.sought:
         owner = ledger.authority_of(state.copies.get(group_id, ledger.NO_COPIES))
-        if owner is not None and owner.node in state.cut_off:
-            reconcile.gives_nothing(turn, state.groups[group_id], owner, state.cut_off[owner.node])
+        if owner is not None and owner.node in state.unreachable_stores:
+            reconcile.expire_unreadable_copy(
+                ctx, state.groups[group_id], owner, state.unreachable_stores[owner.node]
+            )
     state.sought.clear()
 
 
-def _idle_nodes(turn: Turn) -> None:
+def _remove_idle_nodes(ctx: StepContext) -> None:
     """Remove the nodes that hold no copies and have been unreachable for `node_forget_ms`.
 
     In many clusters a node gets a new name at each start. A directory without persisted records may
     know such a node only by its mark.
     """
-    state, now = turn.state, turn.now
-    others = {OWN, *[store.name for store in turn.config.stores]}
-    for name in [name for name in {**state.nodes, **state.marks} if name not in others]:
+    state, now = ctx.state, ctx.now
+    not_nodes = {SELF_KEY, *[store.name for store in ctx.config.stores]}
+    for name in [name for name in {**state.nodes, **state.marks} if name not in not_nodes]:
         node = state.nodes.get(name)
         if (node is not None and node.alive) or name in state.copies_at:
             state.idle.pop(name, None)
-        elif now - state.idle.setdefault(name, now) >= turn.config.node_forget_ms:
-            membership.forget(turn, name)
+        elif now - state.idle.setdefault(name, now) >= ctx.config.node_forget_ms:
+            membership.delete_node_record(ctx, name)
 
 
-def next_due(turn: Turn) -> int:
+def next_tick_time(ctx: StepContext) -> int:
     """Return the next directory time at which a `Tick` is needed.
 
     This is recomputed after each `Tick`. In between, `StepContext.request_tick` moves the alarm
     earlier. An early `Tick` is harmless.
     """
-    state, now = turn.state, turn.now
+    state, now = ctx.state, ctx.now
     due = [*state.session_due.values(), *state.node_due.values(), *state.timed]
     due += [waiter.due for waiter in state.waiters.values()]
-    due += [waiting.due for waiting in state.deferred.values()]
-    if (expiring := ranking.lowest(turn, ranking.EXPIRY)) is not None:
+    due += [deferral.due for deferral in state.deferred.values()]
+    if (expiring := ranking.lowest_rank(ctx, ranking.EXPIRY)) is not None:
         due.append(expiring[0])
-    if state.common_heads or state.unsaved or state.balancing:
-        due.append(now + turn.config.retry_after_ms)
+    if state.shared_prefixes or state.unsaved or state.balancing:
+        due.append(now + ctx.config.retry_after_ms)
     if state.hot and not state.balancing:
         due.append(state.balance_at)
-    if state.passes:
-        due.append(now if any(after for after, _ in state.passes.values()) else state.repair_at)
+    if state.purge_passes:
+        due.append(
+            now if any(after for after, _ in state.purge_passes.values()) else state.repair_at
+        )
     if (
         state.ending
-        or state.crowding
-        or any(state.easing.values())
-        or state.released
-        or state.lapsing
+        or state.quota_pressure
+        or any(state.evicting_to_low.values())
+        or state.orphaned_owners
+        or state.expiring_nodes
         or state.comparing
     ):
         due.append(now)
     if state.recounting is not None:
         due.append(now)
-    if state.short_of_room:
+    if state.eviction_blocked:
         # A fallback: a released hold or a freed copy usually triggers a `Tick` sooner.
-        due.append(now + turn.config.repair_ms)
-    drained = [node for node in state.nodes.values() if node.draining]
-    if any(draining.has_work(state, turn.config, node) for node in drained):
+        due.append(now + ctx.config.repair_ms)
+    draining_nodes = [node for node in state.nodes.values() if node.draining]
+    if any(draining.has_drain_work(state, ctx.config, node) for node in draining_nodes):
         due.append(now)
-    if turn.config.stores or any(state.copies_at.get(node.name) for node in drained):
+    if ctx.config.stores or any(state.copies_at.get(node.name) for node in draining_nodes):
         due.append(state.repair_at)
-    return min(due, default=now + turn.config.repair_ms)
+    return min(due, default=now + ctx.config.repair_ms)

@@ -3,6 +3,13 @@
 It is driven by `Node.step(event, now) -> Ready`.
 """
 
-from pinfold.core.node.machine import DONE, HANDLERS, ORDERS, Node, order, tick
+from pinfold.core.node.machine import (
+    COMPLETION_HANDLERS,
+    HANDLERS,
+    ORDER_HANDLERS,
+    Node,
+    on_order,
+    on_tick,
+)
 
-__all__ = ["DONE", "HANDLERS", "ORDERS", "Node", "order", "tick"]
+__all__ = ["COMPLETION_HANDLERS", "HANDLERS", "ORDER_HANDLERS", "Node", "on_order", "on_tick"]

@@ -9,50 +9,50 @@ from __future__ import annotations
 
 from pinfold.core.evolve import evolve
 from pinfold.core.node import copy_jobs, io, tiering
-from pinfold.core.node.context import Turn
-from pinfold.core.node.state import Copy, Waiting
+from pinfold.core.node.context import StepContext
+from pinfold.core.node.state import Copy, QueuedOrder
 from pinfold.core.orders import Fetch, Order, Reserve
 from pinfold.core.reports import Condition
 
 
-def take(turn: Turn, _order: Order, body: Reserve | Fetch) -> None:
+def on_reserve_or_fetch(ctx: StepContext, _order: Order, body: Reserve | Fetch) -> None:
     """Start a `Reserve` or `Fetch`, or queue it until space is free.
 
     A queued copy is RESERVED and has no instance yet.
     """
-    state = turn.state
-    if copy_jobs.is_known(turn, body.copy):
+    state = ctx.state
+    if copy_jobs.report_if_duplicate(ctx, body.copy):
         return
-    if len(state.copies) >= turn.config.copies_max or body.spec.slots > turn.config.group_slots:
-        copy_jobs.start(turn, body, None)
-    elif not state.waiting and turn.fits(body.spec, body.tier):
-        copy_jobs.start(turn, body, body.tier)
+    if len(state.copies) >= ctx.config.copies_max or body.spec.slots > ctx.config.group_slots:
+        copy_jobs.start_copy(ctx, body, None)
+    elif not state.admission_queue and ctx.can_allocate(body.spec, body.tier):
+        copy_jobs.start_copy(ctx, body, body.tier)
     else:
         copy = Copy(body.copy, body.spec, Condition.RESERVED, ())
-        turn.put(evolve(copy, writer=body.writer) if isinstance(body, Reserve) else copy)
-        state.waiting[body.copy] = Waiting(
-            body, demand=body.spec.slots if tiering.can_hold(turn, body.spec, body.tier) else 0
+        ctx.put_copy(evolve(copy, writer=body.writer) if isinstance(body, Reserve) else copy)
+        state.admission_queue[body.copy] = QueuedOrder(
+            body, demand=body.spec.slots if tiering.can_make_space(ctx, body.spec, body.tier) else 0
         )
 
 
-def admit(turn: Turn) -> None:
+def admit_queued_orders(ctx: StepContext) -> None:
     """Start the queued orders that no longer need to wait, and replay their parked writes."""
-    state = turn.state
-    while state.waiting:
-        waiting = next(iter(state.waiting.values()))
-        body = waiting.order
-        if waiting.demand and not turn.fits(body.spec, body.tier):
+    state = ctx.state
+    while state.admission_queue:
+        queued = next(iter(state.admission_queue.values()))
+        body = queued.order
+        if queued.demand and not ctx.can_allocate(body.spec, body.tier):
             # Start demotions only if none is running. The end of the step starts any further ones.
-            if not tiering.is_draining(state, body.tier):
-                tiering.demote(turn)
-            if tiering.is_draining(state, body.tier):
+            if not tiering.has_outgoing_move(state, body.tier):
+                tiering.start_demotions(ctx)
+            if tiering.has_outgoing_move(state, body.tier):
                 return
         tier = next(
-            (tier for tier in (body.tier, *state.slots) if turn.fits(body.spec, tier)), None
+            (tier for tier in (body.tier, *state.slots) if ctx.can_allocate(body.spec, tier)), None
         )
         if tier is None and state.moves:
             return
-        del state.waiting[body.copy]
-        copy_jobs.start(turn, body, tier)
-        for request in waiting.writes:
-            io.write(turn, request)
+        del state.admission_queue[body.copy]
+        copy_jobs.start_copy(ctx, body, tier)
+        for request in queued.writes:
+            io.on_write(ctx, request)

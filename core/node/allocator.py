@@ -33,14 +33,14 @@ PAGE_SLOTS: Final = 4_096
 
 
 @define
-class Slots:
+class SlotPool:
     """The allocation state of one tier's slots.
 
     `used` and `quarantined` could be recomputed, but are stored because they are read often.
     """
 
     capacity: int
-    free: tuple[int, ...]
+    free_bitmap: tuple[int, ...]
     """The free-slot bitmap, one integer per page. Bit `i` is set if the page's slot `i` is free."""
     used: int = 0
     """The number of allocated slots, including quarantined ones (CAP-1: verified by
@@ -53,115 +53,121 @@ class Slots:
     """
 
     @property
-    def room(self) -> int:
+    def free_slots(self) -> int:
         """The number of free slots."""
         return self.capacity - self.used
 
 
-def page_slots(capacity: int) -> int:
+def slots_per_page(capacity: int) -> int:
     return PAGE_SLOTS << max(0, (capacity // PAGE_SLOTS**2).bit_length())
 
 
-def new_slots(capacity: int) -> Slots:
+def make_slot_pool(capacity: int) -> SlotPool:
     """Return a slot pool in which all `capacity` slots are free.
 
     Untouched pages share one integer; otherwise the bitmap for a petabyte would need 30 GB.
     """
-    size = page_slots(capacity)
-    whole, rest = divmod(capacity, size)
-    return Slots(capacity, ((1 << size) - 1,) * whole + (((1 << rest) - 1,) if rest else ()))
+    size = slots_per_page(capacity)
+    full_pages, remainder = divmod(capacity, size)
+    return SlotPool(
+        capacity, ((1 << size) - 1,) * full_pages + (((1 << remainder) - 1,) if remainder else ())
+    )
 
 
-def count_of(runs: Iterable[tuple[int, int]]) -> int:
+def count_slots(runs: Iterable[tuple[int, int]]) -> int:
     return sum([count for _, count in runs])
 
 
-def take(slots: Slots, count: int) -> tuple[Slots, Runs] | None:
+def allocate_slots(pool: SlotPool, count: int) -> tuple[SlotPool, Runs] | None:
     """Allocate the `count` lowest free slots, and return the new pool and the slots.
 
     Return None if fewer are free: a group is never allocated partially.
     """
-    if count > slots.room:
+    if count > pool.free_slots:
         return None
-    size, free = page_slots(slots.capacity), list(slots.free)
-    taken: list[tuple[int, int]] = []
-    left = count
-    for number, page in enumerate(slots.free):
-        if not left:
+    size, free = slots_per_page(pool.capacity), list(pool.free_bitmap)
+    allocated: list[tuple[int, int]] = []
+    remaining = count
+    for page_index, page in enumerate(pool.free_bitmap):
+        if not remaining:
             break
-        while page and left:
-            first, many = _lowest(page)
-            many = min(many, left)
+        while page and remaining:
+            first, length = _lowest_free_run(page)
+            length = min(length, remaining)
             # Holds the page's remaining free bits.
-            page ^= (1 << many) - 1 << first  # noqa: PLW2901
-            left -= many
-            start = number * size + first
-            if taken and sum(taken[-1]) == start:
-                taken[-1] = taken[-1][0], taken[-1][1] + many
+            page ^= (1 << length) - 1 << first  # noqa: PLW2901
+            remaining -= length
+            start = page_index * size + first
+            if allocated and sum(allocated[-1]) == start:
+                allocated[-1] = allocated[-1][0], allocated[-1][1] + length
             else:
-                taken.append((start, many))
-        free[number] = page
-    return Slots(
-        slots.capacity, tuple(free), slots.used + count, slots.quarantined, slots.spare
-    ), tuple(taken)
+                allocated.append((start, length))
+        free[page_index] = page
+    return SlotPool(
+        pool.capacity, tuple(free), pool.used + count, pool.quarantined, pool.spare
+    ), tuple(allocated)
 
 
-def _lowest(page: int) -> tuple[int, int]:
+def _lowest_free_run(page: int) -> tuple[int, int]:
     """Return `(first, length)` of the lowest run of set bits in a bitmap page."""
     first = (page & -page).bit_length() - 1
-    rest = page >> first
-    return first, (rest ^ rest + 1).bit_length() - 1
+    shifted = page >> first
+    return first, (shifted ^ shifted + 1).bit_length() - 1
 
 
-def give(slots: Slots, back: Runs) -> Slots:
+def release_slots(pool: SlotPool, runs: Runs) -> SlotPool:
     """Return the pool with `runs` marked free.
 
     Raises `InvariantViolation` (USE-1) for a slot that is already free or out of range.
     """
-    free = list(slots.free)
-    for number, bits in _taken(slots, back):
-        free[number] |= bits
-    return Slots(
-        slots.capacity, tuple(free), slots.used - count_of(back), slots.quarantined, slots.spare
+    free = list(pool.free_bitmap)
+    for page_index, bits in _iter_allocated_bits(pool, runs):
+        free[page_index] |= bits
+    return SlotPool(
+        pool.capacity, tuple(free), pool.used - count_slots(runs), pool.quarantined, pool.spare
     )
 
 
-def quarantine(slots: Slots, bad: Runs) -> Slots:
+def quarantine_slots(pool: SlotPool, runs: Runs) -> SlotPool:
     """Count the allocated `runs` as quarantined, because a delayed write may still reach them."""
-    for _ in _taken(slots, bad):
+    for _ in _iter_allocated_bits(pool, runs):
         pass
-    return Slots(
-        slots.capacity, slots.free, slots.used, slots.quarantined + count_of(bad), slots.spare
+    return SlotPool(
+        pool.capacity, pool.free_bitmap, pool.used, pool.quarantined + count_slots(runs), pool.spare
     )
 
 
-def lift(slots: Slots, clean: Runs) -> Slots:
+def lift_quarantine(pool: SlotPool, runs: Runs) -> SlotPool:
     """Return the pool with the quarantined `runs` marked free."""
-    freed = give(slots, clean)
-    return Slots(
-        freed.capacity, freed.free, freed.used, freed.quarantined - count_of(clean), freed.spare
+    freed = release_slots(pool, runs)
+    return SlotPool(
+        freed.capacity,
+        freed.free_bitmap,
+        freed.used,
+        freed.quarantined - count_slots(runs),
+        freed.spare,
     )
 
 
-def _taken(slots: Slots, runs: Runs) -> Iterator[tuple[int, int]]:
+def _iter_allocated_bits(pool: SlotPool, runs: Runs) -> Iterator[tuple[int, int]]:
     """Yield `(page, bits)` for `runs`, raising if a slot is free, repeated or out of range."""
-    for (first, many), (after, _) in pairwise([*sorted(runs), (slots.capacity, 0)]):
-        if first < 0 or many < 1 or first + many > after:
+    for (first, length), (next_first, _) in pairwise([*sorted(runs), (pool.capacity, 0)]):
+        if first < 0 or length < 1 or first + length > next_first:
             raise InvariantViolation(
-                "USE-1", f"freed slots {first} to {first + many - 1} are not allocated slots"
+                "USE-1", f"freed slots {first} to {first + length - 1} are not allocated slots"
             )
-    for number, bits in split(runs, page_slots(slots.capacity)):
-        if slots.free[number] & bits:
+    for page_index, bits in split_into_pages(runs, slots_per_page(pool.capacity)):
+        if pool.free_bitmap[page_index] & bits:
             raise InvariantViolation("USE-1", f"double free among slots {runs}")
-        yield number, bits
+        yield page_index, bits
 
 
-def split(runs: Iterable[tuple[int, int]], size: int) -> Iterator[tuple[int, int]]:
+def split_into_pages(runs: Iterable[tuple[int, int]], size: int) -> Iterator[tuple[int, int]]:
     """Yield `runs` as `(page, bits)` masks for bitmap pages of `size` slots."""
-    for first, many in runs:
-        at, end = first, first + many
-        while at < end:
-            number, bit = divmod(at, size)
-            here = min(end - at, size - bit)
-            yield number, (1 << here) - 1 << bit
-            at += here
+    for first, length in runs:
+        position, end = first, first + length
+        while position < end:
+            page_index, bit = divmod(position, size)
+            in_page = min(end - position, size - bit)
+            yield page_index, (1 << in_page) - 1 << bit
+            position += in_page

@@ -27,21 +27,21 @@ from pinfold.core.events import (
 )
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Reason, Tier
-from pinfold.core.node.allocator import give, lift, quarantine
-from pinfold.core.node.context import Turn
+from pinfold.core.node.allocator import lift_quarantine, quarantine_slots, release_slots
+from pinfold.core.node.context import StepContext
 from pinfold.core.node.state import (
     NO_SPEC,
     SPEC_CHARS_MAX,
     Copy,
-    Kind,
     LocalMove,
+    OpKind,
     Place,
+    ReleaseRetry,
     Stage,
-    Unreleased,
-    Work,
-    place_of,
-    readable_place,
-    spare_of,
+    StorageOp,
+    find_place_in_tier,
+    find_readable_place,
+    find_spare,
 )
 from pinfold.core.orders import Free, FreeObject, Order, Scan
 from pinfold.core.reports import (
@@ -54,51 +54,49 @@ from pinfold.core.reports import (
     TierChanged,
 )
 
-SCAN_PART: Final = 2**16
+SCAN_REPORT_OBJECTS_MAX: Final = 2**16
 """Maximum objects per `StoreScanned` report, because the listing of a large store exceeds the
 message size limit.
 """
 
 
-def take_free(turn: Turn, order: Order, body: Free) -> None:
+def on_free(ctx: StepContext, order: Order, body: Free) -> None:
     """Handle a `Free` order. It is idempotent: an unknown copy is reported `Freed` at once."""
-    copy = turn.state.copies.get(body.copy)
-    turn.state.failed_spills.pop(body.copy, None)
+    copy = ctx.state.copies.get(body.copy)
+    ctx.state.failed_spills.pop(body.copy, None)
     if copy is None:
-        turn.tell(Freed(body.copy), order.shard)
+        ctx.report_fact(Freed(body.copy), order.shard)
     else:
-        let_go(turn, copy, wanted=True)
+        start_freeing(ctx, copy, free_ordered=True)
 
 
-def take_free_object(turn: Turn, order: Order, body: FreeObject) -> None:
+def on_free_object(ctx: StepContext, order: Order, body: FreeObject) -> None:
     """Handle a `FreeObject` order, which deletes an object from a shared store.
 
     If this node is still spilling to that object, the spill ends first.
     """
-    state = turn.state
+    state = ctx.state
     copy = state.copies.get(body.copy)
     state.failed_spills.pop(body.copy, None)
-    if copy is None and body.store in turn.config.stores:
+    if copy is None and body.store in ctx.config.stores:
         place = Place(Instance(body.copy, Tier.REMOTE_SSD, (), body.store), (), Stage.RETIRING)
-        copy = turn.put(Copy(body.copy, NO_SPEC, Condition.FREEING, (place,), store=body.store))
+        copy = ctx.put_copy(Copy(body.copy, NO_SPEC, Condition.FREEING, (place,), store=body.store))
     if copy is not None and copy.store == body.store:
-        let_go(turn, evolve(copy, freed_in=order.term), wanted=True)
+        start_freeing(ctx, evolve(copy, free_term=order.term), free_ordered=True)
 
 
-def take_scan(turn: Turn, order: Order, body: Scan) -> None:
+def on_scan(ctx: StepContext, order: Order, body: Scan) -> None:
     """Handle a `Scan` order, unless a listing of that store and shard is already running.
 
     The directory repeats an order that was skipped or has failed.
     """
-    running = [
-        (work.store, work.order[0]) for work in turn.state.works.values() if work.kind is Kind.LIST
-    ]
-    if body.store in turn.config.stores and (body.store, order.shard) not in running:
+    running = [(op.store, op.order[0]) for op in ctx.state.ops.values() if op.kind is OpKind.LIST]
+    if body.store in ctx.config.stores and (body.store, order.shard) not in running:
         stamp = (order.shard, order.term, order.incarnation, order.number)
-        job = turn.begin(
-            Kind.LIST, CopyId(order.shard, 0, 0), Tier.REMOTE_SSD, store=body.store, order=stamp
+        job = ctx.begin_op(
+            OpKind.LIST, CopyId(order.shard, 0, 0), Tier.REMOTE_SSD, store=body.store, order=stamp
         )
-        turn.transfer(
+        ctx.submit_io(
             ListStore(
                 job,
                 body.store,
@@ -109,204 +107,221 @@ def take_scan(turn: Turn, order: Order, body: Scan) -> None:
         )
 
 
-def store_listed(turn: Turn, work: Work, event: StoreListed) -> None:
+def on_store_listed(ctx: StepContext, op: StorageOp, event: StoreListed) -> None:
     """Report a shared store's listing to the directory.
 
     The listing is discarded if the term or incarnation has changed since the `Scan`, because its
     order number would now identify another order.
     """
-    shard, term, incarnation, number = work.order
-    link = turn.state.links[shard]
+    shard, term, incarnation, number = op.order
+    link = ctx.state.links[shard]
     if (link.term, link.incarnation) != (term, incarnation):
         return
-    objects = [event.objects[at : at + SCAN_PART] for at in range(0, len(event.objects), SCAN_PART)]
+    objects = [
+        event.objects[start : start + SCAN_REPORT_OBJECTS_MAX]
+        for start in range(0, len(event.objects), SCAN_REPORT_OBJECTS_MAX)
+    ]
     found: list[list[InventoryEntry]] = []
-    room = 0
+    chars_left = 0
     for entry in event.found:
-        if room <= 0:
+        if chars_left <= 0:
             found.append([])
-            room = SPEC_CHARS_MAX
+            chars_left = SPEC_CHARS_MAX
         found[-1].append(entry)
-        room -= len(repr(entry.spec))
+        chars_left -= len(repr(entry.spec))
     parts = max(1, len(objects), len(found))
-    for part, (some, told) in enumerate(zip_longest(objects or [()], found, fillvalue=())):
+    for part, (part_objects, part_entries) in enumerate(
+        zip_longest(objects or [()], found, fillvalue=())
+    ):
         fact = StoreScanned(
-            work.store, term, number, some, tuple(told), part, parts, event.page, event.more
+            op.store,
+            term,
+            number,
+            part_objects,
+            tuple(part_entries),
+            part,
+            parts,
+            event.page,
+            event.more,
         )
-        turn.send(link.peer, Report(turn.config.name, incarnation, (fact,)))
+        ctx.send(link.peer, Report(ctx.config.name, incarnation, (fact,)))
 
 
-def let_go(turn: Turn, copy: Copy, *, wanted: bool) -> None:
+def start_freeing(ctx: StepContext, copy: Copy, *, free_ordered: bool) -> None:
     """Mark a copy FREEING, end its copy job and write, and retire all its instances.
 
     `free_ordered` is true if the directory ordered this and so expects a `Freed` report.
     """
-    end_job(turn, copy.id)
-    turn.stop_waiting(copy.id, "Freeing", "not_freeing")
-    ending = copy.ending
-    if ending is not None:
-        turn.refuse(ending.client, ending.token, copy.id, "Freeing", check="not_freeing")
-    copy = evolve(copy, condition=Condition.FREEING, ending=None, wanted=copy.wanted or wanted)
-    turn.put(copy)
+    cancel_copy_job(ctx, copy.id)
+    ctx.cancel_queued_order(copy.id, "Freeing", "not_freeing")
+    pending_seal = copy.pending_seal
+    if pending_seal is not None:
+        ctx.send_refusal(
+            pending_seal.client, pending_seal.token, copy.id, "Freeing", check="not_freeing"
+        )
+    copy = evolve(
+        copy,
+        condition=Condition.FREEING,
+        pending_seal=None,
+        free_ordered=copy.free_ordered or free_ordered,
+    )
+    ctx.put_copy(copy)
     for place in copy.places:
         if place.stage < Stage.RETIRING:
-            copy = turn.set_place(copy, evolve(place, stage=Stage.RETIRING))
-    settle(turn, copy.id)
+            copy = ctx.update_place(copy, evolve(place, stage=Stage.RETIRING))
+    reclaim_unguarded(ctx, copy.id)
 
 
-def end_job(turn: Turn, copy: CopyId) -> None:
+def cancel_copy_job(ctx: StepContext, copy: CopyId) -> None:
     """Remove a copy's job. Its running storage operations keep their guards until they complete."""
-    job = turn.state.jobs.pop(copy, None)
+    job = ctx.state.jobs.pop(copy, None)
     if job is not None:
-        turn.state.tokens.pop(job.token, None)
+        ctx.state.fetch_tokens.pop(job.token, None)
 
 
-def settle(turn: Turn, copy_id: CopyId) -> None:
+def reclaim_unguarded(ctx: StepContext, copy_id: CopyId) -> None:
     """Release a copy's unguarded RETIRING instances, and delete a FREEING copy that has none left.
 
     Call this whenever a guard or storage operation on the copy has ended.
     """
-    copy = turn.state.copies.get(copy_id)
+    copy = ctx.state.copies.get(copy_id)
     if copy is None:
         return
     for place in copy.places:
         if (
             place.stage is Stage.RETIRING
-            and (copy_id, place.instance.tier) not in turn.state.touched
+            and (copy_id, place.instance.tier) not in ctx.state.guard_counts
         ):
-            copy = turn.set_place(copy, evolve(place, stage=Stage.RELEASING))
-            release(turn, copy_id, place.instance)
+            copy = ctx.update_place(copy, evolve(place, stage=Stage.RELEASING))
+            submit_release(ctx, copy_id, place.instance)
     if not copy.places and copy.condition is Condition.FREEING:
-        del turn.state.copies[copy_id]
-        turn.state.unreadable.pop(copy_id, None)
-        if copy.wanted:
-            turn.tell(Freed(copy_id), copy_id.shard)
+        del ctx.state.copies[copy_id]
+        ctx.state.unreadable_since.pop(copy_id, None)
+        if copy.free_ordered:
+            ctx.report_fact(Freed(copy_id), copy_id.shard)
 
 
-def release(turn: Turn, copy_id: CopyId, instance: Instance) -> None:
-    job = turn.begin(Kind.RELEASE, copy_id, instance.tier)
-    turn.transfer(
-        ReleaseInstance(job, instance, turn.state.copies[copy_id].freed_in if instance.place else 0)
+def submit_release(ctx: StepContext, copy_id: CopyId, instance: Instance) -> None:
+    job = ctx.begin_op(OpKind.RELEASE, copy_id, instance.tier)
+    ctx.submit_io(
+        ReleaseInstance(job, instance, ctx.state.copies[copy_id].free_term if instance.place else 0)
     )
 
 
-def released(turn: Turn, work: Work, event: InstanceReleased) -> None:
+def on_instance_released(ctx: StepContext, op: StorageOp, event: InstanceReleased) -> None:
     """Free or quarantine the slots of a released instance. They must not be reused earlier."""
-    state = turn.state
-    copy = state.copies[work.copy]
-    place = place_of(copy, work.tier)
+    state = ctx.state
+    copy = state.copies[op.copy]
+    place = find_place_in_tier(copy, op.tier)
     if place is None:
         return
-    state.unreleased.pop((work.copy, work.tier), None)
-    if place.slots and copy.uncertain:
-        state.slots[work.tier] = quarantine(state.slots[work.tier], place.slots)
-        state.quarantine[work.copy] = (
-            *state.quarantine.get(work.copy, ()),
-            (work.tier, place.slots),
-        )
-        turn.heartbeat = True
+    state.release_retries.pop((op.copy, op.tier), None)
+    if place.slots and copy.needs_quarantine:
+        state.slots[op.tier] = quarantine_slots(state.slots[op.tier], place.slots)
+        state.quarantine[op.copy] = (*state.quarantine.get(op.copy, ()), (op.tier, place.slots))
+        ctx.heartbeat_due = True
     elif place.slots:
-        state.slots[work.tier] = give(state.slots[work.tier], place.slots)
-    turn.put(evolve(copy, places=tuple([old for old in copy.places if old is not place])))
-    state.moves.pop(work.copy, None)
-    settle(turn, work.copy)
+        state.slots[op.tier] = release_slots(state.slots[op.tier], place.slots)
+    ctx.put_copy(evolve(copy, places=tuple([old for old in copy.places if old is not place])))
+    state.moves.pop(op.copy, None)
+    reclaim_unguarded(ctx, op.copy)
 
 
-def release_failed(turn: Turn, work: Work, event: WorkFailed) -> None:
+def on_release_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
     """Schedule a retry of a failed release, whose slots stay counted meanwhile.
 
     If the data was already gone (LOST), the release counts as complete.
     """
     if event.reason is Reason.LOST:
-        released(turn, work, InstanceReleased(event.job, event.copy))
+        on_instance_released(ctx, op, InstanceReleased(event.job, event.copy))
         return
-    key = (work.copy, work.tier)
-    before = turn.state.unreleased.get(key)
-    tries = 1 if before is None else before.tries + 1
-    delay = min(
-        turn.config.release_retry_ms << min(tries - 1, 20), turn.config.release_retry_ms_max
-    )
-    turn.state.unreleased[key] = Unreleased(turn.now + delay, tries)
+    key = (op.copy, op.tier)
+    previous = ctx.state.release_retries.get(key)
+    tries = 1 if previous is None else previous.tries + 1
+    delay = min(ctx.config.release_retry_ms << min(tries - 1, 20), ctx.config.release_retry_ms_max)
+    ctx.state.release_retries[key] = ReleaseRetry(ctx.now + delay, tries)
 
 
-def retry_releases(turn: Turn) -> None:
+def retry_releases(ctx: StepContext) -> None:
     """On each `Tick`, retry the failed releases that are due.
 
-    The entry stays during a retry, so that heartbeats still list it. Its `at` is 0 meanwhile,
+    The entry stays during a retry, so that heartbeats still list it. Its `start` is 0 meanwhile,
     because a time in the past would make the node request ticks continuously.
     """
-    for key, unreleased in list(turn.state.unreleased.items()):
-        if 0 < unreleased.at <= turn.now:
-            copy = turn.state.copies[key[0]]
-            place = place_of(copy, key[1])
+    for key, retry in list(ctx.state.release_retries.items()):
+        if 0 < retry.at <= ctx.now:
+            copy = ctx.state.copies[key[0]]
+            place = find_place_in_tier(copy, key[1])
             if place is not None:
-                turn.state.unreleased[key] = evolve(unreleased, at=0)
-                release(turn, key[0], place.instance)
+                ctx.state.release_retries[key] = evolve(retry, at=0)
+                submit_release(ctx, key[0], place.instance)
 
 
-def writer_uncertain(turn: Turn, event: WriterUncertain) -> None:
+def on_writer_uncertain(ctx: StepContext, event: WriterUncertain) -> None:
     """Mark a copy's slots for quarantine on release, because a delayed write may reach them."""
-    copy = turn.state.copies.get(event.copy)
-    if copy is None or copy.uncertain:
-        turn.drop()
+    copy = ctx.state.copies.get(event.copy)
+    if copy is None or copy.needs_quarantine:
+        ctx.ignore_event()
     else:
-        turn.put(evolve(copy, uncertain=True))
+        ctx.put_copy(evolve(copy, needs_quarantine=True))
 
 
-def quarantine_lifted(turn: Turn, event: QuarantineLifted) -> None:
+def on_quarantine_lifted(ctx: StepContext, event: QuarantineLifted) -> None:
     """Free a copy's quarantined slots, because no delayed write can reach them any more.
 
     Slots of the copy that are released later skip quarantine.
     """
-    state = turn.state
+    state = ctx.state
     copy = state.copies.get(event.copy)
     lifted = state.quarantine.pop(event.copy, ())
-    if not lifted and (copy is None or not copy.uncertain):
-        turn.drop()
+    if not lifted and (copy is None or not copy.needs_quarantine):
+        ctx.ignore_event()
         return
-    for tier, numbers in lifted:
-        state.slots[tier] = lift(state.slots[tier], numbers)
-        turn.heartbeat = True
+    for tier, runs in lifted:
+        state.slots[tier] = lift_quarantine(state.slots[tier], runs)
+        ctx.heartbeat_due = True
     if copy is not None:
-        turn.put(evolve(copy, uncertain=False))
+        ctx.put_copy(evolve(copy, needs_quarantine=False))
 
 
-def place_is_bad(turn: Turn, copy_id: CopyId, tier: Tier, reason: Reason) -> None:
+def discard_bad_instance(ctx: StepContext, copy_id: CopyId, tier: Tier, reason: Reason) -> None:
     """Discard a copy's instance in `tier`, whose data is LOST or CORRUPT.
 
     Another instance takes over, possibly a spare. If there is none, the copy is lost. The loss is
     reported at once, so that the directory stops routing readers here, and the slots are released
     as usual.
     """
-    copy = turn.state.copies.get(copy_id)
-    place = None if copy is None else place_of(copy, tier)
+    copy = ctx.state.copies.get(copy_id)
+    place = None if copy is None else find_place_in_tier(copy, tier)
     if copy is None or place is None or copy.condition is not Condition.VERIFIED:
         return
-    spare = spare_of(copy)
+    spare = find_spare(copy)
     if place.stage is Stage.VERIFIED and spare is not None:
-        step_down(turn, copy, place, spare, bad=True)
+        revert_to_spare(ctx, copy, place, spare, bad=True)
         return
     if place.stage in (Stage.VERIFIED, Stage.SPARE):
-        copy = turn.set_place(copy, evolve(place, stage=Stage.RETIRING))
-    if readable_place(copy, turn.config) is None:
-        turn.tell(CopyLost(copy_id, reason), copy_id.shard)
-        let_go(turn, copy, wanted=False)
+        copy = ctx.update_place(copy, evolve(place, stage=Stage.RETIRING))
+    if find_readable_place(copy, ctx.config) is None:
+        ctx.report_fact(CopyLost(copy_id, reason), copy_id.shard)
+        start_freeing(ctx, copy, free_ordered=False)
     else:
-        settle(turn, copy_id)
+        reclaim_unguarded(ctx, copy_id)
 
 
-def step_down(turn: Turn, copy: Copy, place: Place, spare: Place, *, bad: bool = False) -> None:
+def revert_to_spare(
+    ctx: StepContext, copy: Copy, place: Place, spare: Place, *, bad: bool = False
+) -> None:
     """Make the spare the readable instance of a copy, and retire `place`.
 
     The spare gets slots again, which always succeeds because spares occupy only free space. `bad`
     means that `place` is lost or corrupt, which exempts the move from `local_moves_max`.
     """
     source, target = place.instance.tier, spare.instance.tier
-    again = turn.allocate(copy.id, copy.spec, target)
-    if again is None:
+    allocation = ctx.allocate_place(copy.id, copy.spec, target)
+    if allocation is None:
         raise InvariantViolation("CAP-1", f"the spare of {copy.id} overlaps another copy's slots")
-    turn.state.moves[copy.id] = LocalMove(copy.id, source, target, extra=bad, slots=copy.spec.slots)
-    copy = turn.set_place(copy, evolve(spare, slots=again.slots, stage=Stage.VERIFIED))
-    turn.set_place(copy, evolve(place, stage=Stage.RETIRING))
-    turn.tell(TierChanged(copy.id, target), copy.id.shard)
-    settle(turn, copy.id)
+    ctx.state.moves[copy.id] = LocalMove(copy.id, source, target, exempt=bad, slots=copy.spec.slots)
+    copy = ctx.update_place(copy, evolve(spare, slots=allocation.slots, stage=Stage.VERIFIED))
+    ctx.update_place(copy, evolve(place, stage=Stage.RETIRING))
+    ctx.report_fact(TierChanged(copy.id, target), copy.id.shard)
+    reclaim_unguarded(ctx, copy.id)

@@ -11,15 +11,31 @@ from __future__ import annotations
 from pinfold.core.events import ProcessExited, RegistrationWithdrawn
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, NodeName, Tier
-from pinfold.core.node.context import Turn
-from pinfold.core.node.freeing import settle
-from pinfold.core.node.state import Copy, Guard, Kind, NodeState, mask_of, readable_place
+from pinfold.core.node.context import StepContext
+from pinfold.core.node.freeing import reclaim_unguarded
+from pinfold.core.node.state import (
+    Copy,
+    Guard,
+    NodeState,
+    OpKind,
+    find_readable_place,
+    make_block_mask,
+)
 from pinfold.core.orders import PeerGone
 from pinfold.core.reports import Condition
 from pinfold.core.requests import Acquire, Guarded, Let, LetGo
 
+OP_DESCRIPTIONS = {
+    OpKind.STORE: "a write of",
+    OpKind.VERIFY: "a verification of",
+    OpKind.LOAD: "a read of",
+    OpKind.CLONE: "a move between tiers of",
+    OpKind.RELEASE: "a release of",
+    OpKind.LIST: "a store listing for",
+}
 
-def why_unreadable(copy: Copy | None) -> tuple[str, str]:
+
+def read_refusal(copy: Copy | None) -> tuple[str, str]:
     """Return the `(reason, check)` that forbids reading a copy, or `("", "")` if it is allowed."""
     if copy is None or copy.store:
         return "StaleCopy", "copy_known"
@@ -30,7 +46,7 @@ def why_unreadable(copy: Copy | None) -> tuple[str, str]:
     return "", ""
 
 
-def why_unwritable(copy: Copy | None, client: str) -> tuple[str, str]:
+def write_refusal(copy: Copy | None, client: str) -> tuple[str, str]:
     """Return the `(reason, check)` that forbids `client` to write, or `("", "")` if it may."""
     if copy is None or copy.store:
         return "StaleCopy", "copy_known"
@@ -42,27 +58,27 @@ def why_unwritable(copy: Copy | None, client: str) -> tuple[str, str]:
         return "StaleCopy", "not_failed"
     if copy.writer != client:
         return "BadRequest", "is_the_writer"
-    if copy.ending is not None:
+    if copy.pending_seal is not None:
         return "Overloaded", "write_not_ending"
     if not copy.places:
         return "Overloaded", "has_space"
     return "", ""
 
 
-def acquire(turn: Turn, request: Acquire) -> None:
+def on_acquire(ctx: StepContext, request: Acquire) -> None:
     """Grant a guard, or refuse the request.
 
     A repeated `(client, token)` gets the same guard while it is held, so a lost response leaks
     nothing.
     """
-    state = turn.state
-    before = state.grants.get((request.client, request.token))
-    if before is not None:
-        guard = state.guards[before]
+    state = ctx.state
+    existing = state.guard_by_token.get((request.client, request.token))
+    if existing is not None:
+        guard = state.guards[existing]
         if (guard.copy, guard.owner, guard.write) == (request.copy, request.owner, request.write):
-            _answer(turn, guard)
+            _reply_guarded(ctx, guard)
         else:
-            turn.deny(
+            ctx.reject_request(
                 request,
                 "BadRequest",
                 "this token already names another guard",
@@ -71,28 +87,28 @@ def acquire(turn: Turn, request: Acquire) -> None:
         return
     copy = state.copies.get(request.copy)
     if request.write:
-        reason, check = why_unwritable(copy, request.client)
+        reason, check = write_refusal(copy, request.client)
     else:
-        reason, check = why_unreadable(copy)
+        reason, check = read_refusal(copy)
     if reason or copy is None:
-        turn.deny(request, reason, check=check)
-    elif not request.owner.startswith(turn.config.owners):
-        turn.deny(
+        ctx.reject_request(request, reason, check=check)
+    elif not request.owner.startswith(ctx.config.owners):
+        ctx.reject_request(
             request,
             "BadRequest",
             "this node cannot detect the owner's exit: use Read or Write",
             check="owner_is_known",
         )
-    elif len(state.guards) >= turn.config.guards_max:
-        turn.deny(request, "Overloaded", check="guards_max")
+    elif len(state.guards) >= ctx.config.guards_max:
+        ctx.reject_request(request, "Overloaded", check="guards_max")
     else:
-        place = copy.places[0] if request.write else readable_place(copy, turn.config)
+        place = copy.places[0] if request.write else find_readable_place(copy, ctx.config)
         if place is None:
-            turn.deny(request, "NotVerified", check="verified")
+            ctx.reject_request(request, "NotVerified", check="verified")
             return
-        number, tier = turn.number(), place.instance.tier
+        guard_id, tier = ctx.allocate_id(), place.instance.tier
         guard = Guard(
-            number,
+            guard_id,
             copy.id,
             tier,
             request.owner,
@@ -100,79 +116,81 @@ def acquire(turn: Turn, request: Acquire) -> None:
             request.token,
             request.write,
             request.stay,
-            turn.now,
+            ctx.now,
         )
-        state.guards[number] = guard
-        state.grants[(request.client, request.token)] = number
-        turn.count_guard(copy.id, tier, 1)
+        state.guards[guard_id] = guard
+        state.guard_by_token[(request.client, request.token)] = guard_id
+        ctx.adjust_guard_count(copy.id, tier, 1)
         if request.write:
-            turn.put(evolve(state.copies[copy.id], mapped=True))
-        _answer(turn, guard)
+            ctx.put_copy(evolve(state.copies[copy.id], mapped=True))
+        _reply_guarded(ctx, guard)
 
 
-def _answer(turn: Turn, guard: Guard) -> None:
-    copy = turn.state.copies[guard.copy]
+def _reply_guarded(ctx: StepContext, guard: Guard) -> None:
+    copy = ctx.state.copies[guard.copy]
     instance = next(place.instance for place in copy.places if place.instance.tier == guard.tier)
-    answer = Guarded(
-        turn.config.name, guard.token, guard.copy, guard.guard, guard.tier, instance.slots
+    response = Guarded(
+        ctx.config.name, guard.token, guard.copy, guard.guard, guard.tier, instance.slots
     )
-    turn.reply(guard.client, answer, guard.copy)
+    ctx.reply(guard.client, response, guard.copy)
 
 
-def let(turn: Turn, request: Let) -> None:
+def on_let(ctx: StepContext, request: Let) -> None:
     """Release a guard at its holder's request. Other clients get `UnknownGuard`."""
-    guard = turn.state.guards.get(request.guard)
+    guard = ctx.state.guards.get(request.guard)
     if guard is None or guard.client != request.client:
-        turn.deny(request, "UnknownGuard", check="guard_known")
+        ctx.reject_request(request, "UnknownGuard", check="guard_known")
         return
-    end_guard(turn, guard)
-    turn.reply(request.client, LetGo(turn.config.name, request.token, request.guard), guard.copy)
+    release_guard(ctx, guard)
+    ctx.reply(request.client, LetGo(ctx.config.name, request.token, request.guard), guard.copy)
 
 
-def end_guard(turn: Turn, guard: Guard) -> None:
-    del turn.state.guards[guard.guard]
-    del turn.state.grants[(guard.client, guard.token)]
-    turn.count_guard(guard.copy, guard.tier, -1)
-    settle(turn, guard.copy)
+def release_guard(ctx: StepContext, guard: Guard) -> None:
+    del ctx.state.guards[guard.guard]
+    del ctx.state.guard_by_token[(guard.client, guard.token)]
+    ctx.adjust_guard_count(guard.copy, guard.tier, -1)
+    reclaim_unguarded(ctx, guard.copy)
 
 
-def owner_gone(turn: Turn, event: ProcessExited | RegistrationWithdrawn) -> None:
+def on_owner_gone(ctx: StepContext, event: ProcessExited | RegistrationWithdrawn) -> None:
     """Release the guards of an exited process or a withdrawn peer registration.
 
     The kernel or the transport has confirmed that the owner can no longer access data.
     """
-    gone = [guard for guard in turn.state.guards.values() if guard.owner == event.owner]
+    gone = [guard for guard in ctx.state.guards.values() if guard.owner == event.owner]
     for guard in gone:
-        end_guard(turn, guard)
-    turn.quiet = not gone
+        release_guard(ctx, guard)
+    ctx.no_op = not gone
 
 
-def peer_gone(turn: Turn, event: PeerGone) -> None:
+def on_peer_gone(ctx: StepContext, event: PeerGone) -> None:
     """Release the guards of a peer node whose registration has ended.
 
     Incarnations are numbered per shard, so only guards on that shard's copies are released.
     """
     owner = f"peer:{event.node}/{event.incarnation}"
     gone = [
-        g for g in turn.state.guards.values() if g.owner == owner and g.copy.shard == event.shard
+        guard
+        for guard in ctx.state.guards.values()
+        if guard.owner == owner and guard.copy.shard == event.shard
     ]
     for guard in gone:
-        end_guard(turn, guard)
-    turn.quiet = not gone
+        release_guard(ctx, guard)
+    ctx.no_op = not gone
 
 
-def peers_of(state: NodeState, shard: int) -> tuple[tuple[NodeName, int], ...]:
+def list_guarding_peers(state: NodeState, shard: int) -> tuple[tuple[NodeName, int], ...]:
     """Return the distinct `(node, incarnation)` of the peers that guard copies of `shard`."""
-    found: dict[tuple[NodeName, int], None] = {}
+    peers: dict[tuple[NodeName, int], None] = {}
     for guard in state.guards.values():
         kind, _, peer = guard.owner.partition(":")
         name, _, incarnation = peer.rpartition("/")
         if kind == "peer" and guard.copy.shard == shard and incarnation.isdecimal():
-            found[NodeName(name), int(incarnation)] = None
-    return tuple(found)
+            peers[NodeName(name), int(incarnation)] = None
+    return tuple(peers)
 
 
-def writer_guard(state: NodeState, copy: CopyId) -> Guard | None:
+def find_write_guard(state: NodeState, copy: CopyId) -> Guard | None:
     """Return a write guard on the copy, or None. While one is held, the data may still change."""
     for guard in state.guards.values():
         if guard.write and guard.copy == copy:
@@ -180,49 +198,52 @@ def writer_guard(state: NodeState, copy: CopyId) -> Guard | None:
     return None
 
 
-def stays(state: NodeState, copy: CopyId) -> bool:
+def is_tier_locked(state: NodeState, copy: CopyId) -> bool:
     """Return whether a guard with `stay` keeps the copy in its current tier."""
     return any(guard.stay and guard.copy == copy for guard in state.guards.values())
 
 
-def guard_lines(state: NodeState) -> tuple[str, ...]:
+def format_guards(state: NodeState) -> tuple[str, ...]:
     """Describe each guard and running storage operation in one line, for status output."""
     guards = [
-        f"guard {g.guard} on {g.copy} in {g.tier.name} by {g.owner}" for g in state.guards.values()
+        f"guard {guard.guard} on {guard.copy} in {guard.tier.name} by {guard.owner}"
+        for guard in state.guards.values()
     ]
-    works = [f"{w.kind.name} {w.job} on {w.copy} in {w.tier.name}" for w in state.works.values()]
-    return (*guards, *works)
+    ops = [f"{op.kind.name} {op.job} on {op.copy} in {op.tier.name}" for op in state.ops.values()]
+    return (*guards, *ops)
 
 
-def stuck_lines(state: NodeState, now: int, guard_stuck_ms: int, lines_max: int) -> tuple[str, ...]:
+def format_stuck_items(
+    state: NodeState, now: int, guard_stuck_ms: int, lines_max: int
+) -> tuple[str, ...]:
     """Describe overdue guards and operations, and failing tiers and releases, for a heartbeat."""
-    since = now - guard_stuck_ms
+    cutoff = now - guard_stuck_ms
     lines = [
-        f"reads of {tier.name} fail, and none has succeeded for {now - failed} ms"
-        for tier, failed in state.unreadable.items()
+        f"reads of {tier.name} fail, and none has succeeded for {now - failing_since} ms"
+        for tier, failing_since in state.unreadable_since.items()
         if isinstance(tier, Tier)
     ]
     lines += [
-        f"guard {g.guard} on {g.copy} by {g.owner} for {now - g.since} ms"
-        for g in state.guards.values()
-        if g.since <= since
+        f"guard {guard.guard} on {guard.copy} by {guard.owner} for {now - guard.since} ms"
+        for guard in state.guards.values()
+        if guard.since <= cutoff
     ]
     lines += [
-        f"{w.kind.name} {w.job} on {w.copy} for {now - w.since} ms"
-        for w in state.works.values()
-        if w.since <= since
+        f"{OP_DESCRIPTIONS[op.kind]} {op.copy} has run for {now - op.since} ms"
+        for op in state.ops.values()
+        if op.since <= cutoff
     ]
     lines += [
-        f"release of {copy} in {tier.name} failed {unreleased.tries} times"
-        for (copy, tier), unreleased in state.unreleased.items()
+        f"release of {copy} in {tier.name} failed {retry.tries} times"
+        for (copy, tier), retry in state.release_retries.items()
     ]
     return tuple(lines[:lines_max])
 
 
-def stores_running(state: NodeState, copy: CopyId) -> list[tuple[int, str, str]]:
+def list_running_writes(state: NodeState, copy: CopyId) -> list[tuple[int, str, str]]:
     """Return `(block mask, client, token)` of each running `StoreBlocks` operation on the copy."""
     return [
-        (mask_of(work.blocks), work.client, work.token)
-        for work in state.works.values()
-        if work.copy == copy and work.kind is Kind.STORE
+        (make_block_mask(op.blocks), op.client, op.token)
+        for op in state.ops.values()
+        if op.copy == copy and op.kind is OpKind.STORE
     ]

@@ -26,22 +26,22 @@ from pinfold.core.effects import Instance, Ready
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Reason
 from pinfold.core.node import admission, copy_jobs, freeing, guards, io, registration, tiering
-from pinfold.core.node.context import Turn
+from pinfold.core.node.context import StepContext
 from pinfold.core.node.state import (
     NO_SPEC,
     Copy,
-    Kind,
     NodeConfig,
     NodeState,
+    OpKind,
     Place,
     Stage,
-    Work,
-    new_state,
-    place_of,
+    StorageOp,
+    find_place_in_tier,
+    make_node_state,
 )
 from pinfold.core.reports import Condition, InventoryEntry
 
-Handler = Callable[[Turn, Any], None]
+Handler = Callable[[StepContext, Any], None]
 
 
 class Node:
@@ -53,7 +53,7 @@ class Node:
     def __init__(self, config: NodeConfig, boot: str, state: NodeState | None = None) -> None:
         self.config = config
         self.boot = boot
-        self.state = new_state(config) if state is None else state
+        self.state = make_node_state(config) if state is None else state
 
     def copy(self) -> Node:
         """Return an independent node in the same state. Cheap, because records are shared."""
@@ -61,7 +61,7 @@ class Node:
 
     def inventory(self, shard: int = 0) -> list[InventoryEntry]:
         """Return this node's copies of one shard in ID order, for audits."""
-        return registration.inventory_of(self.state, self.config, shard)
+        return registration.build_inventory(self.state, self.config, shard)
 
     def step(self, event: events.NodeEvent, now: int) -> Ready:
         """Apply one event at `now` (the caller's monotonic clock, in ms).
@@ -71,87 +71,91 @@ class Node:
         handler = HANDLERS.get(type(event))
         if handler is None:
             raise TypeError(f"a node does not take {type(event).__name__}")
-        turn = Turn(self.state, self.config, self.boot, now)
-        handler(turn, event)
-        if not turn.quiet:
-            admission.admit(turn)
-            tiering.make_room(turn)
-            registration.speak(turn)
-        return turn.ready(alarm_of(self.state))
+        ctx = StepContext(self.state, self.config, self.boot, now)
+        handler(ctx, event)
+        if not ctx.no_op:
+            admission.admit_queued_orders(ctx)
+            tiering.rebalance_tiers(ctx)
+            registration.flush_reports(ctx)
+        return ctx.build_ready(next_alarm(self.state))
 
     def end(self, now: int) -> Ready:
         """Return the final messages of a graceful shutdown.
 
         They make the directory free the node's name and mark its copies absent.
         """
-        turn = Turn(self.state, self.config, self.boot, now)
-        registration.say_goodbye(turn)
-        return turn.ready(None)
+        ctx = StepContext(self.state, self.config, self.boot, now)
+        registration.send_final_heartbeats(ctx)
+        return ctx.build_ready(None)
 
 
-def alarm_of(state: NodeState) -> int | None:
+def next_alarm(state: NodeState) -> int | None:
     """Return the time of the node's earliest timer, or None if it has none or is fenced."""
     if state.fenced:
         return None
-    instants = (
-        [unreleased.at for unreleased in state.unreleased.values() if unreleased.at]
-        if state.unreleased
+    deadlines = (
+        [retry.at for retry in state.release_retries.values() if retry.at]
+        if state.release_retries
         else []
     )
     for link in state.links.values():
         if link.registered:
-            instants += [link.heartbeat_at, link.inventory_at]
+            deadlines += [link.heartbeat_at, link.inventory_at]
         else:
-            instants.append(link.register_at)
+            deadlines.append(link.register_at)
     for job in state.jobs.values():
-        instants.append(job.deadline)
-        if job.ask_at:
-            instants.append(job.ask_at)
-    if state.uncompared:
-        instants.append(state.read_back_at)
+        deadlines.append(job.deadline)
+        if job.retry_at:
+            deadlines.append(job.retry_at)
+    if state.scrub_queue:
+        deadlines.append(state.scrub_read_at)
     elif state.scrub_at:
-        instants.append(state.scrub_at)
-    return min(instants) if instants else None
+        deadlines.append(state.scrub_at)
+    return min(deadlines) if deadlines else None
 
 
-def tick(turn: Turn, _event: events.Tick) -> None:
+def on_tick(ctx: StepContext, _event: events.Tick) -> None:
     """Run the timers that are due. If none is, the tick has no effect."""
-    freeing.retry_releases(turn)
-    copy_jobs.drive_jobs(turn)
-    if not turn.state.fenced:
-        io.read_back(turn)
-        registration.drive_links(turn)
+    freeing.retry_releases(ctx)
+    copy_jobs.run_copy_job_timers(ctx)
+    if not ctx.state.fenced:
+        io.scrub_next_copy(ctx)
+        registration.run_link_timers(ctx)
 
 
-def instance_found(turn: Turn, event: events.InstanceFound) -> None:
+def on_instance_found(ctx: StepContext, event: events.InstanceFound) -> None:
     """Recover a copy that the startup scan found in a file tier.
 
     A duplicate, or an instance that no longer fits because the tier was shrunk, is released.
     Otherwise its space would be unaccounted for (CAP-1).
     """
-    state = turn.state
-    before = state.copies.get(event.copy)
-    if before is not None and before.spec == NO_SPEC and before.condition is Condition.RESERVED:
+    state = ctx.state
+    existing = state.copies.get(event.copy)
+    if (
+        existing is not None
+        and existing.spec == NO_SPEC
+        and existing.condition is Condition.RESERVED
+    ):
         del state.copies[event.copy]
-        before = None
-        turn.inventories[event.copy.shard] = None
+        existing = None
+        ctx.inventories_due[event.copy.shard] = None
     elif state.started or event.tier not in state.slots:
-        turn.drop()
+        ctx.ignore_event()
         return
-    if before is not None and place_of(before, event.tier) is not None:
-        turn.drop()
+    if existing is not None and find_place_in_tier(existing, event.tier) is not None:
+        ctx.ignore_event()
         return
-    place = turn.allocate(event.copy, event.spec, event.tier)
-    if before is not None or place is None:
-        extra = Place(
+    place = ctx.allocate_place(event.copy, event.spec, event.tier)
+    if existing is not None or place is None:
+        surplus = Place(
             Instance(event.copy, event.tier), () if place is None else place.slots, Stage.RETIRING
         )
-        places = (extra,) if before is None else (*before.places, extra)
-        copy = before or Copy(event.copy, event.spec, Condition.FREEING, ())
-        turn.put(evolve(copy, places=places))
-        freeing.settle(turn, event.copy)
+        places = (surplus,) if existing is None else (*existing.places, surplus)
+        copy = existing or Copy(event.copy, event.spec, Condition.FREEING, ())
+        ctx.put_copy(evolve(copy, places=places))
+        freeing.reclaim_unguarded(ctx, event.copy)
         return
-    copy = turn.put(
+    copy = ctx.put_copy(
         Copy(
             event.copy,
             event.spec,
@@ -161,190 +165,194 @@ def instance_found(turn: Turn, event: events.InstanceFound) -> None:
             checksums=event.checksums,
         )
     )
-    turn.set_place(copy, evolve(place, stage=Stage.VERIFIED))
+    ctx.update_place(copy, evolve(place, stage=Stage.VERIFIED))
     if not event.compared:
-        state.uncompared[copy.id] = bool(event.checksums)
+        state.scrub_queue[copy.id] = bool(event.checksums)
 
 
-def instance_unread(turn: Turn, event: events.InstanceUnread) -> None:
+def on_instance_unread(ctx: StepContext, event: events.InstanceUnread) -> None:
     """Record a copy that the startup scan could not read.
 
     It is reported as RESERVED, which proves neither presence nor absence. The directory therefore
     waits for it as for an absent copy, and frees it when it is no longer needed.
     """
-    if turn.state.started or event.copy in turn.state.copies:
-        turn.drop()
+    if ctx.state.started or event.copy in ctx.state.copies:
+        ctx.ignore_event()
     else:
         place = Place(Instance(event.copy, event.tier), (), Stage.FILLING)
-        turn.put(Copy(event.copy, NO_SPEC, Condition.RESERVED, (place,)))
+        ctx.put_copy(Copy(event.copy, NO_SPEC, Condition.RESERVED, (place,)))
 
 
-ORDERS: Final[dict[type, Callable[[Turn, orders.Order, Any], None]]] = {
-    orders.Reserve: admission.take,
-    orders.Fetch: admission.take,
-    orders.Spill: copy_jobs.take_spill,
-    orders.Free: freeing.take_free,
-    orders.FreeObject: freeing.take_free_object,
-    orders.Scan: freeing.take_scan,
-    orders.Identify: registration.take_identify,
+ORDER_HANDLERS: Final[dict[type, Callable[[StepContext, orders.Order, Any], None]]] = {
+    orders.Reserve: admission.on_reserve_or_fetch,
+    orders.Fetch: admission.on_reserve_or_fetch,
+    orders.Spill: copy_jobs.on_spill,
+    orders.Free: freeing.on_free,
+    orders.FreeObject: freeing.on_free_object,
+    orders.Scan: freeing.on_scan,
+    orders.Identify: registration.on_identify,
 }
 
 
-def order(turn: Turn, event: orders.Order) -> None:
+def on_order(ctx: StepContext, event: orders.Order) -> None:
     """Execute a directory's order, unless fencing rejects it (`registration.try_accept_order`)."""
-    if registration.passes(turn, event):
-        ORDERS[type(event.body)](turn, event, event.body)
+    if registration.try_accept_order(ctx, event):
+        ORDER_HANDLERS[type(event.body)](ctx, event, event.body)
     else:
-        turn.drop()
+        ctx.ignore_event()
 
 
-def unless_fenced(handler: Handler) -> Handler:
+def refuse_if_fenced(handler: Handler) -> Handler:
     """Wrap a request handler so that a fenced (replaced) node refuses every request."""
 
-    def handle(turn: Turn, request: Any) -> None:
-        if turn.state.fenced:
-            turn.deny(request, "Fenced", check="not_fenced")
+    def handle_unless_fenced(ctx: StepContext, request: Any) -> None:
+        if ctx.state.fenced:
+            ctx.reject_request(request, "Fenced", check="not_fenced")
         else:
-            handler(turn, request)
+            handler(ctx, request)
 
-    return handle
+    return handle_unless_fenced
 
 
-def _stored(turn: Turn, work: Work, _event: events.BlocksStored) -> None:
-    if work.client:
-        io.write_stored(turn, work)
+def _on_blocks_stored(ctx: StepContext, op: StorageOp, _event: events.BlocksStored) -> None:
+    if op.client:
+        io.on_write_stored(ctx, op)
     else:
-        copy_jobs.fetch_stored(turn, work)
+        copy_jobs.on_fetch_stored(ctx, op)
 
 
-def _verified(turn: Turn, work: Work, event: events.InstanceVerified) -> None:
-    if turn.state.copies[work.copy].writer:
-        io.write_verified(turn, work, event)
+def _on_instance_verified(ctx: StepContext, op: StorageOp, event: events.InstanceVerified) -> None:
+    if ctx.state.copies[op.copy].writer:
+        io.on_write_verified(ctx, op, event)
     else:
-        copy_jobs.fetch_verified(turn, work, event)
+        copy_jobs.on_fetch_verified(ctx, op, event)
 
 
-def _cloned(turn: Turn, work: Work, event: events.InstanceCloned) -> None:
-    if tiering.is_local(work, work.copy):
-        tiering.moved(turn, work, event)
+def _on_instance_cloned(ctx: StepContext, op: StorageOp, event: events.InstanceCloned) -> None:
+    if tiering.is_local_move(op, op.copy):
+        tiering.on_local_move_done(ctx, op, event)
     else:
-        copy_jobs.cloned(turn, work, event)
+        copy_jobs.on_store_clone_done(ctx, op, event)
 
 
-def _store_failed(turn: Turn, work: Work, event: events.WorkFailed) -> None:
-    if work.client:
-        io.write_failed(turn, work, event)
+def _on_store_blocks_failed(ctx: StepContext, op: StorageOp, event: events.WorkFailed) -> None:
+    if op.client:
+        io.on_write_failed(ctx, op, event)
     else:
-        copy_jobs.fetch_failed(turn, work, event)
+        copy_jobs.on_fetch_failed(ctx, op, event)
 
 
-def _verify_failed(turn: Turn, work: Work, event: events.WorkFailed) -> None:
-    if turn.state.copies[work.copy].writer:
-        io.write_not_verified(turn, work, event)
+def _on_verify_failed(ctx: StepContext, op: StorageOp, event: events.WorkFailed) -> None:
+    if ctx.state.copies[op.copy].writer:
+        io.on_write_verify_failed(ctx, op, event)
     else:
-        copy_jobs.fetch_failed(turn, work, event)
+        copy_jobs.on_fetch_failed(ctx, op, event)
 
 
-def _clone_failed(turn: Turn, work: Work, event: events.WorkFailed) -> None:
-    if tiering.is_local(work, work.copy):
-        tiering.not_moved(turn, work, event)
+def _on_clone_failed(ctx: StepContext, op: StorageOp, event: events.WorkFailed) -> None:
+    if tiering.is_local_move(op, op.copy):
+        tiering.on_local_move_failed(ctx, op, event)
     else:
-        copy_jobs.not_cloned(turn, work, event)
+        copy_jobs.on_store_clone_failed(ctx, op, event)
 
 
-def _list_failed(_turn: Turn, _work: Work, _event: events.WorkFailed) -> None:
+def _on_list_failed(_ctx: StepContext, _op: StorageOp, _event: events.WorkFailed) -> None:
     """Ignore a failed listing, because the directory repeats its `Scan` until it gets a result."""
 
 
-DONE: Final[dict[type, tuple[Kind, Callable[[Turn, Work, Any], None]]]] = {
-    events.BlocksStored: (Kind.STORE, _stored),
-    events.InstanceVerified: (Kind.VERIFY, _verified),
-    events.BlocksLoaded: (Kind.LOAD, io.blocks_loaded),
-    events.InstanceCloned: (Kind.CLONE, _cloned),
-    events.InstanceReleased: (Kind.RELEASE, freeing.released),
-    events.StoreListed: (Kind.LIST, freeing.store_listed),
+COMPLETION_HANDLERS: Final[
+    dict[type, tuple[OpKind, Callable[[StepContext, StorageOp, Any], None]]]
+] = {
+    events.BlocksStored: (OpKind.STORE, _on_blocks_stored),
+    events.InstanceVerified: (OpKind.VERIFY, _on_instance_verified),
+    events.BlocksLoaded: (OpKind.LOAD, io.on_blocks_loaded),
+    events.InstanceCloned: (OpKind.CLONE, _on_instance_cloned),
+    events.InstanceReleased: (OpKind.RELEASE, freeing.on_instance_released),
+    events.StoreListed: (OpKind.LIST, freeing.on_store_listed),
 }
 
-READS: Final = frozenset({Kind.LOAD, Kind.VERIFY, Kind.CLONE})
+READING_OPS: Final = frozenset({OpKind.LOAD, OpKind.VERIFY, OpKind.CLONE})
 """Operations whose success proves that their tier is readable. A clone rereads what it wrote."""
 
-FAILED: Final[dict[Kind, Callable[[Turn, Work, events.WorkFailed], None]]] = {
-    Kind.STORE: _store_failed,
-    Kind.VERIFY: _verify_failed,
-    Kind.LOAD: io.load_failed,
-    Kind.CLONE: _clone_failed,
-    Kind.RELEASE: freeing.release_failed,
-    Kind.LIST: _list_failed,
+FAILURE_HANDLERS: Final[
+    dict[OpKind, Callable[[StepContext, StorageOp, events.WorkFailed], None]]
+] = {
+    OpKind.STORE: _on_store_blocks_failed,
+    OpKind.VERIFY: _on_verify_failed,
+    OpKind.LOAD: io.on_load_failed,
+    OpKind.CLONE: _on_clone_failed,
+    OpKind.RELEASE: freeing.on_release_failed,
+    OpKind.LIST: _on_list_failed,
 }
 
 
-def done(turn: Turn, event: Any) -> None:
+def on_op_completed(ctx: StepContext, event: Any) -> None:
     """Dispatch the successful completion of a storage operation.
 
     The event is ignored unless an operation with its job number and kind is running. The
     operation's guards are released first, so that its handler sees only the remaining guards.
     """
-    kind, handler = DONE[type(event)]
-    work = turn.state.works.get(event.job)
-    if work is None or work.kind is not kind or (kind is not Kind.LIST and work.copy != event.copy):
-        turn.drop()
+    kind, handler = COMPLETION_HANDLERS[type(event)]
+    op = ctx.state.ops.get(event.job)
+    if op is None or op.kind is not kind or (kind is not OpKind.LIST and op.copy != event.copy):
+        ctx.ignore_event()
         return
-    turn.end(work)
-    if kind is Kind.STORE or kind is Kind.CLONE:
-        tiering.had_room(turn, work)
-    if turn.state.unreadable and kind in READS:
-        turn.state.unreadable.pop(work.tier, None)
-    handler(turn, work, event)
+    ctx.end_op(op)
+    if kind is OpKind.STORE or kind is OpKind.CLONE:
+        tiering.confirm_capacity(ctx, op)
+    if ctx.state.unreadable_since and kind in READING_OPS:
+        ctx.state.unreadable_since.pop(op.tier, None)
+    handler(ctx, op, event)
 
 
-def failed(turn: Turn, event: events.WorkFailed) -> None:
+def on_op_failed(ctx: StepContext, event: events.WorkFailed) -> None:
     """Release the guards of a failed storage operation, and dispatch the failure.
 
     A reason that is not valid for storage I/O is treated as FAILED.
     """
-    work = turn.state.works.get(event.job)
-    if work is None or (work.kind is not Kind.LIST and work.copy != event.copy):
-        turn.drop()
+    op = ctx.state.ops.get(event.job)
+    if op is None or (op.kind is not OpKind.LIST and op.copy != event.copy):
+        ctx.ignore_event()
         return
     if event.reason not in (Reason.FAILED, Reason.CORRUPT, Reason.LOST, Reason.NO_SPACE):
         event = evolve(event, reason=Reason.FAILED)
-    turn.end(work)
+    ctx.end_op(op)
     if event.reason is Reason.NO_SPACE:
-        tiering.fell_short(turn, work)
-    FAILED[work.kind](turn, work, event)
+        tiering.reduce_capacity(ctx, op)
+    FAILURE_HANDLERS[op.kind](ctx, op, event)
 
 
 HANDLERS: Final[dict[type, Handler]] = {
-    events.Tick: tick,
-    orders.Order: order,
-    orders.Registered: registration.registered,
-    orders.NameTaken: registration.name_taken,
-    orders.OtherCluster: registration.other_cluster,
-    orders.HeartbeatSeen: registration.heartbeat_seen,
-    orders.RegisterAgain: registration.register_again,
-    orders.FencedOff: registration.fenced_off,
-    orders.Prefetch: tiering.prefetch,
-    orders.PeerGone: guards.peer_gone,
-    requests.Write: unless_fenced(io.write),
-    requests.EndWrite: unless_fenced(io.end_write),
-    requests.AbortWrite: unless_fenced(io.abort_write),
-    requests.Read: unless_fenced(io.read),
-    requests.NodeStat: unless_fenced(registration.node_stat),
-    requests.ListCopies: unless_fenced(registration.list_copies),
-    requests.Acquire: unless_fenced(guards.acquire),
-    requests.Let: unless_fenced(guards.let),
-    requests.HaveRead: io.have_read,
-    requests.Blocks: copy_jobs.blocks_came,
-    requests.NodeRefused: copy_jobs.peer_refused,
-    **dict.fromkeys(DONE, done),
-    events.WorkFailed: failed,
-    events.ProcessExited: guards.owner_gone,
-    events.RegistrationWithdrawn: guards.owner_gone,
-    events.WriterUncertain: freeing.writer_uncertain,
-    events.QuarantineLifted: freeing.quarantine_lifted,
-    events.InstanceFound: instance_found,
-    events.TierWithdrawn: tiering.withdrawn,
-    events.EndAsked: tiering.end_asked,
-    events.InstanceUnread: instance_unread,
-    events.PeerUnreachable: copy_jobs.peer_unreachable,
+    events.Tick: on_tick,
+    orders.Order: on_order,
+    orders.Registered: registration.on_registered,
+    orders.NameTaken: registration.on_name_taken,
+    orders.OtherCluster: registration.on_other_cluster,
+    orders.HeartbeatSeen: registration.on_heartbeat_seen,
+    orders.RegisterAgain: registration.on_register_again,
+    orders.FencedOff: registration.on_fenced_off,
+    orders.Prefetch: tiering.on_prefetch,
+    orders.PeerGone: guards.on_peer_gone,
+    requests.Write: refuse_if_fenced(io.on_write),
+    requests.EndWrite: refuse_if_fenced(io.on_end_write),
+    requests.AbortWrite: refuse_if_fenced(io.on_abort_write),
+    requests.Read: refuse_if_fenced(io.on_read),
+    requests.NodeStat: refuse_if_fenced(registration.on_node_stat),
+    requests.ListCopies: refuse_if_fenced(registration.on_list_copies),
+    requests.Acquire: refuse_if_fenced(guards.on_acquire),
+    requests.Let: refuse_if_fenced(guards.on_let),
+    requests.HaveRead: io.on_have_read,
+    requests.Blocks: copy_jobs.on_blocks,
+    requests.NodeRefused: copy_jobs.on_node_refused,
+    **dict.fromkeys(COMPLETION_HANDLERS, on_op_completed),
+    events.WorkFailed: on_op_failed,
+    events.ProcessExited: guards.on_owner_gone,
+    events.RegistrationWithdrawn: guards.on_owner_gone,
+    events.WriterUncertain: freeing.on_writer_uncertain,
+    events.QuarantineLifted: freeing.on_quarantine_lifted,
+    events.InstanceFound: on_instance_found,
+    events.TierWithdrawn: tiering.on_tier_withdrawn,
+    events.EndAsked: tiering.on_end_asked,
+    events.InstanceUnread: on_instance_unread,
+    events.PeerUnreachable: copy_jobs.on_peer_unreachable,
 }

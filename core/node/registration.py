@@ -10,19 +10,19 @@ from __future__ import annotations
 
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, Tier
-from pinfold.core.node.allocator import count_of
-from pinfold.core.node.context import Turn
-from pinfold.core.node.copy_jobs import tell_again
-from pinfold.core.node.guards import guard_lines, peers_of, stuck_lines
+from pinfold.core.node.allocator import count_slots
+from pinfold.core.node.context import StepContext
+from pinfold.core.node.copy_jobs import report_result_again
+from pinfold.core.node.guards import format_guards, format_stuck_items, list_guarding_peers
 from pinfold.core.node.state import (
     SPEC_CHARS_MAX,
     Copy,
-    Link,
+    DirectoryLink,
     NodeConfig,
     NodeState,
-    readable_place,
+    find_readable_place,
 )
-from pinfold.core.node.tiering import hope_for_room
+from pinfold.core.node.tiering import restore_capacity
 from pinfold.core.orders import (
     FencedOff,
     HeartbeatSeen,
@@ -36,155 +36,159 @@ from pinfold.core.orders import (
 from pinfold.core.reports import Condition, Heartbeat, Inventory, InventoryEntry, Register
 from pinfold.core.requests import CopiesListed, ListCopies, NodeStat, NodeStatus
 
-INVENTORY_PAUSE_MS = 200
+INVENTORY_IN_FLIGHT_MS = 200
 """How long a sent inventory counts as in flight, per 1,000 copies. Requests for another are ignored
 meanwhile, because each heartbeat response asks for one until the directory has processed it.
 """
 
 
-def registered(turn: Turn, event: Registered) -> None:
+def on_registered(ctx: StepContext, event: Registered) -> None:
     """Accept a registration, unless the response is a duplicate, outdated or for another boot."""
-    link = turn.state.links.get(event.shard)
-    if link is None or (event.node, event.boot) != (turn.config.name, turn.boot):
-        turn.drop()
+    link = ctx.state.links.get(event.shard)
+    if link is None or (event.node, event.boot) != (ctx.config.name, ctx.boot):
+        ctx.ignore_event()
         return
     if event.incarnation < link.incarnation or event.term < link.term:
-        turn.drop()
+        ctx.ignore_event()
         return
     if link.registered and (event.term, event.incarnation) == (link.term, link.incarnation):
-        turn.drop()
+        ctx.ignore_event()
         return
-    adopt(turn, link, event.term, event.incarnation)
-    link = turn.state.links[event.shard]
-    beat_at = turn.now + turn.config.heartbeat_ms
-    turn.state.links[event.shard] = evolve(
-        link, registered=True, register_tries=0, heartbeat_at=beat_at
+    adopt_registration(ctx, link, event.term, event.incarnation)
+    link = ctx.state.links[event.shard]
+    heartbeat_at = ctx.now + ctx.config.heartbeat_ms
+    ctx.state.links[event.shard] = evolve(
+        link, registered=True, register_tries=0, heartbeat_at=heartbeat_at
     )
-    turn.inventories[event.shard] = None
+    ctx.inventories_due[event.shard] = None
 
 
-def name_taken(turn: Turn, event: NameTaken) -> None:
+def on_name_taken(ctx: StepContext, event: NameTaken) -> None:
     """Handle the response that another process holds this node's name.
 
     If this process held the name before, it has been replaced and is fenced. Otherwise it retries
     until the holder's lease expires. It is also fenced if the holder proves to be alive, by sending
     a message after the end of the lease that it had at the first attempt.
     """
-    link = turn.state.links.get(event.shard)
-    ours = (event.node, event.boot) == (turn.config.name, turn.boot) and not turn.state.fenced
+    link = ctx.state.links.get(event.shard)
+    is_for_this_boot = (event.node, event.boot) == (
+        ctx.config.name,
+        ctx.boot,
+    ) and not ctx.state.fenced
     if (
         link is None
-        or not ours
+        or not is_for_this_boot
         or link.registered
         or event.incarnation < max(link.over, link.incarnation + 1)
     ):
-        turn.drop()
+        ctx.ignore_event()
     elif link.incarnation or (
-        event.incarnation == link.over and 0 < link.over_lives_ms <= event.heard_ms
+        event.incarnation == link.over and 0 < link.holder_alive_ms <= event.heard_ms
     ):
-        turn.state.fenced = True
+        ctx.state.fenced = True
     elif event.incarnation == link.over:
-        again_at = turn.now + event.left_ms + turn.config.register_ms
-        turn.state.links[event.shard] = evolve(link, register_at=again_at, register_tries=0)
+        retry_at = ctx.now + event.left_ms + ctx.config.register_ms
+        ctx.state.links[event.shard] = evolve(link, register_at=retry_at, register_tries=0)
     else:
-        lives_ms = event.heard_ms + event.lease_ms
-        turn.state.links[event.shard] = evolve(
-            link, over=event.incarnation, over_lives_ms=lives_ms, register_tries=0
+        holder_alive_ms = event.heard_ms + event.lease_ms
+        ctx.state.links[event.shard] = evolve(
+            link, over=event.incarnation, holder_alive_ms=holder_alive_ms, register_tries=0
         )
-        _register(turn, turn.state.links[event.shard])
+        _send_register(ctx, ctx.state.links[event.shard])
 
 
-def other_cluster(turn: Turn, event: OtherCluster) -> None:
+def on_other_cluster(ctx: StepContext, event: OtherCluster) -> None:
     """Register again with the directory's cluster ID, which the I/O layer has checked on disk.
 
     A process that has already joined another cluster is fenced instead, because it holds that
     cluster's data in memory.
     """
-    link = turn.state.links.get(event.shard)
-    ours = (event.node, event.boot) == (turn.config.name, turn.boot) and not turn.state.fenced
-    if link is None or not ours or link.registered or event.cluster == link.cluster:
-        turn.drop()
-    elif any(other.cluster not in ("", event.cluster) for other in turn.state.links.values()):
-        turn.state.fenced = True
+    link = ctx.state.links.get(event.shard)
+    is_for_this_boot = (event.node, event.boot) == (
+        ctx.config.name,
+        ctx.boot,
+    ) and not ctx.state.fenced
+    if link is None or not is_for_this_boot or link.registered or event.cluster == link.cluster:
+        ctx.ignore_event()
+    elif any(other.cluster not in ("", event.cluster) for other in ctx.state.links.values()):
+        ctx.state.fenced = True
     else:
-        turn.state.links[event.shard] = evolve(link, cluster=event.cluster, register_tries=0)
-        _register(turn, turn.state.links[event.shard])
+        ctx.state.links[event.shard] = evolve(link, cluster=event.cluster, register_tries=0)
+        _send_register(ctx, ctx.state.links[event.shard])
 
 
-def adopt(turn: Turn, link: Link, term: int, incarnation: int) -> None:
+def adopt_registration(ctx: StepContext, link: DirectoryLink, term: int, incarnation: int) -> None:
     """Switch a link to a new term or incarnation. Do nothing if both are unchanged.
 
     Order numbering restarts, and a full inventory is sent.
     """
     if (term, incarnation) != (link.term, link.incarnation):
-        turn.state.links[link.shard] = evolve(link, term=term, incarnation=incarnation, number=0)
-        turn.inventories[link.shard] = None
+        ctx.state.links[link.shard] = evolve(link, term=term, incarnation=incarnation, number=0)
+        ctx.inventories_due[link.shard] = None
 
 
-def heartbeat_seen(turn: Turn, event: HeartbeatSeen) -> None:
-    link = turn.state.links.get(event.shard)
+def on_heartbeat_seen(ctx: StepContext, event: HeartbeatSeen) -> None:
+    link = ctx.state.links.get(event.shard)
     if link is None or event.incarnation != link.incarnation or event.term < link.term:
-        turn.drop()
+        ctx.ignore_event()
         return
     for fact in event.heard:
-        if turn.state.unheard.get(fact.copy) == fact:
-            del turn.state.unheard[fact.copy]
-    pause_ms = len(turn.state.copies) // 1_000 * INVENTORY_PAUSE_MS
-    is_in_flight = (
-        pause_ms > 0 and turn.now < link.inventory_at - turn.config.inventory_ms + pause_ms
-    )
+        if ctx.state.unacked_facts.get(fact.copy) == fact:
+            del ctx.state.unacked_facts[fact.copy]
+    pause_ms = len(ctx.state.copies) // 1_000 * INVENTORY_IN_FLIGHT_MS
+    is_in_flight = pause_ms > 0 and ctx.now < link.inventory_at - ctx.config.inventory_ms + pause_ms
     if event.term > link.term or (event.inventory and not is_in_flight):
-        adopt(turn, link, event.term, event.incarnation)
-        turn.inventories[event.shard] = None
+        adopt_registration(ctx, link, event.term, event.incarnation)
+        ctx.inventories_due[event.shard] = None
     elif not event.heard:
-        turn.drop()
+        ctx.ignore_event()
 
 
-def register_again(turn: Turn, event: RegisterAgain) -> None:
+def on_register_again(ctx: StepContext, event: RegisterAgain) -> None:
     """Register again with the same boot ID.
 
     Duplicate requests are ignored, because the registration timer controls retries.
     """
-    link = turn.state.links.get(event.shard)
+    link = ctx.state.links.get(event.shard)
     if (
         link is None
         or event.incarnation != link.incarnation
         or event.term < link.term
         or not link.registered
     ):
-        turn.drop()
+        ctx.ignore_event()
         return
-    turn.state.links[event.shard] = evolve(
-        link, registered=False, register_at=turn.now, register_tries=0
+    ctx.state.links[event.shard] = evolve(
+        link, registered=False, register_at=ctx.now, register_tries=0
     )
-    _register(turn, turn.state.links[event.shard])
+    _send_register(ctx, ctx.state.links[event.shard])
 
 
-def fenced_off(turn: Turn, event: FencedOff) -> None:
+def on_fenced_off(ctx: StepContext, event: FencedOff) -> None:
     """Fence this node, because another process has taken over its name.
 
     This is final, whichever shard reports it: a node that one shard cannot use serves none. If the
     event names this process's own boot, the node has a newer incarnation whose `Registered` is lost
     or delayed, so it registers again instead.
     """
-    link = turn.state.links.get(event.shard)
-    if link is None or event.incarnation != link.incarnation or turn.state.fenced:
-        turn.drop()
-    elif event.boot == turn.boot:
-        register_again(turn, RegisterAgain(event.shard, event.term, event.incarnation))
+    link = ctx.state.links.get(event.shard)
+    if link is None or event.incarnation != link.incarnation or ctx.state.fenced:
+        ctx.ignore_event()
+    elif event.boot == ctx.boot:
+        on_register_again(ctx, RegisterAgain(event.shard, event.term, event.incarnation))
     else:
-        turn.state.fenced = True
+        ctx.state.fenced = True
 
 
-def passes(turn: Turn, order: Order) -> bool:
+def try_accept_order(ctx: StepContext, order: Order) -> bool:
     """Return whether an order passes fencing (FENCE-1), and if so record its number.
 
     The order must name the current incarnation, and its `(term, number)` must exceed the last
     accepted one.
     """
-    link = turn.state.links.get(order.shard)
+    link = ctx.state.links.get(order.shard)
     if (
-        turn.state.fenced
+        ctx.state.fenced
         or link is None
         or order.incarnation != link.incarnation
         or link.incarnation == 0
@@ -192,40 +196,40 @@ def passes(turn: Turn, order: Order) -> bool:
         return False
     if (order.term, order.number) <= (link.term, link.number):
         return False
-    adopt(turn, link, order.term, order.incarnation)
-    turn.state.links[order.shard] = evolve(turn.state.links[order.shard], number=order.number)
+    adopt_registration(ctx, link, order.term, order.incarnation)
+    ctx.state.links[order.shard] = evolve(ctx.state.links[order.shard], number=order.number)
     return True
 
 
-def drive_links(turn: Turn) -> None:
+def run_link_timers(ctx: StepContext) -> None:
     """On each `Tick`, send the registrations, heartbeats and inventories that are due."""
-    turn.state.started = True
-    for link in list(turn.state.links.values()):
+    ctx.state.started = True
+    for link in list(ctx.state.links.values()):
         if not link.registered:
-            if link.register_at <= turn.now:
-                _register(turn, link)
+            if link.register_at <= ctx.now:
+                _send_register(ctx, link)
             continue
-        if link.heartbeat_at <= turn.now:
-            _beat(turn, link)
-        if link.inventory_at <= turn.now:
-            turn.inventories[link.shard] = None
-            hope_for_room(turn)
+        if link.heartbeat_at <= ctx.now:
+            _send_heartbeat(ctx, link)
+        if link.inventory_at <= ctx.now:
+            ctx.inventories_due[link.shard] = None
+            restore_capacity(ctx)
 
 
-def _register(turn: Turn, link: Link) -> None:
-    config = turn.config
+def _send_register(ctx: StepContext, link: DirectoryLink) -> None:
+    config = ctx.config
     interval = min(config.register_ms << min(link.register_tries, 20), config.register_ms_max)
-    turn.state.links[link.shard] = evolve(
-        link, register_at=turn.now + interval, register_tries=link.register_tries + 1
+    ctx.state.links[link.shard] = evolve(
+        link, register_at=ctx.now + interval, register_tries=link.register_tries + 1
     )
-    turn.send(
+    ctx.send(
         link.peer,
         Register(
             config.name,
-            turn.boot,
+            ctx.boot,
             config.address,
             config.capacity,
-            turn.fills(),
+            ctx.advertised_usage(),
             config.stores,
             config.group_slots,
             link.over,
@@ -236,84 +240,86 @@ def _register(turn: Turn, link: Link) -> None:
     )
 
 
-def say_goodbye(turn: Turn) -> None:
+def send_final_heartbeats(ctx: StepContext) -> None:
     """Send each directory a final heartbeat, so that it need not wait for the lease to expire."""
-    for link in list(turn.state.links.values()):
-        if link.registered and not turn.state.fenced:
-            _beat(turn, link, last=True)
+    for link in list(ctx.state.links.values()):
+        if link.registered and not ctx.state.fenced:
+            _send_heartbeat(ctx, link, last=True)
 
 
-def _beat(turn: Turn, link: Link, *, last: bool = False) -> None:
-    config = turn.config
-    stuck = stuck_lines(turn.state, turn.now, config.guard_stuck_ms, config.stuck_max)
-    unheard = tuple([fact for copy, fact in turn.state.unheard.items() if copy.shard == link.shard])
+def _send_heartbeat(ctx: StepContext, link: DirectoryLink, *, last: bool = False) -> None:
+    config = ctx.config
+    stuck = format_stuck_items(ctx.state, ctx.now, config.guard_stuck_ms, config.stuck_max)
+    unacked = tuple(
+        [fact for copy, fact in ctx.state.unacked_facts.items() if copy.shard == link.shard]
+    )
     reads = tuple(
-        [(copy, times) for copy, times in turn.state.reads.items() if copy.shard == link.shard]
+        [(copy, times) for copy, times in ctx.state.reads.items() if copy.shard == link.shard]
     )
     shared = (
-        tuple([turn.state.shared_reads.pop(copy, 0) for copy, _ in reads])
-        if turn.state.shared_reads
+        tuple([ctx.state.shared_reads.pop(copy, 0) for copy, _ in reads])
+        if ctx.state.shared_reads
         else ()
     )
     for copy, _ in reads:
-        del turn.state.reads[copy]
-    turn.state.links[link.shard] = evolve(link, heartbeat_at=turn.now + config.heartbeat_ms)
-    turn.send(
+        del ctx.state.reads[copy]
+    ctx.state.links[link.shard] = evolve(link, heartbeat_at=ctx.now + config.heartbeat_ms)
+    ctx.send(
         link.peer,
         Heartbeat(
             config.name,
             link.incarnation,
             link.term,
             link.number,
-            turn.fills(),
+            ctx.advertised_usage(),
             stuck,
             config.address,
-            peers_of(turn.state, link.shard),
+            list_guarding_peers(ctx.state, link.shard),
             last,
-            unheard,
+            unacked,
             reads,
             shared=shared,
         ),
     )
 
 
-def speak(turn: Turn) -> None:
+def flush_reports(ctx: StepContext) -> None:
     """Send each shard its pending reports at the end of a step.
 
     The order is a heartbeat (if quarantine or a capacity shortfall has changed), the facts, and
     then the inventory. An inventory is therefore never older than the facts sent with it.
     """
-    if not (turn.inventories or turn.heartbeat or turn.has_facts):
+    if not (ctx.inventories_due or ctx.heartbeat_due or ctx.has_facts):
         return
-    for link in list(turn.state.links.values()):
-        due = link.shard in turn.inventories and link.registered
-        if due:
-            for copy in turn.state.copies.values():
+    for link in list(ctx.state.links.values()):
+        inventory_due = link.shard in ctx.inventories_due and link.registered
+        if inventory_due:
+            for copy in ctx.state.copies.values():
                 if copy.id.shard == link.shard and copy.failed:
-                    tell_again(turn, copy)  # an inventory entry cannot express failure
-        if turn.heartbeat and link.registered:
-            _beat(turn, link)
-        turn.facts(link)
-        if due:
-            _tell_inventory(turn, turn.state.links[link.shard])
+                    report_result_again(ctx, copy)  # an inventory entry cannot express failure
+        if ctx.heartbeat_due and link.registered:
+            _send_heartbeat(ctx, link)
+        ctx.flush_facts(link)
+        if inventory_due:
+            _send_inventory(ctx, ctx.state.links[link.shard])
 
 
-def _tell_inventory(turn: Turn, link: Link) -> None:
+def _send_inventory(ctx: StepContext, link: DirectoryLink) -> None:
     """Send the inventory of one shard's local copies, split into parts.
 
     Shared-store objects are not included, because they are not stored on this node.
     """
-    config = turn.config
-    entries = inventory_of(turn.state, config, link.shard)
+    config = ctx.config
+    entries = build_inventory(ctx.state, config, link.shard)
     snapshot = link.snapshot + 1
-    turn.state.links[link.shard] = evolve(
-        link, snapshot=snapshot, inventory_at=turn.now + config.inventory_ms
+    ctx.state.links[link.shard] = evolve(
+        link, snapshot=snapshot, inventory_at=ctx.now + config.inventory_ms
     )
     size = config.inventory_part
     parts = max(1, -(-len(entries) // size))
     for part in range(parts):
-        piece = _described(turn, entries[part * size : (part + 1) * size])
-        turn.send(
+        piece = _attach_specs(ctx, entries[part * size : (part + 1) * size])
+        ctx.send(
             link.peer,
             Inventory(
                 config.name, link.incarnation, link.term, link.number, snapshot, part, parts, piece
@@ -321,48 +327,56 @@ def _tell_inventory(turn: Turn, link: Link) -> None:
         )
 
 
-def take_identify(turn: Turn, order: Order, body: Identify) -> None:
+def on_identify(ctx: StepContext, order: Order, body: Identify) -> None:
     """Respond to `Identify` with a fresh inventory that includes the requested specs."""
-    turn.unknown = frozenset(body.copies)
+    ctx.specs_requested = frozenset(body.copies)
     if body.page:
-        state, config = turn.state, turn.config
+        state, config = ctx.state, ctx.config
         link = state.links[order.shard] = evolve(
-            state.links[order.shard], inventory_at=turn.now + config.inventory_ms
+            state.links[order.shard], inventory_at=ctx.now + config.inventory_ms
         )
-        entries = _described(
-            turn,
-            [_entry(config, state.copies[copy]) for copy in body.copies if copy in state.copies],
+        entries = _attach_specs(
+            ctx,
+            [
+                _make_inventory_entry(config, state.copies[copy])
+                for copy in body.copies
+                if copy in state.copies
+            ],
         )
-        turn.send(
+        ctx.send(
             link.peer,
             Inventory(
                 config.name, link.incarnation, link.term, link.number, 0, 0, 1, entries, page=True
             ),
         )
     else:
-        turn.inventories[order.shard] = None
+        ctx.inventories_due[order.shard] = None
 
 
-def _described(turn: Turn, entries: list[InventoryEntry]) -> tuple[InventoryEntry, ...]:
+def _attach_specs(ctx: StepContext, entries: list[InventoryEntry]) -> tuple[InventoryEntry, ...]:
     """Add the `Spec` to the entries of verified copies that the directory has asked about.
 
     Specs that exceed the message size limit are omitted, and the directory asks for them again.
     """
-    if not turn.unknown:
+    if not ctx.specs_requested:
         return tuple(entries)
-    room = SPEC_CHARS_MAX
-    told = []
+    chars_left = SPEC_CHARS_MAX
+    result = []
     for entry in entries:
-        if entry.copy in turn.unknown and entry.condition is Condition.VERIFIED and room > 0:
-            spec = turn.state.copies[entry.copy].spec
-            room -= len(repr(spec))
-            told.append(evolve(entry, spec=spec))
+        if (
+            entry.copy in ctx.specs_requested
+            and entry.condition is Condition.VERIFIED
+            and chars_left > 0
+        ):
+            spec = ctx.state.copies[entry.copy].spec
+            chars_left -= len(repr(spec))
+            result.append(evolve(entry, spec=spec))
         else:
-            told.append(entry)
-    return tuple(told)
+            result.append(entry)
+    return tuple(result)
 
 
-def inventory_of(
+def build_inventory(
     state: NodeState, config: NodeConfig, shard: int, after: CopyId = NO_COPY
 ) -> list[InventoryEntry]:
     """Return the node's copies of one shard after the ID `after`, in ID order.
@@ -375,53 +389,52 @@ def inventory_of(
         if copy_id.shard == shard and not copy.store and copy_id > after
     ]
     copies.sort(key=lambda copy: copy.id)
-    return [_entry(config, copy) for copy in copies]
+    return [_make_inventory_entry(config, copy) for copy in copies]
 
 
-def list_copies(turn: Turn, request: ListCopies) -> None:
+def on_list_copies(ctx: StepContext, request: ListCopies) -> None:
     """Respond with one page of the inventory, for audits.
 
     `request.after` selects the shard, and `NO_COPY` means shard 0. A page has at most
     `inventory_part` entries regardless of the requested limit, and `more` is true if others follow.
     """
     if request.limit < 1:
-        turn.deny(
+        ctx.reject_request(
             request, "BadRequest", "the page limit must be at least 1", check="limit_positive"
         )
         return
-    entries = inventory_of(turn.state, turn.config, max(0, request.after.shard), request.after)
-    page = tuple(entries[: min(request.limit, turn.config.inventory_part)])
-    turn.reply(
-        request.client,
-        CopiesListed(turn.config.name, request.token, page, len(entries) > len(page)),
+    entries = build_inventory(ctx.state, ctx.config, max(0, request.after.shard), request.after)
+    page = tuple(entries[: min(request.limit, ctx.config.inventory_part)])
+    ctx.reply(
+        request.client, CopiesListed(ctx.config.name, request.token, page, len(entries) > len(page))
     )
 
 
-def node_stat(turn: Turn, request: NodeStat) -> None:
+def on_node_stat(ctx: StepContext, request: NodeStat) -> None:
     """Respond with the node's status. Incarnation, term and order number are those of shard 0."""
-    state, link = turn.state, turn.state.links[0]
+    state, link = ctx.state, ctx.state.links[0]
     jobs = tuple(
         f"{'fetch' if job.token else 'clone'} {job.copy} from {job.source_copy}"
         for job in state.jobs.values()
     )
-    answer = NodeStatus(
-        turn.config.name,
+    response = NodeStatus(
+        ctx.config.name,
         request.token,
-        turn.boot,
+        ctx.boot,
         link.incarnation,
         link.term,
         link.number,
-        turn.fills(),
+        ctx.advertised_usage(),
         len(state.copies),
-        guard_lines(state),
+        format_guards(state),
         jobs,
     )
-    turn.reply(request.client, answer)
+    ctx.reply(request.client, response)
 
 
-def _entry(config: NodeConfig, copy: Copy) -> InventoryEntry:
-    place = readable_place(copy, config) or (copy.places[0] if copy.places else None)
+def _make_inventory_entry(config: NodeConfig, copy: Copy) -> InventoryEntry:
+    place = find_readable_place(copy, config) or (copy.places[0] if copy.places else None)
     # A copy without an instance is listed as HBM, so that it is not taken for an unreadable file.
     tier = Tier.HBM if place is None else place.instance.tier
-    slots = sum([count_of(place.slots) for place in copy.places])
+    slots = sum([count_slots(place.slots) for place in copy.places])
     return InventoryEntry(copy.id, copy.condition, copy.manifest, tier, slots)

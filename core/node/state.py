@@ -20,7 +20,7 @@ from attrs import Factory, define
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, GroupId, Key, Layout, NodeName, Peer, Reason, Runs, Tier
-from pinfold.core.node.allocator import Slots, new_slots
+from pinfold.core.node.allocator import SlotPool, make_slot_pool
 from pinfold.core.orders import Fetch, Reserve
 from pinfold.core.reports import Condition, Lasting, TierFill
 from pinfold.core.requests import Write
@@ -168,7 +168,7 @@ class NodeConfig:
         (`admission.py`). Only slots that the directory no longer counts (deferred by guards, or
         quarantined) can take this space.
         """
-        sizes = sorted(room.slots for room in self.tiers)
+        sizes = sorted(tier_config.slots for tier_config in self.tiers)
         return sum(sizes) - sum(min(self.group_slots, size) for size in sizes[:-1])
 
 
@@ -200,7 +200,7 @@ class Place:
 
 
 @define
-class Ending:
+class PendingSeal:
     """A request to finish a write, waiting for blocks to be stored or for verification.
 
     `blocks` are those of the `Write` that carried the manifest, or () for an `EndWrite`.
@@ -229,7 +229,7 @@ class Copy:
     """The hash that all data was verified against (COPY-1), or b"" before verification."""
     writer: Peer = Peer("")
     store: NodeName = NodeName("")
-    stored: int = 0
+    stored_mask: int = 0
     """A bit mask of the blocks that have been stored."""
     checksums: tuple[int, ...] = ()
     """One checksum per block, or () while none is known. For a verified copy, they hash to
@@ -239,16 +239,16 @@ class Copy:
     """True if a write guard was granted. Blocks may then have been written without a `Write`
     request, so only verification can show that the copy is complete.
     """
-    ending: Ending | None = None
+    pending_seal: PendingSeal | None = None
     failed: Reason = Reason.NONE
     """Why the copy job or write failed, or NONE. A failed copy is never retried, and stays until
     `Free` (see "Delayed failure" in why.md).
     """
-    uncertain: bool = False
+    needs_quarantine: bool = False
     """True if a delayed write may still reach the slots, so they are quarantined on release."""
-    wanted: bool = False
+    free_ordered: bool = False
     """True if the directory ordered the copy freed, and so expects a `Freed` report."""
-    freed_in: int = 0
+    free_term: int = 0
     """The term of the last `FreeObject` order for this copy, or 0 if there was none."""
 
 
@@ -271,7 +271,7 @@ class Guard:
     since: int
 
 
-class Kind(IntEnum):
+class OpKind(IntEnum):
     """The kind of a storage operation, one per effect class."""
 
     STORE = 0
@@ -283,18 +283,18 @@ class Kind(IntEnum):
 
 
 @define
-class Work:
+class StorageOp:
     """A storage operation in flight.
 
     It guards each instance in `guarded` until its completion arrives.
     """
 
     job: int
-    kind: Kind
+    kind: OpKind
     copy: CopyId
     tier: Tier
     since: int
-    touches: tuple[tuple[CopyId, Tier], ...] = ()
+    guarded: tuple[tuple[CopyId, Tier], ...] = ()
     client: Peer = Peer("")
     token: str = ""
     blocks: tuple[int, ...] = ()
@@ -307,7 +307,7 @@ class Work:
     """For LIST, the `(shard, term, incarnation, number)` of the `Scan` order."""
     manifest: bytes = b""
     """For STORE, the manifest hash if these blocks finish the write, and otherwise b""."""
-    patient: bool = False
+    low_priority: bool = False
     """For LOAD, true if another node is fetching the copy, which does not count as an access."""
 
 
@@ -321,12 +321,12 @@ class CopyJob:
     source_copy: CopyId
     source_address: Peer = Peer("")
     token: str = ""
-    storing: int = 0
+    storing_mask: int = 0
     """A bit mask of the blocks that are being stored."""
-    asked: int = 0
+    requested_mask: int = 0
     """A bit mask of the blocks that were requested from the source and have not arrived."""
-    asked_bytes: int = 0
-    ask_at: int = 0
+    requested_bytes: int = 0
+    retry_at: int = 0
     """When to request blocks again, or 0 if none are expected from the source. If set while
     `requested_mask` is 0, the fetch is waiting for other fetches from the same source.
     """
@@ -340,7 +340,7 @@ class LocalMove:
     copy: CopyId
     source: Tier
     target: Tier
-    extra: bool = False
+    exempt: bool = False
     """True if the move does not count toward `local_moves_max`: a spare replaces a bad instance, or
     the node is flushing for shutdown.
     """
@@ -348,7 +348,7 @@ class LocalMove:
 
 
 @define
-class Waiting:
+class QueuedOrder:
     """An order that waits for local moves to free space, with the parked writes for its copy."""
 
     order: Reserve | Fetch
@@ -358,7 +358,7 @@ class Waiting:
 
 
 @define
-class Unreleased:
+class ReleaseRetry:
     """A failed release. `at` is the time of the next attempt, or 0 while one is running."""
 
     at: int
@@ -366,7 +366,7 @@ class Unreleased:
 
 
 @define
-class Link:
+class DirectoryLink:
     """The node's registration with one shard's directory.
 
     `(term, incarnation)` never decreases, nor does `number` while they are unchanged (FENCE-1).
@@ -387,7 +387,7 @@ class Link:
     """The other process's incarnation that this node asks to replace (from `NameTaken`), or 0."""
     cluster: str = ""
     """The cluster ID that the directory reported in `OtherCluster`, or "" until then."""
-    over_lives_ms: int = 0
+    holder_alive_ms: int = 0
     """The directory time from which a message proves that the name's current holder is alive. 0 if
     its lease had already expired at this node's first attempt.
     """
@@ -403,9 +403,9 @@ class NodeState:
     Dicts keep insertion order, and no output depends on any other order (DET-1).
     """
 
-    links: dict[int, Link]
-    slots: dict[Tier, Slots]
-    warmth: dict[Tier, OrderedDict[CopyId, None]]
+    links: dict[int, DirectoryLink]
+    slots: dict[Tier, SlotPool]
+    lru: dict[Tier, OrderedDict[CopyId, None]]
     """Per tier, the copies with a VERIFIED instance there, least recently used first. Recency is an
     order rather than a counter, so that no value grows without bound.
     """
@@ -413,56 +413,56 @@ class NodeState:
     """Per file tier, the copies with a SPARE instance there, in the order of their release."""
     copies: dict[CopyId, Copy]
     guards: dict[int, Guard]
-    grants: dict[tuple[Peer, str], int]
+    guard_by_token: dict[tuple[Peer, str], int]
     """The guard granted to each `Acquire`, by `(client, token)`, so that a retry gets no second
     guard.
     """
-    works: dict[int, Work]
-    touched: dict[tuple[CopyId, Tier], int]
+    ops: dict[int, StorageOp]
+    guard_counts: dict[tuple[CopyId, Tier], int]
     """Per instance, the number of guards and storage operations that access it; no entry for 0
     (USE-1: `invariants.check_guard_counts`).
     """
     jobs: dict[CopyId, CopyJob]
-    tokens: dict[str, CopyId]
+    fetch_tokens: dict[str, CopyId]
     """The copy being fetched, by the token of its `Read` requests."""
     moves: dict[CopyId, LocalMove]
-    pressed: dict[Tier, bool]
+    under_pressure: dict[Tier, bool]
     """Per tier, whether it has exceeded its high watermark and not yet reached the low one."""
-    unreleased: dict[tuple[CopyId, Tier], Unreleased]
+    release_retries: dict[tuple[CopyId, Tier], ReleaseRetry]
     quarantine: dict[CopyId, tuple[tuple[Tier, Runs], ...]]
     failed_spills: dict[CopyId, Reason]
-    short: dict[Tier, int]
+    shortfall: dict[Tier, int]
     """Per tier, the configured slots that the device has failed to provide (`tiering.py`); no entry
     for 0.
     """
-    unreadable: dict[CopyId | Tier, int]
+    unreadable_since: dict[CopyId | Tier, int]
     """Per copy or tier whose reads are failing, the time of the first failure since the last
     successful read.
     """
-    uncompared: dict[CopyId, bool]
+    scrub_queue: dict[CopyId, bool]
     """Copies to verify in the background, one at a time. False marks a copy recovered at startup,
     which is skipped if a read has verified it since.
     """
-    unheard: dict[CopyId, Lasting]
+    unacked_facts: dict[CopyId, Lasting]
     """The latest unacknowledged fact about each copy. Every heartbeat repeats these."""
     reads: dict[CopyId, int]
     """How often clients have read each copy since the last heartbeat, in the order of last use."""
-    next_number: int = 1
+    next_id: int = 1
     """The next ID for a storage operation, guard or fetch token."""
-    move_again_at: int = 0
-    unwritten: list[CopyId] | None = None
+    move_retry_at: int = 0
+    flush_queue: list[CopyId] | None = None
     """The memory-only copies still to be flushed to disk, hottest last. None until shutdown is
     requested.
     """
-    read_back_at: int = 0
+    scrub_read_at: int = 0
     scrub_at: int = 0
     started: bool = False
     fenced: bool = False
-    waiting: dict[CopyId, Waiting] = Factory(dict[CopyId, Waiting])
+    admission_queue: dict[CopyId, QueuedOrder] = Factory(dict[CopyId, QueuedOrder])
     """The admission queue, oldest first."""
     promotions: dict[CopyId, tuple[Tier, int]] = Factory(dict[CopyId, tuple[Tier, int]])
     """Queued promotions, oldest first: the target tier and the size in slots."""
-    withdrawn: tuple[Tier, ...] = ()
+    lost_tiers: tuple[Tier, ...] = ()
     """Tiers whose device has been lost."""
     shared_reads: dict[CopyId, int] = Factory(dict[CopyId, int])
     """Per copy, how many of the counted `reads` used shared memory."""
@@ -472,35 +472,35 @@ class NodeState:
         return NodeState(
             dict(self.links),
             dict(self.slots),
-            {tier: order.copy() for tier, order in self.warmth.items()},
-            {tier: order.copy() for tier, order in self.spares.items()},
+            {tier: copy_ids.copy() for tier, copy_ids in self.lru.items()},
+            {tier: copy_ids.copy() for tier, copy_ids in self.spares.items()},
             dict(self.copies),
             dict(self.guards),
-            dict(self.grants),
-            dict(self.works),
-            dict(self.touched),
+            dict(self.guard_by_token),
+            dict(self.ops),
+            dict(self.guard_counts),
             dict(self.jobs),
-            dict(self.tokens),
+            dict(self.fetch_tokens),
             dict(self.moves),
-            dict(self.pressed),
-            dict(self.unreleased),
+            dict(self.under_pressure),
+            dict(self.release_retries),
             dict(self.quarantine),
             dict(self.failed_spills),
-            dict(self.short),
-            dict(self.unreadable),
-            dict(self.uncompared),
-            dict(self.unheard),
+            dict(self.shortfall),
+            dict(self.unreadable_since),
+            dict(self.scrub_queue),
+            dict(self.unacked_facts),
             dict(self.reads),
-            self.next_number,
-            self.move_again_at,
-            None if self.unwritten is None else list(self.unwritten),
-            self.read_back_at,
+            self.next_id,
+            self.move_retry_at,
+            None if self.flush_queue is None else list(self.flush_queue),
+            self.scrub_read_at,
             self.scrub_at,
             self.started,
             self.fenced,
-            dict(self.waiting),
+            dict(self.admission_queue),
             dict(self.promotions),
-            self.withdrawn,
+            self.lost_tiers,
             dict(self.shared_reads),
         )
 
@@ -509,43 +509,45 @@ NO_SPEC = Spec(GroupId(b""), Key("", "", "", Layout(), "", 0), ())
 """A placeholder spec, for an object that is only being freed or a file that could not be read."""
 
 
-def new_state(config: NodeConfig) -> NodeState:
+def make_node_state(config: NodeConfig) -> NodeState:
     """Return the initial state of a node, with empty tiers and no registration."""
     return NodeState(
-        links={shard: Link(shard, peer) for shard, peer in enumerate(config.directories)},
-        slots={room.tier: new_slots(room.slots) for room in config.tiers},
-        warmth={room.tier: OrderedDict() for room in config.tiers},
-        spares={room.tier: OrderedDict() for room in config.tiers if not room.slab},
+        links={shard: DirectoryLink(shard, peer) for shard, peer in enumerate(config.directories)},
+        slots={tier_config.tier: make_slot_pool(tier_config.slots) for tier_config in config.tiers},
+        lru={tier_config.tier: OrderedDict() for tier_config in config.tiers},
+        spares={
+            tier_config.tier: OrderedDict() for tier_config in config.tiers if not tier_config.slab
+        },
         copies={},
         guards={},
-        grants={},
-        works={},
-        touched={},
+        guard_by_token={},
+        ops={},
+        guard_counts={},
         jobs={},
-        tokens={},
+        fetch_tokens={},
         moves={},
-        pressed={room.tier: False for room in config.tiers},
-        unreleased={},
+        under_pressure={tier_config.tier: False for tier_config in config.tiers},
+        release_retries={},
         quarantine={},
         failed_spills={},
-        short={},
-        unreadable={},
-        uncompared={},
-        unheard={},
+        shortfall={},
+        unreadable_since={},
+        scrub_queue={},
+        unacked_facts={},
         reads={},
     )
 
 
-def fills(state: NodeState) -> tuple[TierFill, ...]:
+def tier_usage(state: NodeState) -> tuple[TierFill, ...]:
     """Return the usage of each local tier, fastest first."""
-    short = state.short | {tier: state.slots[tier].capacity for tier in state.withdrawn}
+    short = state.shortfall | {tier: state.slots[tier].capacity for tier in state.lost_tiers}
     return tuple(
         TierFill(tier, slots.capacity, slots.used, slots.quarantined, short.get(tier, 0))
         for tier, slots in state.slots.items()
     )
 
 
-def place_of(copy: Copy, tier: Tier) -> Place | None:
+def find_place_in_tier(copy: Copy, tier: Tier) -> Place | None:
     """Return the copy's instance in `tier`, or None."""
     for place in copy.places:
         if place.instance.tier == tier:
@@ -553,21 +555,21 @@ def place_of(copy: Copy, tier: Tier) -> Place | None:
     return None
 
 
-def readable_place(copy: Copy, config: NodeConfig) -> Place | None:
+def find_readable_place(copy: Copy, config: NodeConfig) -> Place | None:
     """Return the copy's VERIFIED instance in the fastest tier, or None."""
-    for room in config.tiers:
-        place = place_of(copy, room.tier)
+    for tier_config in config.tiers:
+        place = find_place_in_tier(copy, tier_config.tier)
         if place is not None and place.stage is Stage.VERIFIED:
             return place
     return None
 
 
-def spare_of(copy: Copy) -> Place | None:
+def find_spare(copy: Copy) -> Place | None:
     """Return the copy's SPARE instance, or None."""
     return next((place for place in copy.places if place.stage is Stage.SPARE), None)
 
 
-def mask_of(blocks: tuple[int, ...]) -> int:
+def make_block_mask(blocks: tuple[int, ...]) -> int:
     """Return a bit mask with one bit set for each block index."""
     mask = 0
     for block in blocks:

@@ -25,27 +25,27 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import EndAsked, InstanceCloned, TierWithdrawn, WorkFailed
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import SLOT_BYTES, CopyId, Reason, Tier
-from pinfold.core.node.allocator import count_of, give
-from pinfold.core.node.context import Turn
-from pinfold.core.node.freeing import place_is_bad, settle, step_down
-from pinfold.core.node.guards import stays
+from pinfold.core.node.allocator import count_slots, release_slots
+from pinfold.core.node.context import StepContext
+from pinfold.core.node.freeing import discard_bad_instance, reclaim_unguarded, revert_to_spare
+from pinfold.core.node.guards import is_tier_locked
 from pinfold.core.node.state import (
     Copy,
-    Kind,
     LocalMove,
     NodeState,
+    OpKind,
     Place,
     Stage,
+    StorageOp,
     TierRoom,
-    Work,
-    place_of,
-    readable_place,
-    spare_of,
+    find_place_in_tier,
+    find_readable_place,
+    find_spare,
 )
 from pinfold.core.orders import Prefetch
 from pinfold.core.reports import Condition, TierChanged
 
-CANDIDATES_MAX = 64
+MOVE_CANDIDATES_MAX = 64
 """Maximum copies skipped per demotion or flush, because they are guarded or fit no slower tier.
 Demotion starts with the coldest copy.
 """
@@ -54,31 +54,31 @@ PROMOTIONS_MAX = 4_096
 """Length of the promotion queue. Further requests are ignored."""
 
 
-def make_room(turn: Turn) -> None:
+def rebalance_tiers(ctx: StepContext) -> None:
     """Start the promotions, demotions and flushes that are due, and release displaced spares.
 
     Called at the end of each step that changed the state.
     """
-    state = turn.state
+    state = ctx.state
     for tier in state.spares:
-        _make_way(turn, tier)
+        _release_displaced_spares(ctx, tier)
     if state.fenced:
         return
-    if state.unwritten is not None:
-        _write_down(turn, state.unwritten)
+    if state.flush_queue is not None:
+        _flush_to_disk(ctx, state.flush_queue)
         return
     if len(state.slots) == 1:
         return
-    _start_promotions(turn)
-    demote(turn)
+    _start_promotions(ctx)
+    start_demotions(ctx)
     if not state.moves:
         state.promotions.clear()  # no demotion can free space for these promotions
 
 
-def _may_move(turn: Turn) -> bool:
+def _can_start_move(ctx: StepContext) -> bool:
     """Return whether another move between local tiers may start now."""
-    state, config = turn.state, turn.config
-    if state.fenced or state.unwritten is not None or state.move_again_at > turn.now:
+    state, config = ctx.state, ctx.config
+    if state.fenced or state.flush_queue is not None or state.move_retry_at > ctx.now:
         return False
     if len(state.moves) >= config.local_moves_max:
         return False
@@ -87,86 +87,90 @@ def _may_move(turn: Turn) -> bool:
     )
 
 
-def demote(turn: Turn) -> None:
+def start_demotions(ctx: StepContext) -> None:
     """Start demotions from each tier that is under pressure."""
-    rooms = turn.config.tiers
-    for index, room in enumerate(rooms[:-1]):
-        while _may_move(turn) and _is_pressed(turn, room):
-            if not _demote_one(turn, room, rooms[index + 1 :]):
+    tier_configs = ctx.config.tiers
+    for index, tier_config in enumerate(tier_configs[:-1]):
+        while _can_start_move(ctx) and _is_under_pressure(ctx, tier_config):
+            if not _demote_coldest_copy(ctx, tier_config, tier_configs[index + 1 :]):
                 break
 
 
-def can_hold(turn: Turn, spec: Spec, tier: Tier) -> bool:
+def can_make_space(ctx: StepContext, spec: Spec, tier: Tier) -> bool:
     """Return whether demotion can free enough space in `tier` for this group.
 
     The group alone must not exceed the tier's low watermark.
     """
-    for room in turn.config.tiers[:-1]:
-        if room.tier is tier:
-            return turn.allows(spec, tier) and spec.slots * 100 <= room.low_percent * room.slots
+    for tier_config in ctx.config.tiers[:-1]:
+        if tier_config.tier is tier:
+            return (
+                ctx.can_use_tier(spec, tier)
+                and spec.slots * 100 <= tier_config.low_percent * tier_config.slots
+            )
     return False
 
 
-def is_draining(state: NodeState, tier: Tier) -> bool:
+def has_outgoing_move(state: NodeState, tier: Tier) -> bool:
     """Return whether running I/O is moving a copy out of `tier`.
 
     A move that is blocked by a guard or a failed release does not count.
     """
     moves = state.moves
-    return any(
-        work.copy in moves and moves[work.copy].source is tier for work in state.works.values()
-    )
+    return any(op.copy in moves and moves[op.copy].source is tier for op in state.ops.values())
 
 
-def end_asked(turn: Turn, _event: EndAsked) -> None:
+def on_end_asked(ctx: StepContext, _event: EndAsked) -> None:
     """Start flushing memory-only copies to disk, hottest first. Duplicate events are ignored.
 
     From now on, copies move only to files. Devices that were found full are tried again, because
     underestimating their space would now lose data.
     """
-    if turn.state.unwritten is None:
-        hope_for_room(turn)
-        turn.state.unwritten = in_memory_alone(turn.state)
+    if ctx.state.flush_queue is None:
+        restore_capacity(ctx)
+        ctx.state.flush_queue = list_memory_only_copies(ctx.state)
     else:
-        turn.drop()
+        ctx.ignore_event()
 
 
-def withdrawn(turn: Turn, event: TierWithdrawn) -> None:
+def on_tier_withdrawn(ctx: StepContext, event: TierWithdrawn) -> None:
     """Report a lost tier's copies as lost, and stop advertising and using its space."""
-    state = turn.state
-    if event.tier in state.withdrawn or event.tier not in state.slots:
-        turn.drop()
+    state = ctx.state
+    if event.tier in state.lost_tiers or event.tier not in state.slots:
+        ctx.ignore_event()
         return
-    state.withdrawn += (event.tier,)
+    state.lost_tiers += (event.tier,)
     state.promotions.clear()
-    turn.heartbeat = True
-    for copy in tuple(state.warmth[event.tier]):
-        place_is_bad(turn, copy, event.tier, Reason.LOST)
+    ctx.heartbeat_due = True
+    for copy in tuple(state.lru[event.tier]):
+        discard_bad_instance(ctx, copy, event.tier, Reason.LOST)
 
 
-def in_memory_alone(state: NodeState) -> list[CopyId]:
+def list_memory_only_copies(state: NodeState) -> list[CopyId]:
     """Return the verified copies without a file, which a restart would lose, hottest last."""
-    memory = [order for tier, order in state.warmth.items() if tier not in state.spares]
+    memory_lrus = [lru for tier, lru in state.lru.items() if tier not in state.spares]
     return [
-        copy for order in reversed(memory) for copy in order if spare_of(state.copies[copy]) is None
+        copy
+        for lru in reversed(memory_lrus)
+        for copy in lru
+        if find_spare(state.copies[copy]) is None
     ]
 
 
-def is_written_down(state: NodeState) -> bool:
+def is_flush_complete(state: NodeState) -> bool:
     """Return whether the shutdown flush has no queued copy and no running local move."""
-    return not state.unwritten and not any(
-        work.kind is Kind.CLONE and is_local(work, work.copy) for work in state.works.values()
+    return not state.flush_queue and not any(
+        op.kind is OpKind.CLONE and is_local_move(op, op.copy) for op in state.ops.values()
     )
 
 
-def _write_down(turn: Turn, unwritten: list[CopyId]) -> None:
+def _flush_to_disk(ctx: StepContext, queue: list[CopyId]) -> None:
     """Start writing spares for the queued memory-only copies that fit in free file space.
 
     Copies that do not fit stay queued while clones or releases are running, which may free space.
     """
-    state, left = turn.state, list[CopyId]()
-    while unwritten and len(state.moves) < turn.config.jobs_max and len(left) < CANDIDATES_MAX:
-        copy = state.copies.get(unwritten.pop())
+    state, skipped = ctx.state, list[CopyId]()
+    while queue and len(state.moves) < ctx.config.jobs_max and len(skipped) < MOVE_CANDIDATES_MAX:
+        copy = state.copies.get(queue.pop())
         if copy is None or copy.condition is not Condition.VERIFIED or len(copy.places) != 1:
             continue
         place = copy.places[0]
@@ -174,47 +178,51 @@ def _write_down(turn: Turn, unwritten: list[CopyId]) -> None:
             continue
         for tier in state.spares:
             slots = state.slots[tier]
-            room = slots.room - slots.spare - state.short.get(tier, 0)
-            room -= _headers(turn, tier, len(state.spares[tier]) + len(state.moves) + 1)
-            if room >= copy.spec.slots and _start(turn, copy, place, tier, extra=True):
+            available = slots.free_slots - slots.spare - state.shortfall.get(tier, 0)
+            available -= _header_slots(ctx, tier, len(state.spares[tier]) + len(state.moves) + 1)
+            if available >= copy.spec.slots and _start_local_move(
+                ctx, copy, place, tier, exempt=True
+            ):
                 break
         else:
-            left.append(copy.id)
-    unwritten += reversed(left)
-    if not any(work.kind in (Kind.CLONE, Kind.RELEASE) for work in state.works.values()):
-        unwritten.clear()
+            skipped.append(copy.id)
+    queue += reversed(skipped)
+    if not any(op.kind in (OpKind.CLONE, OpKind.RELEASE) for op in state.ops.values()):
+        queue.clear()
 
 
-def _is_pressed(turn: Turn, room: TierRoom) -> bool:
+def _is_under_pressure(ctx: StepContext, tier_config: TierRoom) -> bool:
     """Update and return whether a tier must demote copies.
 
     Pressure starts above the high watermark and ends at the low one. Slots that are already moving
     out do not count.
     """
-    state = turn.state
-    leaving = sum([move.slots for move in state.moves.values() if move.source is room.tier])
-    staying = (state.slots[room.tier].used - leaving + _demand(turn, room.tier)) * 100
-    pressed = state.pressed[room.tier]
-    if staying > room.high_percent * room.slots:
-        pressed = True
-    elif staying <= room.low_percent * room.slots:
-        pressed = False
-    if pressed != state.pressed[room.tier]:
-        state.pressed[room.tier] = pressed
-    return pressed
+    state = ctx.state
+    leaving = sum([move.slots for move in state.moves.values() if move.source is tier_config.tier])
+    staying = (
+        state.slots[tier_config.tier].used - leaving + _queued_demand(ctx, tier_config.tier)
+    ) * 100
+    under_pressure = state.under_pressure[tier_config.tier]
+    if staying > tier_config.high_percent * tier_config.slots:
+        under_pressure = True
+    elif staying <= tier_config.low_percent * tier_config.slots:
+        under_pressure = False
+    if under_pressure != state.under_pressure[tier_config.tier]:
+        state.under_pressure[tier_config.tier] = under_pressure
+    return under_pressure
 
 
-def _demand(turn: Turn, tier: Tier) -> int:
+def _queued_demand(ctx: StepContext, tier: Tier) -> int:
     """Return the slots in `tier` needed by the next batch of queued orders or promotions.
 
     Promotions count only if no order is queued.
     """
-    state, batch = turn.state, turn.config.local_moves_max
-    if state.waiting:
+    state, batch = ctx.state, ctx.config.local_moves_max
+    if state.admission_queue:
         return sum(
             [
                 each.demand
-                for each in islice(state.waiting.values(), batch)
+                for each in islice(state.admission_queue.values(), batch)
                 if each.order.tier is tier
             ]
         )
@@ -223,242 +231,254 @@ def _demand(turn: Turn, tier: Tier) -> int:
     )
 
 
-def _headers(turn: Turn, tier: Tier, more: int) -> int:
+def _header_slots(ctx: StepContext, tier: Tier, additional: int) -> int:
     """Return the header slots for the readable copies in `tier` plus `additional` copies."""
-    each = next(room.header_slots for room in turn.config.tiers if room.tier is tier)
-    return each * (len(turn.state.warmth[tier]) + more)
+    per_copy = next(
+        tier_config.header_slots for tier_config in ctx.config.tiers if tier_config.tier is tier
+    )
+    return per_copy * (len(ctx.state.lru[tier]) + additional)
 
 
-def _demote_one(turn: Turn, room: TierRoom, slower: tuple[TierRoom, ...]) -> bool:
-    state = turn.state
+def _demote_coldest_copy(
+    ctx: StepContext, tier_config: TierRoom, slower: tuple[TierRoom, ...]
+) -> bool:
+    state = ctx.state
     free = {
-        each.tier: state.slots[each.tier].room - _headers(turn, each.tier, len(state.moves) + 1)
+        each.tier: state.slots[each.tier].free_slots
+        - _header_slots(ctx, each.tier, len(state.moves) + 1)
         for each in slower
     }
-    for copy_id in islice(state.warmth[room.tier], CANDIDATES_MAX + len(state.moves)):
-        if (copy_id, room.tier) in state.touched:
+    for copy_id in islice(state.lru[tier_config.tier], MOVE_CANDIDATES_MAX + len(state.moves)):
+        if (copy_id, tier_config.tier) in state.guard_counts:
             continue
         copy = state.copies[copy_id]
-        place, spare = place_of(copy, room.tier), spare_of(copy)
+        place, spare = find_place_in_tier(copy, tier_config.tier), find_spare(copy)
         if place is None or len(copy.places) > (1 if spare is None else 2):
             continue
         if spare is not None:
-            step_down(turn, copy, place, spare)
+            revert_to_spare(ctx, copy, place, spare)
             return True
         for tier, slots in free.items():
-            if copy.spec.slots <= slots and _start(turn, copy, place, tier):
+            if copy.spec.slots <= slots and _start_local_move(ctx, copy, place, tier):
                 return True
     return False
 
 
-def _make_way(turn: Turn, tier: Tier) -> None:
+def _release_displaced_spares(ctx: StepContext, tier: Tier) -> None:
     """Release the oldest spares of `tier` until the rest fit in its usable free space."""
-    state = turn.state
-    spares, short = state.spares.get(tier), state.short.get(tier, 0)
+    state = ctx.state
+    spares, short = state.spares.get(tier), state.shortfall.get(tier, 0)
     while (
         spares
-        and state.slots[tier].spare + short + _headers(turn, tier, len(spares))
-        > state.slots[tier].room
+        and state.slots[tier].spare + short + _header_slots(ctx, tier, len(spares))
+        > state.slots[tier].free_slots
     ):
         copy = state.copies[next(iter(spares))]
-        spare = spare_of(copy)
+        spare = find_spare(copy)
         if spare is None:
             raise InvariantViolation(
                 "CAP-1", f"{copy.id} is wrongly listed as a spare of {tier.name}"
             )
-        turn.set_place(copy, evolve(spare, stage=Stage.RETIRING))
-        settle(turn, copy.id)
+        ctx.update_place(copy, evolve(spare, stage=Stage.RETIRING))
+        reclaim_unguarded(ctx, copy.id)
 
 
-def promote(turn: Turn, copy: Copy) -> None:
+def queue_promotion(ctx: StepContext, copy: Copy) -> None:
     """Queue a copy for promotion to the fastest tier that can hold it."""
-    place = readable_place(copy, turn.config)
-    if place is None or not turn.config.promote or len(turn.state.promotions) >= PROMOTIONS_MAX:
+    place = find_readable_place(copy, ctx.config)
+    if place is None or not ctx.config.promote or len(ctx.state.promotions) >= PROMOTIONS_MAX:
         return
-    for room in turn.config.tiers:
-        if room.tier is place.instance.tier:
+    for tier_config in ctx.config.tiers:
+        if tier_config.tier is place.instance.tier:
             return
-        if can_hold(turn, copy.spec, room.tier):
-            turn.state.promotions[copy.id] = (room.tier, copy.spec.slots)
+        if can_make_space(ctx, copy.spec, tier_config.tier):
+            ctx.state.promotions[copy.id] = (tier_config.tier, copy.spec.slots)
             return
 
 
-def prefetch(turn: Turn, hint: Prefetch) -> None:
+def on_prefetch(ctx: StepContext, hint: Prefetch) -> None:
     """Promote the leading copies of a prefetch hint, up to half of the faster tiers' capacity.
 
     The limit keeps a long chain from displacing its own first groups.
     """
-    state = turn.state
-    budget = sum([room.slots for room in turn.config.tiers[:-1]])
+    state = ctx.state
+    budget = sum([tier_config.slots for tier_config in ctx.config.tiers[:-1]])
     for copy in filter(None, map(state.copies.get, hint.copies)):
         if budget <= 0:
             return
         budget -= 2 * copy.spec.slots
-        for warmth in state.warmth.values():
-            if copy.id in warmth:
-                warmth.move_to_end(copy.id)
-        promote(turn, copy)
+        for lru in state.lru.values():
+            if copy.id in lru:
+                lru.move_to_end(copy.id)
+        queue_promotion(ctx, copy)
 
 
-def _start_promotions(turn: Turn) -> None:
+def _start_promotions(ctx: StepContext) -> None:
     """Start queued promotions while they fit. Waiting orders get free space first."""
-    state = turn.state
-    while state.promotions and not state.waiting and _may_move(turn):
+    state = ctx.state
+    while state.promotions and not state.admission_queue and _can_start_move(ctx):
         copy_id, (tier, _) = next(iter(state.promotions.items()))
         copy = state.copies.get(copy_id)
         if copy is not None and copy.condition is Condition.VERIFIED and len(copy.places) == 1:
             place = copy.places[0]
-            order = [room.tier for room in turn.config.tiers]
-            is_slower = order.index(place.instance.tier) > order.index(tier)
-            if is_slower and not stays(state, copy_id) and not _start(turn, copy, place, tier):
+            tier_order = [tier_config.tier for tier_config in ctx.config.tiers]
+            is_slower = tier_order.index(place.instance.tier) > tier_order.index(tier)
+            if (
+                is_slower
+                and not is_tier_locked(state, copy_id)
+                and not _start_local_move(ctx, copy, place, tier)
+            ):
                 return
         del state.promotions[copy_id]
 
 
-def _start(turn: Turn, copy: Copy, source: Place, tier: Tier, *, extra: bool = False) -> bool:
-    target = turn.allocate(copy.id, copy.spec, tier)
+def _start_local_move(
+    ctx: StepContext, copy: Copy, source: Place, tier: Tier, *, exempt: bool = False
+) -> bool:
+    target = ctx.allocate_place(copy.id, copy.spec, tier)
     if target is None:
         return False
-    _make_way(turn, tier)
+    _release_displaced_spares(ctx, tier)
     copy_id, source_tier = copy.id, source.instance.tier
-    turn.put(evolve(copy, places=(*copy.places, target)))
-    turn.state.moves[copy_id] = LocalMove(copy_id, source_tier, tier, extra, copy.spec.slots)
-    job = turn.begin(Kind.CLONE, copy_id, tier, ((copy_id, source_tier), (copy_id, tier)))
-    turn.transfer(CloneInstance(job, source.instance, target.instance, copy.spec, copy.manifest))
+    ctx.put_copy(evolve(copy, places=(*copy.places, target)))
+    ctx.state.moves[copy_id] = LocalMove(copy_id, source_tier, tier, exempt, copy.spec.slots)
+    job = ctx.begin_op(OpKind.CLONE, copy_id, tier, ((copy_id, source_tier), (copy_id, tier)))
+    ctx.submit_io(CloneInstance(job, source.instance, target.instance, copy.spec, copy.manifest))
     return True
 
 
-def moved(turn: Turn, work: Work, event: InstanceCloned) -> None:
+def on_local_move_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -> None:
     """Switch a copy to its new instance after a clone between local tiers.
 
     The switch is skipped if the new data is wrong, the copy is being freed, or a guard with `stay`
     keeps the copy in its tier.
     """
-    move = turn.state.moves[work.copy]
-    copy = turn.state.copies[work.copy]
-    source, target = place_of(copy, move.source), place_of(copy, move.target)
+    move = ctx.state.moves[op.copy]
+    copy = ctx.state.copies[op.copy]
+    source, target = find_place_in_tier(copy, move.source), find_place_in_tier(copy, move.target)
     if source is None or target is None:
         raise InvariantViolation("USE-1", f"an instance of {copy.id} was released during its clone")
     if copy.condition is Condition.VERIFIED and target.stage is Stage.FILLING:
         if event.manifest != copy.manifest:
-            _give_up(turn, copy, target)
-        elif turn.state.unwritten is not None and move.target in turn.state.spares:
-            _set_aside(turn, copy, target)
-        elif source.stage is Stage.VERIFIED and stays(turn.state, copy.id):
-            _give_up(turn, copy, target)
+            _abort_local_move(ctx, copy, target)
+        elif ctx.state.flush_queue is not None and move.target in ctx.state.spares:
+            _convert_to_spare(ctx, copy, target)
+        elif source.stage is Stage.VERIFIED and is_tier_locked(ctx.state, copy.id):
+            _abort_local_move(ctx, copy, target)
         else:
-            copy = turn.set_place(copy, evolve(target, stage=Stage.VERIFIED))
+            copy = ctx.update_place(copy, evolve(target, stage=Stage.VERIFIED))
             if (
                 source.stage is Stage.VERIFIED
                 and move.target < move.source
-                and move.source in turn.state.spares
+                and move.source in ctx.state.spares
             ):
-                _set_aside(turn, copy, source)
+                _convert_to_spare(ctx, copy, source)
             elif source.stage is Stage.VERIFIED:
-                turn.set_place(copy, evolve(source, stage=Stage.RETIRING))
-            turn.tell(TierChanged(copy.id, move.target), copy.id.shard)
-    settle(turn, work.copy)
+                ctx.update_place(copy, evolve(source, stage=Stage.RETIRING))
+            ctx.report_fact(TierChanged(copy.id, move.target), copy.id.shard)
+    reclaim_unguarded(ctx, op.copy)
 
 
-def _set_aside(turn: Turn, copy: Copy, place: Place) -> None:
+def _convert_to_spare(ctx: StepContext, copy: Copy, place: Place) -> None:
     """Turn an instance into a spare. This returns its slots, and so ends the move."""
     tier = place.instance.tier
-    turn.state.slots[tier] = give(turn.state.slots[tier], place.slots)
-    turn.set_place(copy, evolve(place, slots=(), stage=Stage.SPARE))
-    del turn.state.moves[copy.id]
+    ctx.state.slots[tier] = release_slots(ctx.state.slots[tier], place.slots)
+    ctx.update_place(copy, evolve(place, slots=(), stage=Stage.SPARE))
+    del ctx.state.moves[copy.id]
 
 
-def not_moved(turn: Turn, work: Work, event: WorkFailed) -> None:
+def on_local_move_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
     """Discard the target of a failed move between local tiers.
 
     LOST and CORRUPT refer to the source, which is then discarded too. Otherwise every later move of
     the copy would fail as well.
     """
-    copy = turn.state.copies[work.copy]
-    move = turn.state.moves[work.copy]
-    target = place_of(copy, move.target)
+    copy = ctx.state.copies[op.copy]
+    move = ctx.state.moves[op.copy]
+    target = find_place_in_tier(copy, move.target)
     if target is not None and target.stage is Stage.FILLING:
-        _give_up(turn, copy, target)
+        _abort_local_move(ctx, copy, target)
     if event.reason in (Reason.LOST, Reason.CORRUPT):
-        place_is_bad(turn, work.copy, move.source, event.reason)
-    settle(turn, work.copy)
+        discard_bad_instance(ctx, op.copy, move.source, event.reason)
+    reclaim_unguarded(ctx, op.copy)
 
 
-def _give_up(turn: Turn, copy: Copy, target: Place) -> None:
-    turn.set_place(copy, evolve(target, stage=Stage.RETIRING))
-    turn.state.move_again_at = turn.now + turn.config.move_retry_ms
+def _abort_local_move(ctx: StepContext, copy: Copy, target: Place) -> None:
+    ctx.update_place(copy, evolve(target, stage=Stage.RETIRING))
+    ctx.state.move_retry_at = ctx.now + ctx.config.move_retry_ms
 
 
-def is_local(work: Work, copy: CopyId) -> bool:
+def is_local_move(op: StorageOp, copy: CopyId) -> bool:
     """Return whether a clone is a move between local tiers: both ends belong to the same copy."""
-    return len(work.touches) == 2 and all(touched == copy for touched, _ in work.touches)
+    return len(op.guarded) == 2 and all(guarded_copy == copy for guarded_copy, _ in op.guarded)
 
 
-def fell_short(turn: Turn, work: Work) -> None:
+def reduce_capacity(ctx: StepContext, op: StorageOp) -> None:
     """Lower a tier's advertised capacity after a write found its device full."""
-    state = turn.state
-    slots = state.slots.get(work.tier)
+    state = ctx.state
+    slots = state.slots.get(op.tier)
     if slots is not None:
         writing = {
-            other.copy: other for other in (*state.works.values(), work) if other.tier is work.tier
+            other.copy: other for other in (*state.ops.values(), op) if other.tier is op.tier
         }
         unwritten = sum(
             [
-                _size(turn, other)
+                _instance_slots(ctx, other)
                 for other in writing.values()
-                if other is work or other.kind is Kind.CLONE
+                if other is op or other.kind is OpKind.CLONE
             ]
         )
-        others = slots.used + slots.spare + _headers(turn, work.tier, 0) - unwritten
-        _set(
-            turn,
-            work.tier,
-            max(state.short.get(work.tier, 0), slots.capacity - others),
-            leave=_size(turn, work),
+        occupied = slots.used + slots.spare + _header_slots(ctx, op.tier, 0) - unwritten
+        _set_shortfall(
+            ctx,
+            op.tier,
+            max(state.shortfall.get(op.tier, 0), slots.capacity - occupied),
+            keep_slots=_instance_slots(ctx, op),
         )
 
 
-def hope_for_room(turn: Turn) -> None:
+def restore_capacity(ctx: StepContext) -> None:
     """Advertise the full configured capacity again.
 
     Only a write can show that a device that was full has space now.
     """
-    for tier in tuple(turn.state.short):
-        _set(turn, tier, 0)
+    for tier in tuple(ctx.state.shortfall):
+        _set_shortfall(ctx, tier, 0)
 
 
-def had_room(turn: Turn, work: Work) -> None:
+def confirm_capacity(ctx: StepContext, op: StorageOp) -> None:
     """Reduce a tier's capacity shortfall after a successful write.
 
     The write shows that the device holds at least the slots that are in use.
     """
-    short = turn.state.short.get(work.tier, 0)
+    short = ctx.state.shortfall.get(op.tier, 0)
     if short:
-        slots = turn.state.slots[work.tier]
-        _set(turn, work.tier, min(short, slots.room - slots.spare))
+        slots = ctx.state.slots[op.tier]
+        _set_shortfall(ctx, op.tier, min(short, slots.free_slots - slots.spare))
 
 
-def _size(turn: Turn, work: Work) -> int:
+def _instance_slots(ctx: StepContext, op: StorageOp) -> int:
     """Return the slots of the whole instance that an operation writes, or 0 if it is gone."""
-    copy = turn.state.copies.get(work.copy)
-    place = place_of(copy, work.tier) if copy is not None else None
-    return count_of(place.slots) if place is not None else 0
+    copy = ctx.state.copies.get(op.copy)
+    place = find_place_in_tier(copy, op.tier) if copy is not None else None
+    return count_slots(place.slots) if place is not None else 0
 
 
-def _set(turn: Turn, tier: Tier, short: int, leave: int = 0) -> None:
+def _set_shortfall(ctx: StepContext, tier: Tier, short: int, keep_slots: int = 0) -> None:
     """Record that the device of `tier` lacks `short` of its configured slots.
 
     The node keeps advertising at least `keep_slots`, so that the device is tried again.
     """
-    state, config = turn.state, turn.config
-    elsewhere = sum([count for other, count in state.short.items() if other is not tier])
-    total = sum([room.slots for room in config.tiers])
-    kept = max(
-        0, min(short, (config.capacity - leave) * total // max(1, config.capacity) - elsewhere)
+    state, config = ctx.state, ctx.config
+    other_tiers = sum([count for other, count in state.shortfall.items() if other is not tier])
+    total = sum([tier_config.slots for tier_config in config.tiers])
+    shortfall = max(
+        0,
+        min(short, (config.capacity - keep_slots) * total // max(1, config.capacity) - other_tiers),
     )
-    if kept != state.short.get(tier, 0):
-        turn.heartbeat = True
-        if kept:
-            state.short[tier] = kept
+    if shortfall != state.shortfall.get(tier, 0):
+        ctx.heartbeat_due = True
+        if shortfall:
+            state.shortfall[tier] = shortfall
         else:
-            del state.short[tier]
+            del state.shortfall[tier]

@@ -17,20 +17,20 @@ from typing import TYPE_CHECKING
 
 import click
 
-from pinfold.cli.common import ETCD, Given, pass_given, sets, shared
+from pinfold.cli.common import ETCD_OPTION, CliContext, add_global_options, pass_cli, setting_option
 from pinfold.settings import Settings, etcd
 from pinfold.settings.files import copy_owner
 from pinfold.settings.sources import ConfigError
 
 if TYPE_CHECKING:
-    from pinfold.backends.metadata.etcd_client import Etcd
+    from pinfold.backends.metadata.etcd_client import EtcdClient
     from pinfold.backends.metadata.lmdb import LmdbStore
 
 MARGIN_S = 86_400
 """`--after` skips as many revisions as a directory can issue in this time."""
 
 
-def open_store(
+def open_lmdb_store(
     settings: Settings, folder: Path, *, copied: bool = False, cluster: str = ""
 ) -> LmdbStore:
     """Open the shard's LMDB store in `folder`, read-only by default.
@@ -41,42 +41,42 @@ def open_store(
     from pinfold.backends.metadata.lmdb import LmdbStore
     from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 
-    own = settings.directory
+    directory_settings = settings.directory
     return LmdbStore(
         folder,
         RECORD_TYPES,
-        owner=f"directory/{own.shard}",
-        shard=own.shard,
+        owner=f"directory/{directory_settings.shard}",
+        shard=directory_settings.shard,
         create=bool(cluster),
         readonly=not copied,
         copied=copied,
         store_id=cluster,
-        map_bytes_max=own.store_max_bytes,
+        map_bytes_max=directory_settings.store_max_bytes,
         versions=FORMAT,
     )
 
 
 @click.command()
 @click.argument("target", type=click.Path(path_type=Path))
-@sets("directory.data", "--data", metavar="FOLDER")
-@ETCD
-@shared
-@pass_given
-def backup(given: Given, target: Path) -> None:
+@setting_option("directory.data", "--data", metavar="FOLDER")
+@ETCD_OPTION
+@add_global_options
+@pass_cli
+def backup(cli: CliContext, target: Path) -> None:
     """Back up the directory's metadata.
 
     Copies it to the new folder TARGET. The directory can keep running.
     """
-    settings = given.config.settings
-    _keeps_records(settings, "there is nothing to back up")
+    settings = cli.config.settings
+    _check_records_on_disk(settings, "there is nothing to back up")
     if settings.etcd.endpoints:
-        _download(settings, etcd.connect(settings), target)
+        _download_from_etcd(settings, etcd.connect_etcd(settings), target)
     else:
-        with open_store(settings, settings.directory.data) as store:
+        with open_lmdb_store(settings, settings.directory.data) as store:
             store.backup(target)
-    with open_store(settings, target) as copy:
+    with open_lmdb_store(settings, target) as copy:
         groups = len(copy.load()["groups"])
-    given.data(
+    cli.print_result(
         {"backup": str(target), "groups": groups},
         lambda: [f"backed up the records of {groups} groups to {target}"],
     )
@@ -101,18 +101,18 @@ def backup(given: Given, target: Path) -> None:
     metavar="REVISION",
     help="After a directory ran with its clock in the future: continue well above this revision.",
 )
-@sets(
+@setting_option(
     "directory.cluster",
     "--cluster",
     metavar="ID",
     help="With --from-nodes: the cluster ID, from the `mark` file on a node's disk.",
 )
-@sets("directory.data", "--data", metavar="FOLDER")
-@ETCD
-@shared
-@pass_given
+@setting_option("directory.data", "--data", metavar="FOLDER")
+@ETCD_OPTION
+@add_global_options
+@pass_cli
 def restore(
-    given: Given, source: Path | None, from_nodes: bool, free_newer: bool, after: int
+    cli: CliContext, source: Path | None, from_nodes: bool, free_newer: bool, after: int
 ) -> None:
     """Restore or rebuild the directory's metadata.
 
@@ -128,59 +128,61 @@ def restore(
     from pinfold.core.directory.recovery import restoration
     from pinfold.core.driver import Outcome
 
-    settings = given.config.settings
+    settings = cli.config.settings
     data = settings.directory.data
     if from_nodes and (source or free_newer):
         raise click.UsageError("--from-nodes cannot be combined with BACKUP or --free-newer")
     if not from_nodes:
-        _keeps_records(
+        _check_records_on_disk(
             settings,
             "a backup cannot be restored. If the metadata folder is lost, pass --from-nodes",
         )
     if data.is_dir() and is_locked(data):
         raise StoreBusy(f"a directory has the store in {data} open; stop it first")
-    cluster = (settings.directory.cluster or _marked(settings)) if from_nodes else ""
-    remote = _idle_etcd(settings) if settings.etcd.endpoints else None
-    kept = remote and _keep_etcd(settings, remote, required=not (source or from_nodes))
-    backed_up = None if from_nodes else source or kept or data
+    cluster = (
+        (settings.directory.cluster or _find_marked_cluster_id(settings)) if from_nodes else ""
+    )
+    remote = _connect_idle_etcd(settings) if settings.etcd.endpoints else None
+    previous = remote and _back_up_etcd(settings, remote, required=not (source or from_nodes))
+    backup_source = None if from_nodes else source or previous or data
     with (
-        _staging(settings, backed_up) as fresh,
-        open_store(settings, fresh, copied=True, cluster=cluster) as store,
+        _stage_new_store(settings, backup_source) as staged,
+        open_lmdb_store(settings, staged, copied=True, cluster=cluster) as store,
     ):
-        own = settings.directory
+        directory_settings = settings.directory
         state = (
-            Directory.blank(cluster, own.shard, own.shards)
+            Directory.blank(cluster, directory_settings.shard, directory_settings.shards)
             if from_nodes
             else Directory.load(store.load())
         )
-        beyond = max(
+        revision_floor = max(
             restoration.floor_at(time.time_ns()), after and after + restoration.beyond(MARGIN_S)
         )
-        if beyond <= (last := max(state.meta.revision, store.term)):
+        if revision_floor <= (last_revision := max(state.meta.revision, store.term)):
             raise StoreError(
                 "this host's clock is behind the metadata or out of range: correct it, or pass "
-                f"--after {last}"
+                f"--after {last_revision}"
             )
         machine = Directory(settings.directory_config(), state)
         sessions = len(state.sessions)
-        writes = machine.restore(0, beyond, cluster=cluster, adopt=not free_newer).persist
+        writes = machine.restore(0, revision_floor, cluster=cluster, adopt=not free_newer).persist
         store.fence(state.meta.term)
         if store.commit(writes) is not Outcome.DONE:
-            raise store.failure or StoreError(f"cannot write to {fresh}")
+            raise store.failure or StoreError(f"cannot write to {staged}")
         if remote:
-            _upload(remote, store)
+            _upload_to_etcd(remote, store)
         else:
             store.close()
-            kept = _install(fresh, data)
-    where = remote.name if remote else str(data)
+            previous = _install_store(staged, data)
+    location = remote.name if remote else str(data)
     groups = len(machine.state.groups)
     document = {
-        "data": where,
+        "data": location,
         "groups": groups,
         "sessions_ended": sessions,
-        "kept": str(kept) if kept else "",
+        "kept": str(previous) if previous else "",
     }
-    lines = [f"{where} is restored; {sessions} sessions have ended"]
+    lines = [f"{location} is restored; {sessions} sessions have ended"]
     if free_newer:
         lines += [
             f"{groups} groups restored; all other data on nodes and shared stores will be deleted"
@@ -192,8 +194,8 @@ def restore(
                 "and stores report them"
             )
         ]
-    lines += [f"the previous metadata is in {kept}"] if kept else []
-    given.data(document, lambda: lines)
+    lines += [f"the previous metadata is in {previous}"] if previous else []
+    cli.print_result(document, lambda: lines)
 
 
 @click.command("move-metadata")
@@ -203,11 +205,11 @@ def restore(
     type=click.Choice(["etcd", "lmdb"], case_sensitive=False),
     help="The destination.",
 )
-@sets("directory.data", "--data", metavar="FOLDER")
-@ETCD
-@shared
-@pass_given
-def move_metadata(given: Given, to: str) -> None:
+@setting_option("directory.data", "--data", metavar="FOLDER")
+@ETCD_OPTION
+@add_global_options
+@pass_cli
+def move_metadata(cli: CliContext, to: str) -> None:
     """Move the metadata between LMDB and etcd.
 
     Stop all directories first. Nodes and clients can keep running, and sessions and pins are kept.
@@ -216,69 +218,71 @@ def move_metadata(given: Given, to: str) -> None:
     """
     from pinfold.backends.base import StoreCopied, StoreDamaged, StoreForeign, StoreMissing
 
-    settings = given.config.settings
-    data, remote = settings.directory.data, _idle_etcd(settings)
-    occupied = (
+    settings = cli.config.settings
+    data, remote = settings.directory.data, _connect_idle_etcd(settings)
+    occupied_message = (
         "the destination already holds a metadata store; use another "
         f"{'etcd.prefix' if to == 'etcd' else 'folder'}"
     )
     if to == "etcd":
         with (
             suppress(StoreMissing, StoreCopied, StoreDamaged),
-            etcd.open_store(settings, remote, create=False),
+            etcd.open_etcd_store(settings, remote, create=False),
         ):
-            raise StoreForeign(occupied)
-        with open_store(settings, data) as source:
+            raise StoreForeign(occupied_message)
+        with open_lmdb_store(settings, data) as source:
             if source.is_copy:
                 raise StoreCopied(
                     f"the store in {data} is a copy and may be out of date; run `pinfold restore "
                     f"{data}` instead"
                 )
-        with _staging(settings, data) as fresh:
-            _keep_etcd(settings, remote)
-            with open_store(settings, fresh) as copy:
-                _upload(remote, copy)
+        with _stage_new_store(settings, data) as staged:
+            _back_up_etcd(settings, remote)
+            with open_lmdb_store(settings, staged) as copy:
+                _upload_to_etcd(remote, copy)
             # The installed file is marked as a backup, so no directory starts on it.
-            _install(fresh, data)
+            _install_store(staged, data)
     else:
-        with suppress(StoreMissing), open_store(settings, data) as found:
-            if not found.is_copy:
-                raise StoreForeign(occupied)
+        with suppress(StoreMissing), open_lmdb_store(settings, data) as existing:
+            if not existing.is_copy:
+                raise StoreForeign(occupied_message)
         with (
-            etcd.open_store(settings, remote, create=False) as store,
-            _staging(settings, None) as fresh,
+            etcd.open_etcd_store(settings, remote, create=False) as store,
+            _stage_new_store(settings, None) as staged,
         ):
             store.fence(store.term + 1)  # fence out a stalled leader that may still wake up
-            _download(settings, remote, fresh)
-            open_store(settings, fresh, copied=True).close()
-            _install(fresh, data)
-            store.retire()
-    where = remote.name if to == "etcd" else str(data)
-    given.data({"data": where}, lambda: [f"moved the metadata to {where}"])
+            _download_from_etcd(settings, remote, staged)
+            open_lmdb_store(settings, staged, copied=True).close()
+            _install_store(staged, data)
+            store.mark_outdated()
+    location = remote.name if to == "etcd" else str(data)
+    cli.print_result({"data": location}, lambda: [f"moved the metadata to {location}"])
 
 
-def _idle_etcd(settings: Settings) -> Etcd:
+def _connect_idle_etcd(settings: Settings) -> EtcdClient:
     """Connect to etcd. Raises StoreBusy if a leader or standby is using the store."""
     from pinfold.backends.base import StoreBusy
-    from pinfold.backends.metadata.election import is_in_use
+    from pinfold.backends.metadata.election import is_store_in_use
 
-    remote = etcd.connect(settings)
-    if is_in_use(remote, settings.etcd.lease_ms / 1_000):
+    remote = etcd.connect_etcd(settings)
+    if is_store_in_use(remote, settings.etcd.lease_ms / 1_000):
         raise StoreBusy(
             f"a directory is using the store {remote.name}; stop the leader and all standbys first"
         )
     return remote
 
 
-def _download(settings: Settings, remote: Etcd, target: Path) -> None:
+def _download_from_etcd(settings: Settings, remote: EtcdClient, target: Path) -> None:
     """Save a snapshot of the store in etcd as an LMDB backup."""
     from pinfold.backends.base import StoreError
     from pinfold.core.driver import Outcome
 
     with (
-        etcd.open_store(settings, remote, create=False, copied=True) as source,
+        etcd.open_etcd_store(settings, remote, create=False, copied=True) as source,
         tempfile.TemporaryDirectory() as folder,
-        open_store(settings, Path(folder), copied=True, cluster=source.identity.store_id) as copy,
+        open_lmdb_store(
+            settings, Path(folder), copied=True, cluster=source.identity.store_id
+        ) as copy,
     ):
         records = source.scan()
         while batch := list(islice(records, 10_000)):
@@ -288,49 +292,49 @@ def _download(settings: Settings, remote: Etcd, target: Path) -> None:
         copy.backup(target)
 
 
-def _upload(remote: Etcd, source: LmdbStore) -> None:
-    from pinfold.backends.metadata.etcd import replace
+def _upload_to_etcd(remote: EtcdClient, source: LmdbStore) -> None:
+    from pinfold.backends.metadata.etcd import replace_store
     from pinfold.backends.metadata.records import RecordCodec
     from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 
-    replace(remote, source, RecordCodec(RECORD_TYPES, versions=FORMAT))
+    replace_store(remote, source, RecordCodec(RECORD_TYPES, versions=FORMAT))
 
 
-def _keep_etcd(settings: Settings, remote: Etcd, *, required: bool = False) -> Path | None:
+def _back_up_etcd(settings: Settings, remote: EtcdClient, *, required: bool = False) -> Path | None:
     """Back up the store in etcd before it is replaced, and return the backup's folder.
 
     Return None if etcd has no readable store, unless `required` is set.
     """
     from pinfold.backends.base import StoreDamaged, StoreMissing, StoreVersion
 
-    kept = next(
+    previous = next(
         path
         for number in count(1)
         if not (path := settings.directory.data / f"before-etcd-{number}").exists()
     )
     with suppress(*() if required else (StoreMissing, StoreDamaged, StoreVersion)):
-        _download(settings, remote, kept)
-        return kept
+        _download_from_etcd(settings, remote, previous)
+        return previous
     return None
 
 
-def _keeps_records(settings: Settings, else_what: str) -> None:
+def _check_records_on_disk(settings: Settings, consequence: str) -> None:
     """Raise ConfigError if the directory keeps its records only in memory."""
     if settings.directory.store == "memory":
         raise ConfigError(
             "directory.store is memory, so each start rebuilds the metadata from nodes and "
-            f"stores: {else_what}"
+            f"stores: {consequence}"
         )
 
 
-def _of_another_version(settings: Settings) -> list[str]:
+def _find_other_version_cluster(settings: Settings) -> list[str]:
     """Return the cluster ID of existing metadata in another version's format, or an empty list.
 
     Metadata that this version cannot read certainly does not belong to a new cluster.
     """
     from pinfold.backends.base import StoreError, StoreVersion
 
-    with suppress(StoreError), open_store(settings, settings.directory.data) as store:
+    with suppress(StoreError), open_lmdb_store(settings, settings.directory.data) as store:
         try:
             store.load()
         except StoreVersion:
@@ -338,65 +342,65 @@ def _of_another_version(settings: Settings) -> list[str]:
     return []
 
 
-def _marked(settings: Settings) -> str:
+def _find_marked_cluster_id(settings: Settings) -> str:
     """Return the cluster ID in the ownership markers of the configured disk and shared stores.
 
     Raises ConfigError if there is no ID, or more than one.
     """
     from pinfold.backends.tiers.files import MARK_NAME
-    from pinfold.settings.stores import open_shared
+    from pinfold.settings.stores import open_shared_store
 
     folders = [settings.node.data / "ssd", *(store.path for store in settings.stores.values())]
     marks = [folder / MARK_NAME for folder in folders if isinstance(folder, Path)]
     texts = [mark.read_text("utf-8", "replace") for mark in marks if mark.is_file()]
-    texts += [open_shared(url).check(30) for url in folders if isinstance(url, str)]
-    found = sorted({text.split()[0] for text in texts if text.strip()})
-    found = found or _of_another_version(settings)
-    if len(found) == 1:
-        return found[0]
-    what = (
-        f"the markers name clusters {', '.join(found)}"
-        if found
+    texts += [open_shared_store(url).check(30) for url in folders if isinstance(url, str)]
+    cluster_ids = sorted({text.split()[0] for text in texts if text.strip()})
+    cluster_ids = cluster_ids or _find_other_version_cluster(settings)
+    if len(cluster_ids) == 1:
+        return cluster_ids[0]
+    problem = (
+        f"the markers name clusters {', '.join(cluster_ids)}"
+        if cluster_ids
         else "no folder or bucket has an ownership marker"
     )
     raise ConfigError(
-        f"unknown cluster ID: {what}. Pass --cluster ID, the first word of the file DATA/ssd/mark "
-        "on a node"
+        f"unknown cluster ID: {problem}. Pass --cluster ID, the first word of the file "
+        "DATA/ssd/mark on a node"
     )
 
 
 @contextmanager
-def _staging(settings: Settings, source: Path | None) -> Iterator[Path]:
+def _stage_new_store(settings: Settings, source: Path | None) -> Iterator[Path]:
     """Lock the metadata folder, and yield a path inside it for the new store.
 
     The new store starts as a copy of `source`, if given. The folder itself never moves, because it
     may be a mount point or a symlink.
     """
-    from pinfold.backends.metadata.lmdb_folder import LOCK_NAME, lock, prepare
+    from pinfold.backends.metadata.lmdb_folder import LOCK_NAME, lock_folder, prepare_folder
 
     data = Path(os.path.realpath(settings.directory.data))
     is_new, staging = not data.exists(), data / ".restoring"
     shutil.rmtree(staging, ignore_errors=True)
     try:
-        prepare(data, create=True)
+        prepare_folder(data, create=True)
         if is_new:
             with suppress(PermissionError):
                 copy_owner(data.parent, data)
         # Copy before locking: a reader skips the page integrity check on a locked store.
         if source is not None:
-            with open_store(settings, source) as found:
-                found.backup(staging / "store")
-        held = lock(data)
+            with open_lmdb_store(settings, source) as source_store:
+                source_store.backup(staging / "store")
+        folder_lock = lock_folder(data)
         try:
             yield staging / "store"
             (data / LOCK_NAME).unlink()  # the directory recreates the lock file under its own user
         finally:
-            held.forget()
+            folder_lock.release_and_remove()
     finally:
         shutil.rmtree(staging, ignore_errors=True)
 
 
-def _install(fresh: Path, data: Path) -> Path | None:
+def _install_store(staged: Path, data: Path) -> Path | None:
     """Replace the data file atomically, keeping its owner.
 
     Return the folder that now holds the previous file, or None if there was none.
@@ -408,34 +412,34 @@ def _install(fresh: Path, data: Path) -> Path | None:
         sync_folder,
     )
 
-    old, kept = data / DATA_NAME, None
+    old, previous = data / DATA_NAME, None
     with suppress(PermissionError):
-        copy_owner(old if old.exists() else data, fresh / DATA_NAME)
+        copy_owner(old if old.exists() else data, staged / DATA_NAME)
     if old.exists():
-        beside = data.absolute()
+        data_path = data.absolute()
         # Keep the old file next to the data folder, or inside it if the parent folder is read-only
         # or on another file system.
-        for prefix in (f"{beside}.", f"{beside}/"):
-            kept = next(
+        for prefix in (f"{data_path}.", f"{data_path}/"):
+            previous = next(
                 path
                 for number in count(1)
                 if not (path := Path(f"{prefix}before-{number}")).exists()
             )
             try:
-                kept.mkdir()
-                os.link(old, kept / DATA_NAME)
-                sync_folder(kept)
+                previous.mkdir()
+                os.link(old, previous / DATA_NAME)
+                sync_folder(previous)
                 break
             except OSError:
                 with suppress(OSError):
-                    kept.rmdir()
-                if kept.parent == beside:
+                    previous.rmdir()
+                if previous.parent == data_path:
                     raise
     for name in (CLOSED_NAME, READERS_NAME):
         (data / name).unlink(missing_ok=True)
-    (fresh / DATA_NAME).replace(old)
+    (staged / DATA_NAME).replace(old)
     sync_folder(data)
-    return kept
+    return previous
 
 
 COMMANDS = (backup, restore, move_metadata)

@@ -12,8 +12,8 @@ from collections.abc import Iterable, Iterator
 from types import FrameType, TracebackType
 from typing import Any, Final, Self
 
-from pinfold.cli.common import Given
-from pinfold.client import open_loop, zmq_wire
+from pinfold.cli.common import CliContext
+from pinfold.client import make_zmq_wire, open_loop
 from pinfold.client.cells.loop import CellLoop
 from pinfold.client.cells.routing import LOG
 from pinfold.client.loop import CallFailed
@@ -21,74 +21,78 @@ from pinfold.core.client import Client, calls
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Peer
-from pinfold.loops.client import Answer
-from pinfold.settings.keys import client_key
+from pinfold.loops.client import CallFuture
+from pinfold.settings.keys import load_client_key
 from pinfold.settings.sources import ConfigError
-from pinfold.transport.keys import identity_of
+from pinfold.transport.keys import make_client_identity
 
-AT_ONCE: Final = 8
+IN_FLIGHT_MAX: Final = 8
 """The number of groups that a command reads or writes concurrently. Their data is held in
 memory.
 """
 CELL_WAIT_MS: Final = 2_000
-CLOSE_MS: Final = 500
+CLOSE_TIMEOUT_MS: Final = 500
 """How long a command may take on exit to release its holds and session."""
 NAMED_LEASE_MS: Final = 600_000
 """The lease of a named session, which must last from one command to the next."""
 
 
-class Caller:
+class CliConnection:
     """A command's blocking connection to the cluster.
 
     `session` is the name of a session to join or open, which outlives the command. Without a name,
     the command has its own session, which ends with the command.
     """
 
-    def __init__(self, given: Given, *, session: str = "", lease_ms: int = 0) -> None:
+    def __init__(self, cli: CliContext, *, session: str = "", lease_ms: int = 0) -> None:
         token = os.urandom(8).hex()
-        changes: dict[str, Any] = {"session_name": session}
+        overrides: dict[str, Any] = {"session_name": session}
         if lease_ms or session:
-            changes["lease_ms"] = lease_ms or NAMED_LEASE_MS
+            overrides["lease_ms"] = lease_ms or NAMED_LEASE_MS
         # An engine that uses the same session name keeps its session.
-        changes["join_session"] = True
-        key = client_key(given.config.settings.keys.file)
-        identity = Peer(identity_of(token, key))
-        self.config = given.config.settings.client_config(identity, token, **changes)
-        own = given.config.settings.client
+        overrides["join_session"] = True
+        key = load_client_key(cli.config.settings.keys.file)
+        identity = Peer(make_client_identity(token, key))
+        self.config = cli.config.settings.client_config(identity, token, **overrides)
+        client_settings = cli.config.settings.client
         # A command prefers a complete result to a fast one.
-        if given.config.origins["client.cell_wait"] == "default":
-            own = evolve(own, cell_wait_ms=min(CELL_WAIT_MS, self.config.timeout_ms))
-        if given.as_json and not LOG.handlers:  # with --json, stderr must carry only JSON
+        if cli.config.origins["client.cell_wait"] == "default":
+            client_settings = evolve(
+                client_settings, cell_wait_ms=min(CELL_WAIT_MS, self.config.timeout_ms)
+            )
+        if cli.as_json and not LOG.handlers:  # with --json, stderr must carry only JSON
             LOG.addHandler(logging.NullHandler())
         try:
             self._loop = open_loop(
-                self.config, own, lambda name: zmq_wire(name, key, own.links_max)
+                self.config,
+                client_settings,
+                lambda name: make_zmq_wire(name, key, client_settings.links_max),
             )
         except ValueError as error:
             raise ConfigError(str(error)) from None
-        self.collect = self._loop.collect
-        self._before: Any = None
+        self.collect = self._loop.collect_state
+        self._previous_handler: Any = None
 
     def __enter__(self) -> Self:
         if threading.current_thread() is threading.main_thread():
-            self._before = signal.signal(signal.SIGTERM, _interrupt)
+            self._previous_handler = signal.signal(signal.SIGTERM, _raise_interrupt)
         return self
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
         """Close the command's own session, or send the pending releases of a named session.
 
         Anything that remains is released when the lease expires.
         """
         try:
-            self._loop.close(end_session=not self.config.session_name, timeout_ms=CLOSE_MS)
+            self._loop.close(end_session=not self.config.session_name, timeout_ms=CLOSE_TIMEOUT_MS)
         finally:
-            if self._before is not None:
-                signal.signal(signal.SIGTERM, self._before)
+            if self._previous_handler is not None:
+                signal.signal(signal.SIGTERM, self._previous_handler)
 
     @property
     def machine(self) -> Client:
@@ -96,9 +100,9 @@ class Caller:
         return self._loop.machine
 
     @property
-    def silent_cells(self) -> list[str]:
+    def unresponsive_cells(self) -> list[str]:
         return (
-            [name for name, cell in self._loop.router.cells.items() if cell.silent]
+            [name for name, cell in self._loop.router.cells.items() if cell.unresponsive]
             if isinstance(self._loop, CellLoop)
             else []
         )
@@ -110,48 +114,48 @@ class Caller:
         """
         return self._loop.wait(self._loop.submit(op, timeout_ms), timeout_ms).value
 
-    def each(self, ops: Iterable[calls.Op]) -> Iterator[Any]:
+    def call_pipelined(self, ops: Iterable[calls.Op]) -> Iterator[Any]:
         """Yield each operation's value in order, with up to `IN_FLIGHT_MAX` of them in flight."""
-        waiting: deque[Answer] = deque()
+        in_flight: deque[CallFuture] = deque()
         try:
             for op in ops:
-                waiting.append(self._loop.submit(op))
-                if len(waiting) >= AT_ONCE:
-                    yield self._loop.wait(waiting.popleft(), 0).value
-            while waiting:
-                yield self._loop.wait(waiting.popleft(), 0).value
+                in_flight.append(self._loop.submit(op))
+                if len(in_flight) >= IN_FLIGHT_MAX:
+                    yield self._loop.wait(in_flight.popleft(), 0).value
+            while in_flight:
+                yield self._loop.wait(in_flight.popleft(), 0).value
         finally:
-            for answer in waiting:
-                self._loop.abandon(answer)
+            for future in in_flight:
+                self._loop.abandon_call(future)
 
-    def all(self, ops: Iterable[calls.Op], timeout_ms: int) -> list[Any]:
+    def call_concurrently(self, ops: Iterable[calls.Op], timeout_ms: int) -> list[Any]:
         """Run all operations concurrently, and return each one's value or `CallFailed`."""
-        found: list[Any] = []
-        for answer in [self._loop.submit(op, timeout_ms) for op in ops]:
+        results: list[Any] = []
+        for future in [self._loop.submit(op, timeout_ms) for op in ops]:
             try:
-                found.append(self._loop.wait(answer, timeout_ms).value)
+                results.append(self._loop.wait(future, timeout_ms).value)
             except CallFailed as failed:
-                found.append(failed)
-        return found
+                results.append(failed)
+        return results
 
-    def do(self, body: Any, timeout_ms: int = 0) -> Any:
+    def send_command(self, body: Any, timeout_ms: int = 0) -> Any:
         """Send one exactly-once command, and return the directory's response."""
         return self.call(calls.Do(body), timeout_ms)
 
-    def ask(self, query: Any, timeout_ms: int = 0) -> Any:
+    def send_query(self, query: Any, timeout_ms: int = 0) -> Any:
         """Send one query, and return the response. The client and token are filled in."""
         return self.call(calls.Ask(query), timeout_ms)
 
 
-def ready(fds: tuple[int, ...], wait_ms: int) -> tuple[int, ...]:
+def wait_readable(fds: tuple[int, ...], wait_ms: int) -> tuple[int, ...]:
     """Wait up to `wait_ms`, and return the readable descriptors among `fds`."""
     return tuple(select.select(fds, (), (), wait_ms / 1_000)[0])
 
 
-def _interrupt(_number: int, _frame: FrameType | None) -> None:
+def _raise_interrupt(_number: int, _frame: FrameType | None) -> None:
     raise KeyboardInterrupt
 
 
-def refused(reason: str, detail: str = "") -> CallFailed:
+def make_refusal(reason: str, detail: str = "") -> CallFailed:
     """Return an error that the CLI detected itself, in the form of a directory's refusal."""
     return CallFailed(calls.Failed(Refusal(reason, detail), definite=True))

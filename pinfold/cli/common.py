@@ -20,88 +20,101 @@ from attrs import define, field
 
 from pinfold.core.errors import PinfoldError, Refusal
 from pinfold.core.ids import CopyId, GroupId, HoldId, in_cell
-from pinfold.loops.logs import Log, make_log, printable
-from pinfold.settings import KEYS
-from pinfold.settings.cells import choose, read_cells
-from pinfold.settings.sources import NAME, Config, ConfigError, load, name_of, unknown
+from pinfold.loops.logs import Log, escape_unprintable, make_log
+from pinfold.settings import SCHEMA
+from pinfold.settings.cells import find_cell, read_cells
+from pinfold.settings.sources import (
+    NAME_PATTERN,
+    Config,
+    ConfigError,
+    load,
+    make_unknown_name_error,
+    normalize_name,
+)
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 
 @define
-class Given:
+class CliContext:
     """The options parsed so far and the resulting configuration; click's context object."""
 
     flags: dict[str, str | None] = field(factory=dict)
-    names: dict[str, str] = field(factory=dict)
+    flag_names: dict[str, str] = field(factory=dict)
     """For each setting path, the flag that set it, as the user wrote it."""
     file: str = ""
     as_json: bool = False
     _config: Config | None = None
     cell: str = ""
 
-    def say(self, path: str, text: str | None, flag: str) -> None:
+    def set_flag(self, path: str, text: str | None, flag: str) -> None:
         """Record that `flag` sets the setting `path`. A later flag wins, and None is ignored."""
         if text is not None:
             self.flags[path] = text
-            self.names[path] = flag
+            self.flag_names[path] = flag
 
     @property
     def config(self) -> Config:
         """The configuration from flags, environment and file. Raises ConfigError."""
         if self._config is None:
-            self._config = self._in_cell(
-                load(self.flags, os.environ, self.file, flag_names=self.names)
+            self._config = self._select_cell(
+                load(self.flags, os.environ, self.file, flag_names=self.flag_names)
             )
             for name in ("endpoints", "timeout", "dram", "ssd"):
                 if (variable := f"PINFOLD_{name.upper()}") in os.environ:
-                    meant = (KEYS["client"].get(name) or KEYS["node"][name]).variable
-                    self.say_aside(f"pinfold: {variable} is not a setting; did you mean {meant}?")
+                    suggestion = (SCHEMA["client"].get(name) or SCHEMA["node"][name]).env_variable
+                    self.print_progress(
+                        f"pinfold: {variable} is not a setting; did you mean {suggestion}?"
+                    )
         return self._config
 
-    def _in_cell(self, config: Config) -> Config:
+    def _select_cell(self, config: Config) -> Config:
         """With --cell, replace the cell list by that cell's addresses."""
         if not self.cell:
             return config
         try:
             cells = read_cells(config.settings.client.endpoints)
-            all_ = cells[choose(cells, self.cell)]
+            addresses = cells[find_cell(cells, self.cell)]
         except ValueError as error:
             raise ConfigError(f"--cell: {error}") from None
         flags = {
-            "client.endpoints": ",".join(all_),
-            "node.directories": all_[0],
-            "node.standbys": ",".join(all_[1:]),
+            "client.endpoints": ",".join(addresses),
+            "node.directories": addresses[0],
+            "node.standbys": ",".join(addresses[1:]),
         }
         flags = {path: text for path, text in flags.items() if text}
         return load(
             {**self.flags, **flags},
             os.environ,
             self.file,
-            flag_names=self.names | dict.fromkeys(flags, "--cell"),
+            flag_names=self.flag_names | dict.fromkeys(flags, "--cell"),
         )
 
-    def log(self, process: str) -> Log:
+    def make_logger(self, process: str) -> Log:
         logging = self.config.settings.logging
         return make_log(process, level=logging.level, form=logging.form)
 
-    def data(self, document: Any, lines: Callable[[], list[str]] | None = None) -> None:
+    def print_result(self, document: Any, lines: Callable[[], list[str]] | None = None) -> None:
         """Print one result on stdout: `document` as JSON with --json, otherwise `lines` if
         given.
         """
         if self.as_json or lines is None:
-            click.echo(printable(json.dumps(plain(document), sort_keys=False, ensure_ascii=False)))
+            click.echo(
+                escape_unprintable(
+                    json.dumps(to_json_value(document), sort_keys=False, ensure_ascii=False)
+                )
+            )
         else:
             for line in lines():
-                click.echo(printable(line))
+                click.echo(escape_unprintable(line))
 
-    def say_aside(self, sentence: str) -> None:
+    def print_progress(self, message: str) -> None:
         """Print a progress message on stderr, unless --json is set."""
         if not self.as_json:
-            click.echo(printable(sentence), err=True)
+            click.echo(escape_unprintable(message), err=True)
 
 
-def split(paragraphs: list[str]) -> list[str]:
+def split_lines(paragraphs: list[str]) -> list[str]:
     """Split pinfold's own multi-line text into lines for `print_result`.
 
     Line breaks inside a line would be escaped.
@@ -109,7 +122,7 @@ def split(paragraphs: list[str]) -> list[str]:
     return [line for paragraph in paragraphs for line in paragraph.split("\n")]
 
 
-def plain(value: Any) -> Any:
+def to_json_value(value: Any) -> Any:
     """Convert a protocol value for JSON: IDs to text, enums to names, and records to objects."""
     if isinstance(value, Enum):
         return value.name
@@ -119,86 +132,98 @@ def plain(value: Any) -> Any:
         return value.hex()
     if attrs.has(type(value)):
         return {
-            attribute.name: plain(getattr(value, attribute.name))
+            attribute.name: to_json_value(getattr(value, attribute.name))
             for attribute in attrs.fields(type(value))
         }
     if isinstance(value, dict):
-        return {str(plain(key)): plain(item) for key, item in value.items()}
+        return {str(to_json_value(key)): to_json_value(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        return [plain(item) for item in value]
+        return [to_json_value(item) for item in value]
     return value if isinstance(value, bool | int | float | str) or value is None else str(value)
 
 
-def given_of(context: click.Context) -> Given:
-    found = context.find_object(Given)
-    if found is None:
-        found = context.obj = Given()
-    return found
+def get_cli_context(context: click.Context) -> CliContext:
+    cli = context.find_object(CliContext)
+    if cli is None:
+        cli = context.obj = CliContext()
+    return cli
 
 
-pass_given = click.make_pass_decorator(Given)
+pass_cli = click.make_pass_decorator(CliContext)
 
 
-def sets(path: str, flag: str, **more: Any) -> Callable[[F], F]:
+def setting_option(path: str, flag: str, **options: Any) -> Callable[[F], F]:
     """Return a click option that sets the setting `path`."""
-    key = KEYS[path.partition(".")[0]].get(path.partition(".")[2]) if path != "stores" else None
+    spec = SCHEMA[path.partition(".")[0]].get(path.partition(".")[2]) if path != "stores" else None
 
-    def note(context: click.Context, _parameter: click.Parameter, value: Any) -> None:
+    def on_option(context: click.Context, _parameter: click.Parameter, value: Any) -> None:
         if isinstance(value, tuple):
             value = ";".join(value) if value else None
-        given_of(context).say(path, value, flag)
+        get_cli_context(context).set_flag(path, value, flag)
 
-    more.setdefault("help", key.help[:1].upper() + key.help[1:] + "." if key is not None else None)
+    options.setdefault(
+        "help", spec.help[:1].upper() + spec.help[1:] + "." if spec is not None else None
+    )
     return click.option(
-        flag, expose_value=False, callback=note, metavar=more.pop("metavar", "VALUE"), **more
+        flag,
+        expose_value=False,
+        callback=on_option,
+        metavar=options.pop("metavar", "VALUE"),
+        **options,
     )
 
 
-ETCD = sets("etcd.endpoints", "--etcd", metavar="URL,...")
+ETCD_OPTION = setting_option("etcd.endpoints", "--etcd", metavar="URL,...")
 
 
-def _note_endpoints(context: click.Context, _parameter: click.Parameter, value: str | None) -> None:
+def _on_endpoints_option(
+    context: click.Context, _parameter: click.Parameter, value: str | None
+) -> None:
     for path in ("client.endpoints", "node.directories"):
-        given_of(context).say(path, value, "--endpoints")
+        get_cli_context(context).set_flag(path, value, "--endpoints")
 
 
-def _note_file(context: click.Context, _parameter: click.Parameter, value: str | None) -> None:
+def _on_config_option(
+    context: click.Context, _parameter: click.Parameter, value: str | None
+) -> None:
     if value is not None:
-        given_of(context).file = value
+        get_cli_context(context).file = value
 
 
-def _note_cell(context: click.Context, _parameter: click.Parameter, value: str | None) -> None:
+def _on_cell_option(context: click.Context, _parameter: click.Parameter, value: str | None) -> None:
     if value == "":  # an unset shell variable must not select every cell
         raise click.UsageError("--cell must not be empty", context)
-    given_of(context).cell = value or given_of(context).cell
+    get_cli_context(context).cell = value or get_cli_context(context).cell
 
 
-def _note_json(context: click.Context, _parameter: click.Parameter, value: bool) -> None:
+def _on_json_option(context: click.Context, _parameter: click.Parameter, value: bool) -> None:
     if value:
-        given_of(context).as_json = True
+        get_cli_context(context).as_json = True
 
 
-def _note_set(context: click.Context, _parameter: click.Parameter, values: tuple[str, ...]) -> None:
+def _on_set_option(
+    context: click.Context, _parameter: click.Parameter, values: tuple[str, ...]
+) -> None:
     for text in values:
         path, equals, value = text.partition("=")
-        path = name_of(path)
+        path = normalize_name(path)
         section, _, name = path.partition(".")
         if not equals:
             raise click.UsageError(f"--set takes section.key=value, not {text!r}", context)
-        if section not in KEYS:
-            raise unknown("--set", "section", section, KEYS)
-        if name not in KEYS[section]:
-            raise unknown(f"--set {section}", "key", name, KEYS[section])
-        given_of(context).say(path, value, f"--set {path}")
+        if section not in SCHEMA:
+            raise make_unknown_name_error("--set", "section", section, SCHEMA)
+        if name not in SCHEMA[section]:
+            raise make_unknown_name_error(f"--set {section}", "key", name, SCHEMA[section])
+        get_cli_context(context).set_flag(path, value, f"--set {path}")
 
 
-def shared(command: F) -> F:
+def add_global_options(command: F) -> F:
     """Add the global options to a command."""
     for option in (
         click.option(
             "--json",
             is_flag=True,
-            callback=_note_json,
+            callback=_on_json_option,
             expose_value=False,
             help="Print the result as JSON.",
         ),
@@ -206,16 +231,18 @@ def shared(command: F) -> F:
             "--set",
             metavar="KEY=VALUE",
             multiple=True,
-            callback=_note_set,
+            callback=_on_set_option,
             expose_value=False,
             help="Override any setting.",
         ),
-        sets("logging.form", "--log-form", metavar="human|json", help="Log format on stderr."),
-        sets(
+        setting_option(
+            "logging.form", "--log-form", metavar="human|json", help="Log format on stderr."
+        ),
+        setting_option(
             "logging.level", "--log-level", metavar="LEVEL", help="debug, info, warning or error."
         ),
-        sets("keys.file", "--key", metavar="FILE"),
-        sets(
+        setting_option("keys.file", "--key", metavar="FILE"),
+        setting_option(
             "client.timeout",
             "--timeout",
             metavar="DURATION",
@@ -224,21 +251,21 @@ def shared(command: F) -> F:
         click.option(
             "--cell",
             metavar="NAME",
-            callback=_note_cell,
+            callback=_on_cell_option,
             expose_value=False,
             help="Use only this cell of the list.",
         ),
         click.option(
             "--endpoints",
             metavar="ENDPOINT[,...]",
-            callback=_note_endpoints,
+            callback=_on_endpoints_option,
             expose_value=False,
             help="Directory addresses, or a cell list.",
         ),
         click.option(
             "--config",
             metavar="FILE",
-            callback=_note_file,
+            callback=_on_config_option,
             expose_value=False,
             help="TOML file (or PINFOLD_CONFIG).",
         ),
@@ -253,7 +280,7 @@ else:
     _ParamType = click.ParamType  # not generic in older versions of click
 
 
-class _Parsed(_ParamType):
+class _ParsedParamType(_ParamType):
     """A click parameter type that parses text with a function that raises ValueError."""
 
     def __init__(self, name: str, parse: Callable[[str], Any], example: str) -> None:
@@ -275,14 +302,14 @@ class _Parsed(_ParamType):
             )
 
 
-def _group(text: str) -> GroupId:
+def _parse_group_id(text: str) -> GroupId:
     raw = bytes.fromhex(text)
     if len(raw) != 16:
         raise ValueError
     return GroupId(raw)
 
 
-def _triple(letter: str, text: str) -> tuple[int, int, int]:
+def _parse_id_parts(letter: str, text: str) -> tuple[int, int, int]:
     cell, _, text = text.lower().rpartition("/")
     match = re.fullmatch(letter + r"(\d{1,18})\.(\d{1,18})\.(\d{1,18})", text)
     if match is None:
@@ -290,35 +317,37 @@ def _triple(letter: str, text: str) -> tuple[int, int, int]:
     return in_cell(HoldId(int(match[1]), int(match[2]), int(match[3])), cell)
 
 
-GROUP = _Parsed("group id", _group, "5f2d0c9be2f34a6d8f1f0a4d2b7c9e11")
-COPY = _Parsed("copy id", lambda text: CopyId(*_triple("c", text)), "c0.17.0")
-HOLD = _Parsed("hold id", lambda text: HoldId(*_triple("h", text)), "h12.3.0")
+GROUP = _ParsedParamType("group id", _parse_group_id, "5f2d0c9be2f34a6d8f1f0a4d2b7c9e11")
+COPY = _ParsedParamType("copy id", lambda text: CopyId(*_parse_id_parts("c", text)), "c0.17.0")
+HOLD = _ParsedParamType("hold id", lambda text: HoldId(*_parse_id_parts("h", text)), "h12.3.0")
 
 
-def duration(text: str) -> int:
+def _parse_duration(text: str) -> int:
     from pinfold.settings.units import parse_duration_ms
 
     return parse_duration_ms(text)
 
 
-def size(text: str) -> int:
+def _parse_size(text: str) -> int:
     from pinfold.settings.units import parse_size_bytes
 
     return parse_size_bytes(text)
 
 
-def _rate(text: str) -> int:
+def _parse_rate(text: str) -> int:
     from pinfold.settings.units import parse_rate
 
     return parse_rate(text)
 
 
-DURATION = _Parsed("duration", duration, "200ms, 1s or 5m")
-SIZE = _Parsed("size", size, "4KiB or 64MiB")
-RATE = _Parsed("rate", _rate, "200MiB/s or 1GB/s (bytes, not bits)")
+DURATION = _ParsedParamType("duration", _parse_duration, "200ms, 1s or 5m")
+SIZE = _ParsedParamType("size", _parse_size, "4KiB or 64MiB")
+RATE = _ParsedParamType("rate", _parse_rate, "200MiB/s or 1GB/s (bytes, not bits)")
 
 
-def _names(_context: click.Context, parameter: click.Parameter, text: str) -> tuple[str, ...]:
+def _parse_node_names(
+    _context: click.Context, parameter: click.Parameter, text: str
+) -> tuple[str, ...]:
     if text.strip().isdecimal():
         count = int(text)
         if not 1 <= count <= 64:
@@ -327,65 +356,66 @@ def _names(_context: click.Context, parameter: click.Parameter, text: str) -> tu
             )
         return tuple(f"n{number}" for number in range(1, count + 1))
     names = tuple(name.strip() for name in text.split(","))
-    if not all(NAME.fullmatch(name) for name in names) or len(set(names)) != len(names):
+    if not all(NAME_PATTERN.fullmatch(name) for name in names) or len(set(names)) != len(names):
         raise click.BadParameter(
             "expected a number, or unique names separated by commas", param=parameter
         )
     return names
 
 
-NODES = click.option(
+NODES_OPTION = click.option(
     "--nodes",
     default="3",
-    callback=_names,
+    callback=_parse_node_names,
     metavar="N|NAME,...",
     show_default=True,
     help="Number of nodes, or their names.",
 )
 
 
-def tell_error(given: Given | None, sentence: str, code: int, reason: str = "") -> int:
+def print_error(cli: CliContext | None, message: str, code: int, reason: str = "") -> int:
     """Print a one-line error on stderr, as a JSON object with `--json`, and return `code`."""
-    if given is not None and given.as_json:
+    if cli is not None and cli.as_json:
         line = json.dumps(
-            {"error": sentence, "reason": reason, "exit_code": code}, ensure_ascii=False
+            {"error": message, "reason": reason, "exit_code": code}, ensure_ascii=False
         )
     else:
-        line = f"pinfold: {sentence}"
-    print(printable(line), file=sys.stderr)
+        line = f"pinfold: {message}"
+    print(escape_unprintable(line), file=sys.stderr)
     return code
 
 
-def reason_of(error: PinfoldError) -> str:
+def error_reason_of(error: PinfoldError) -> str:
     """Return the machine-readable reason: a refusal's reason, or the error's class name."""
     refusal = getattr(error, "refusal", None)
     return refusal.reason if isinstance(refusal, Refusal) else type(error).__name__
 
 
-DOCTOR: Final = "; run `pinfold doctor` to diagnose"
+DOCTOR_HINT: Final = "; run `pinfold doctor` to diagnose"
 
 
-def sentence_of(given: Given, error: PinfoldError) -> str:
+def format_error(cli: CliContext, error: PinfoldError) -> str:
     """Format an error for the user.
 
     For a timeout, the message names the endpoints and states whether the operation may have taken
     effect.
     """
-    if reason_of(error) == "DeadlineReached":
-        happened = (
+    if error_reason_of(error) == "DeadlineReached":
+        effect = (
             "the operation had no effect"
             if getattr(error, "definite", False)
             else "the outcome is unknown"
         )
-        asked = ", ".join(given.config.settings.client.endpoints)
+        endpoints = ", ".join(cli.config.settings.client.endpoints)
         if cell := re.match(r"DeadlineReached; (cell [\w-]+):", str(error)):
-            asked = cell[1]
-        key = "; check that #KEY is that directory's key" if "#" in asked else ""
+            endpoints = cell[1]
+        key_hint = "; check that #KEY is that directory's key" if "#" in endpoints else ""
         return (
-            f"DeadlineReached; timed out waiting for {asked} (--endpoints), {happened}{key}{DOCTOR}"
+            f"DeadlineReached; timed out waiting for {endpoints} (--endpoints), "
+            f"{effect}{key_hint}{DOCTOR_HINT}"
         )
-    return f"{error}{DOCTOR}" if reason_of(error) == "BreakerOpen" else str(error)
+    return f"{error}{DOCTOR_HINT}" if error_reason_of(error) == "BreakerOpen" else str(error)
 
 
-def code_of(error: PinfoldError) -> int:
+def exit_code_for(error: PinfoldError) -> int:
     return int(getattr(error, "exit_code", 2 if isinstance(error, ConfigError) else 1))

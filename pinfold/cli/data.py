@@ -12,11 +12,19 @@ from typing import Any, BinaryIO
 
 import click
 
-from pinfold.backends.checksums import NAMES, checksum, checksums
+from pinfold.backends.checksums import CHECKSUM_NAMES, compute_checksums, get_checksum_function
 from pinfold.backends.tier import TierRefused
-from pinfold.cli.calls import Caller, refused
-from pinfold.cli.common import DURATION, GROUP, SIZE, Given, pass_given, plain, shared
-from pinfold.client.calls import verified
+from pinfold.cli.calls import CliConnection, make_refusal
+from pinfold.cli.common import (
+    DURATION,
+    GROUP,
+    SIZE,
+    CliContext,
+    add_global_options,
+    pass_cli,
+    to_json_value,
+)
+from pinfold.client.calls import verify_checksums
 from pinfold.core import answers, commands
 from pinfold.core.client import calls
 from pinfold.core.commands import Spec
@@ -31,17 +39,22 @@ from pinfold.core.ids import (
     Tier,
     group_id,
 )
-from pinfold.settings.units import about_size
+from pinfold.settings.units import format_rounded_size
 
 
-def _range(context: click.Context, parameter: click.Parameter, text: str) -> tuple[int, int]:
+def _parse_range(context: click.Context, parameter: click.Parameter, text: str) -> tuple[int, int]:
     first, colon, last = text.partition(":")
     if not colon or not first.isdigit() or not last.isdigit() or int(first) > int(last):
         raise click.BadParameter(f"takes FIRST:LAST, not {text!r}", context, parameter)
     return int(first), int(last)
 
 
-RANGE = {"default": "0:0", "callback": _range, "metavar": "FIRST:LAST", "show_default": True}
+RANGE_OPTION_ARGS = {
+    "default": "0:0",
+    "callback": _parse_range,
+    "metavar": "FIRST:LAST",
+    "show_default": True,
+}
 
 
 @click.command()
@@ -52,15 +65,15 @@ RANGE = {"default": "0:0", "callback": _range, "metavar": "FIRST:LAST", "show_de
 @click.option(
     "--prefix", default="", help="Hash of the whole prefix.  [default: a hash of the input so far]"
 )
-@click.option("--layers", help="Layer range.", **RANGE)  # type: ignore[arg-type]
-@click.option("--heads", help="Head range.", **RANGE)  # type: ignore[arg-type]
-@click.option("--tokens", help="Token range.", **RANGE)  # type: ignore[arg-type]
+@click.option("--layers", help="Layer range.", **RANGE_OPTION_ARGS)  # type: ignore[arg-type]
+@click.option("--heads", help="Head range.", **RANGE_OPTION_ARGS)  # type: ignore[arg-type]
+@click.option("--tokens", help="Token range.", **RANGE_OPTION_ARGS)  # type: ignore[arg-type]
 @click.option("--dtype", default="uint8", show_default=True, help="Element type of the data.")
 @click.option(
     "--checksum",
     default="xxh3",
     show_default=True,
-    type=click.Choice(NAMES),
+    type=click.Choice(CHECKSUM_NAMES),
     help="Block checksum algorithm.",
 )
 @click.option(
@@ -104,29 +117,29 @@ RANGE = {"default": "0:0", "callback": _range, "metavar": "FIRST:LAST", "show_de
     type=DURATION,
     help="Idle time after which it expires (policies `adaptive` and `ttl`).",
 )
-@shared
-@pass_given
-def put(given: Given, /, source: BinaryIO, **options: Any) -> None:
+@add_global_options
+@pass_cli
+def put(cli: CliContext, /, source: BinaryIO, **options: Any) -> None:
     """Store a file or stdin as block groups.
 
     Prints the ID of each group, in order.
     """
-    own = given.config.settings
+    settings = cli.config.settings
     group_blocks = options.pop("group_blocks")
-    block_bytes = options.pop("block_bytes") or own.blocks.bytes
-    done: list[dict[str, Any]] = []
+    block_bytes = options.pop("block_bytes") or settings.blocks.bytes
+    results: list[dict[str, Any]] = []
     try:
-        checksum(options["checksum"])
+        get_checksum_function(options["checksum"])
     except TierRefused as error:
         raise click.UsageError(str(error)) from None
     sizes: deque[tuple[int, ...]] = deque()
 
-    def puts() -> Iterator[calls.PutGroup]:
-        for spec, blocks in _groups(source, block_bytes, group_blocks, options):
+    def make_put_ops() -> Iterator[calls.PutGroup]:
+        for spec, blocks in _split_into_groups(source, block_bytes, group_blocks, options):
             sizes.append(spec.sizes)
             yield calls.PutGroup(
                 spec,
-                checksums(spec.checksum, blocks),
+                compute_checksums(spec.checksum, blocks),
                 tuple(blocks),
                 NodeName(options["node"]),
                 Tier[options["tier"].upper()],
@@ -134,20 +147,22 @@ def put(given: Given, /, source: BinaryIO, **options: Any) -> None:
                 copies=options["copies"],
             )
 
-    with Caller(given) as caller:
-        for stored in caller.each(puts()):
-            line = {"group": stored.group, "copy": stored.copy, "created": stored.created}
-            done.append(line | {"blocks": len(sizes[0]), "bytes": sum(sizes.popleft())})
-            if not given.as_json:
+    with CliConnection(cli) as conn:
+        for stored in conn.call_pipelined(make_put_ops()):
+            entry = {"group": stored.group, "copy": stored.copy, "created": stored.created}
+            results.append(entry | {"blocks": len(sizes[0]), "bytes": sum(sizes.popleft())})
+            if not cli.as_json:
                 click.echo(stored.group.hex())
-    if not done:
+    if not results:
         raise click.UsageError("there is nothing to put: the input is empty")
-    given.say_aside(f"{len(done)} groups, {about_size(sum(line['bytes'] for line in done))}")
-    if given.as_json:
-        given.data({"groups": done, "bytes": sum(line["bytes"] for line in done)})
+    cli.print_progress(
+        f"{len(results)} groups, {format_rounded_size(sum(entry['bytes'] for entry in results))}"
+    )
+    if cli.as_json:
+        cli.print_result({"groups": results, "bytes": sum(entry["bytes"] for entry in results)})
 
 
-def _groups(
+def _split_into_groups(
     source: BinaryIO, block_bytes: int, group_blocks: int, options: dict[str, Any]
 ) -> Iterator[tuple[Spec, list[bytes]]]:
     """Split the input into groups, and yield each group's spec and blocks.
@@ -155,11 +170,11 @@ def _groups(
     A group's prefix hashes all input up to the group's end, so equal keys imply equal bytes. With
     `--prefix`, the user is responsible for that property.
     """
-    chain, root, parent, number = b"", "", None, 0
+    chain, root, parent, index = b"", "", None, 0
     while True:
         blocks = []
         for _ in range(group_blocks):
-            block = _read_whole(source, block_bytes)
+            block = _read_full_block(source, block_bytes)
             if block:
                 blocks.append(block)
             if len(block) < block_bytes:
@@ -169,7 +184,7 @@ def _groups(
         chain = blake2b(chain + b"".join(blocks), digest_size=16).digest()
         prefix = chain.hex()
         if options["prefix"]:
-            prefix = options["prefix"] + (f"/{number}" if number else "")
+            prefix = options["prefix"] + (f"/{index}" if index else "")
         root = root or prefix
         key = Key(
             options["tenant"],
@@ -200,20 +215,20 @@ def _groups(
             ),
             blocks,
         )
-        parent, number = group, number + 1
+        parent, index = group, index + 1
         if len(blocks[-1]) < block_bytes:
             return
 
 
-def _read_whole(source: BinaryIO, size: int) -> bytes:
+def _read_full_block(source: BinaryIO, size: int) -> bytes:
     """Read `size` bytes, or fewer at the end of the input. A single read of a pipe may be short."""
-    parts, left = [], size
-    while left:
-        part = source.read(left)
+    parts, remaining = [], size
+    while remaining:
+        part = source.read(remaining)
         if not part:
             break
         parts.append(part)
-        left -= len(part)
+        remaining -= len(part)
     return b"".join(parts)
 
 
@@ -232,35 +247,37 @@ def _read_whole(source: BinaryIO, size: int) -> bytes:
     type=click.Choice([each.name.lower() for each in MovePolicy]),
 )
 @click.option("--near", default="", help="Preferred node to read from.")
-@shared
-@pass_given
+@add_global_options
+@pass_cli
 def get(
-    given: Given, groups: tuple[GroupId, ...], output: Path | None, policy: str, near: str
+    cli: CliContext, groups: tuple[GroupId, ...], output: Path | None, policy: str, near: str
 ) -> None:
     """Read groups to stdout or a file.
 
     Concatenates the groups in order and verifies every block's checksum.
     """
-    if given.as_json and output is None:
+    if cli.as_json and output is None:
         raise click.UsageError("data and JSON can't both go to stdout: pass --output FILE")
     partial = output.with_name(f".{output.name}.part") if output is not None else None
-    done: list[dict[str, Any]] = []
+    results: list[dict[str, Any]] = []
     try:
-        with Caller(given) as caller, Opened(partial) as target:
+        with CliConnection(cli) as conn, OutputStream(partial) as target:
             ops = [
                 calls.GetGroup(group, MovePolicy[policy.upper()], NodeName(near))
                 for group in groups
             ]
-            for group, got in zip(groups, map(verified, caller.each(ops)), strict=True):
-                for block in got.data:
+            for group, result in zip(
+                groups, map(verify_checksums, conn.call_pipelined(ops)), strict=True
+            ):
+                for block in result.data:
                     target.write(block)
-                size = sum(memoryview(block).nbytes for block in got.data)
-                done.append(
+                size = sum(memoryview(block).nbytes for block in result.data)
+                results.append(
                     {
                         "group": group,
-                        "copy": got.route.copy,
-                        "node": got.route.node,
-                        "tier": got.tier,
+                        "copy": result.route.copy,
+                        "node": result.route.node,
+                        "tier": result.tier,
                         "bytes": size,
                     }
                 )
@@ -271,13 +288,13 @@ def get(
             with suppress(OSError):
                 partial.unlink()
         raise
-    total = sum(line["bytes"] for line in done)
-    given.say_aside(f"{len(done)} groups, {about_size(total)}")
-    if given.as_json:
-        given.data({"groups": done, "bytes": total})
+    total = sum(entry["bytes"] for entry in results)
+    cli.print_progress(f"{len(results)} groups, {format_rounded_size(total)}")
+    if cli.as_json:
+        cli.print_result({"groups": results, "bytes": total})
 
 
-class Opened:
+class OutputStream:
     """A context manager for the output file, or for stdout, which is left open.
 
     A file that cannot be opened is a usage error.
@@ -302,24 +319,26 @@ class Opened:
             self._file.close()
 
 
-def described(caller: Caller, group: GroupId) -> answers.Described:
+def describe_group(conn: CliConnection, group: GroupId) -> answers.Described:
     """Return a group's record from the directory. Raises CallFailed (UnknownGroup)."""
-    answer: answers.Described = caller.ask(commands.Describe(caller.config.client, "", group))
+    answer: answers.Described = conn.send_query(commands.Describe(conn.config.client, "", group))
     return answer
 
 
 @click.command()
 @click.argument("group", type=GROUP)
-@shared
-@pass_given
-def stat(given: Given, group: GroupId) -> None:
+@add_global_options
+@pass_cli
+def stat(cli: CliContext, group: GroupId) -> None:
     """Show a group's state, copies and holds."""
-    with Caller(given) as caller:
-        record = described(caller, group)
-    given.data({"group": group} | plain(record), lambda: _record_lines(group, record))
+    with CliConnection(cli) as conn:
+        record = describe_group(conn, group)
+    cli.print_result(
+        {"group": group} | to_json_value(record), lambda: _format_record(group, record)
+    )
 
 
-def _record_lines(group: GroupId, record: answers.Described) -> list[str]:
+def _format_record(group: GroupId, record: answers.Described) -> list[str]:
     key = record.spec.key
     reason = f" ({record.reason.name.lower()})" if record.reason else ""
     leaving = " leaving" if record.leaving else ""
@@ -346,23 +365,23 @@ def _record_lines(group: GroupId, record: answers.Described) -> list[str]:
             f"{copy.pins} pins"
         )
     for hold in record.holds:
-        of = f" on {hold.copy}" if hold.kind == 0 else ""
+        on_copy = f" on {hold.copy}" if hold.kind == 0 else ""
         session = f" of session {hold.session_name}" if hold.session_name else ""
         lines.append(
             f"hold     {hold.hold} "
-            f"{hold.kind.name}{of}{session}{f' for {hold.request}' if hold.request else ''}"
+            f"{hold.kind.name}{on_copy}{session}{f' for {hold.request}' if hold.request else ''}"
         )
     return lines
 
 
-def pages(caller: Caller, limit: int, **filters: Any) -> Iterator[answers.GroupLine]:
+def iter_groups(conn: CliConnection, limit: int, **filters: Any) -> Iterator[answers.GroupLine]:
     """Yield up to `limit` groups (0 for all) in ID order, fetching one page at a time."""
-    after, left = GroupId(b""), limit or sys.maxsize
-    while left > 0:
-        query = commands.ListGroups(caller.config.client, "", after, min(left, 500), **filters)
-        page: answers.Listed = caller.ask(query)
-        yield from page.groups[:left]
-        left -= len(page.groups)
+    after, remaining = GroupId(b""), limit or sys.maxsize
+    while remaining > 0:
+        query = commands.ListGroups(conn.config.client, "", after, min(remaining, 500), **filters)
+        page: answers.Listed = conn.send_query(query)
+        yield from page.groups[:remaining]
+        remaining -= len(page.groups)
         if not page.more:
             return
         after = page.last
@@ -380,24 +399,24 @@ def pages(caller: Caller, limit: int, **filters: Any) -> Iterator[answers.GroupL
 @click.option(
     "--limit", default=0, type=click.IntRange(min=0), help="Maximum number of groups; 0 for all."
 )
-@shared
-@pass_given
-def ls(given: Given, /, limit: int, **filters: Any) -> None:
+@add_global_options
+@pass_cli
+def ls(cli: CliContext, /, limit: int, **filters: Any) -> None:
     """List groups in ID order."""
-    with Caller(given) as caller:
-        found = list(pages(caller, limit, **filters))
-    given.data({"groups": found}, lambda: [group_line(line) for line in found])
+    with CliConnection(cli) as conn:
+        groups = list(iter_groups(conn, limit, **filters))
+    cli.print_result({"groups": groups}, lambda: [format_group_line(line) for line in groups])
 
 
-def group_line(line: answers.GroupLine) -> str:
+def format_group_line(line: answers.GroupLine) -> str:
     """Format one group as a line of `pinfold ls`."""
-    where = f"{line.node or '-'}/{line.tier.name if line.node else '-'}"
+    location = f"{line.node or '-'}/{line.tier.name if line.node else '-'}"
     holds = f"pins {line.pins} refs {line.refs}"
-    what = (
+    details = (
         f"{line.size_bytes:>10} B  epoch {line.epoch}  {holds}  {line.tenant} {line.model} "
         f"{line.model_revision}"
     ).rstrip()
-    return f"{line.group.hex()}  {line.state.name:13}  {where:16}  {what}"
+    return f"{line.group.hex()}  {line.state.name:13}  {location:16}  {details}"
 
 
 @click.command()
@@ -406,41 +425,41 @@ def group_line(line: answers.GroupLine) -> str:
     "--each", is_flag=True, help="Locate every group, not just the longest readable prefix."
 )
 @click.option("--near", default="", help="Preferred node to read from.")
-@shared
-@pass_given
-def locate(given: Given, groups: tuple[GroupId, ...], each: bool, near: str) -> None:
+@add_global_options
+@pass_cli
+def locate(cli: CliContext, groups: tuple[GroupId, ...], each: bool, near: str) -> None:
     """Show where groups can be read.
 
     Exits with 6 if the first group (with --each, any group) is not readable.
     """
-    with Caller(given) as caller:
-        query = commands.Locate(caller.config.client, "", groups, not each, False, NodeName(near))
-        found: answers.Located = caller.ask(query)
+    with CliConnection(cli) as conn:
+        query = commands.Locate(conn.config.client, "", groups, not each, False, NodeName(near))
+        located: answers.Located = conn.send_query(query)
     missing = [
-        {"group": one.group, "state": "" if one.state < 0 else State(one.state).name}
-        for one in found.missing
+        {"group": entry.group, "state": "" if entry.state < 0 else State(entry.state).name}
+        for entry in located.missing
     ]
-    given.data(
-        {"routes": found.routes, "missing": missing},
-        lambda: [_route_line(route) for route in found.routes],
+    cli.print_result(
+        {"routes": located.routes, "missing": missing},
+        lambda: [_format_route(route) for route in located.routes],
     )
-    if found.missing and (each or not found.routes):
-        first = found.missing[0]
+    if located.missing and (each or not located.routes):
+        first = located.missing[0]
         if first.state < 0:
-            raise refused("UnknownGroup", f"{first.group.hex()} is not known")
+            raise make_refusal("UnknownGroup", f"{first.group.hex()} is not known")
         name = first.group.hex()
-        raise refused(
+        raise make_refusal(
             "Unreadable",
             f"{name} is {State(first.state).name} and has no readable copy: see `pinfold stat "
             f"{name}`",
         )
 
 
-def _route_line(route: answers.Route) -> str:
+def _format_route(route: answers.Route) -> str:
     moving = "  moving" if route.moving else ""
-    where = f"{route.node}/{route.tier.name}"
+    location = f"{route.node}/{route.tier.name}"
     return (
-        f"{route.group.hex()}  {route.copy}  {where:16}  {route.size_bytes:>10} B  "
+        f"{route.group.hex()}  {route.copy}  {location:16}  {route.size_bytes:>10} B  "
         f"{route.address or 'a store'}{moving}"
     )
 

@@ -23,21 +23,21 @@ import click
 from attrs import define, evolve
 
 from pinfold import __version__
-from pinfold.backends.tiers.blockfile import VERSION as BLOCKS
-from pinfold.cli.common import Given, pass_given, shared
+from pinfold.backends.tiers.blockfile import VERSION as BLOCK_FILE_VERSION
+from pinfold.cli.common import CliContext, add_global_options, pass_cli
 from pinfold.cli.entry import EXTRAS
 from pinfold.core.directory.state import FORMAT
 from pinfold.core.effects import META
 from pinfold.core.errors import WorldError
 from pinfold.settings import Settings
-from pinfold.settings.cells import names_cells, read_cells
-from pinfold.settings.keys import client_key
-from pinfold.settings.memory import why_too_large
+from pinfold.settings.cells import is_cell_list, read_cells
+from pinfold.settings.keys import load_client_key
+from pinfold.settings.memory import describe_memory_excess
 from pinfold.settings.sources import Config, ConfigError
-from pinfold.settings.stores import open_shared
-from pinfold.settings.units import about_size, show_size
-from pinfold.transport.envelope import VERSION as PROTOCOL
-from pinfold.transport.keys import without_key
+from pinfold.settings.stores import open_shared_store
+from pinfold.settings.units import format_rounded_size, format_size
+from pinfold.transport.envelope import VERSION as PROTOCOL_VERSION
+from pinfold.transport.keys import strip_key
 
 OK: Final = "ok"
 WARN: Final = "warn"
@@ -58,87 +58,100 @@ class Finding:
     sentence: str
 
 
-def examine(
+def run_diagnostics(
     load_config: Callable[[], Config], timeout_ms: int, backups: Path | None = None
 ) -> list[Finding]:
     """Run all checks in dependency order, and return their findings.
 
     `backups` is the folder of the backups; None means next to the metadata folder.
     """
-    found = [_formats(), _python(), *_extras(), _clock(), _shared_memory()]
+    findings = [
+        _report_format_versions(),
+        _diagnose_python(),
+        *_diagnose_extras(),
+        _diagnose_clock(),
+        _diagnose_shared_memory(),
+    ]
     try:
         config = load_config()
     except ConfigError as error:
-        return [*found, Finding("config", FAIL, str(error))]
-    given = sum(1 for origin in config.origins.values() if origin != "default")
-    found.append(
+        return [*findings, Finding("config", FAIL, str(error))]
+    explicit_count = sum(1 for origin in config.origins.values() if origin != "default")
+    findings.append(
         Finding(
             "config",
             OK,
-            f"{given} of {len(config.origins)} settings are set, the rest are defaults",
+            f"{explicit_count} of {len(config.origins)} settings are set, the rest are defaults",
         )
     )
     settings = config.settings
-    if any(finding.verdict == FAIL for finding in found):
-        return found
-    found += [
-        _store(settings),
-        _backup(settings, backups or settings.directory.data.absolute().parent),
+    if any(finding.verdict == FAIL for finding in findings):
+        return findings
+    findings += [
+        _diagnose_metadata_store(settings),
+        _diagnose_backups(settings, backups or settings.directory.data.absolute().parent),
     ]
-    found += [*_shared_stores(settings), _memory(settings), _disk(settings)]
-    cluster, reachable = _cluster(settings, config.origins, timeout_ms)
-    return [*found, *cluster, _port(settings, reachable)]
+    findings += [
+        *_diagnose_shared_stores(settings),
+        _diagnose_memory(settings),
+        _diagnose_disk(settings),
+    ]
+    cluster, reachable = _diagnose_cluster(settings, config.origins, timeout_ms)
+    return [*findings, *cluster, _diagnose_port(settings, reachable)]
 
 
-def _formats() -> Finding:
+def _report_format_versions() -> Finding:
     """Report the versions of the protocol, record and block file formats.
 
     Two releases can share a cluster, its metadata or its disks only if these match.
     """
     return Finding(
-        "pinfold", OK, f"{__version__}: protocol {PROTOCOL}, records {FORMAT}, block files {BLOCKS}"
+        "pinfold",
+        OK,
+        f"{__version__}: protocol {PROTOCOL_VERSION}, records {FORMAT}, block files "
+        f"{BLOCK_FILE_VERSION}",
     )
 
 
-def _python() -> Finding:
-    now = ".".join(map(str, sys.version_info[:3]))
+def _diagnose_python() -> Finding:
+    python_version = ".".join(map(str, sys.version_info[:3]))
     if sys.platform != "linux":
         return Finding("python", FAIL, f"pinfold requires Linux, but this is {sys.platform}")
     if sys.version_info >= (3, 15):
         return Finding(
             "python",
             WARN,
-            f"Python {now} is newer than those pinfold is tested with (3.11 to 3.14)",
+            f"Python {python_version} is newer than those pinfold is tested with (3.11 to 3.14)",
         )
-    return Finding("python", OK, f"Python {now}")
+    return Finding("python", OK, f"Python {python_version}")
 
 
-def _extras() -> list[Finding]:
-    found = []
+def _diagnose_extras() -> list[Finding]:
+    findings = []
     for library, extra in EXTRAS.items():
         try:
             import_module(library)
-            known = version(DISTRIBUTIONS.get(library, library))
+            installed_version = version(DISTRIBUTIONS.get(library, library))
         except PackageNotFoundError:
-            found.append(Finding(library, OK, "installed, version unknown"))
+            findings.append(Finding(library, OK, "installed, version unknown"))
         except ImportError as error:
-            found.append(
+            findings.append(
                 Finding(library, FAIL, f"{error}: pip install 'pinfold[server]' (extra {extra})")
             )
         else:
-            found.append(Finding(library, OK, f"version {known}"))
-    return found
+            findings.append(Finding(library, OK, f"version {installed_version}"))
+    return findings
 
 
-def _clock() -> Finding:
+def _diagnose_clock() -> Finding:
     before = time.monotonic_ns()
     time.sleep(0.01)
-    passed_ms = (time.monotonic_ns() - before) / 1e6
-    if not 9 <= passed_ms <= 2_000:
+    elapsed_ms = (time.monotonic_ns() - before) / 1e6
+    if not 9 <= elapsed_ms <= 2_000:
         return Finding(
             "clock",
             FAIL,
-            f"a 10 ms sleep took {passed_ms:.1f} ms on the monotonic clock; leases would be "
+            f"a 10 ms sleep took {elapsed_ms:.1f} ms on the monotonic clock; leases would be "
             "unreliable",
         )
     if time.gmtime().tm_year < 2024:
@@ -147,54 +160,66 @@ def _clock() -> Finding:
             WARN,
             f"the date is {time.strftime('%Y-%m-%d', time.gmtime())}; new IDs derive from it",
         )
-    return Finding("clock", OK, f"monotonic; a 10 ms sleep took {passed_ms:.1f} ms")
+    return Finding("clock", OK, f"monotonic; a 10 ms sleep took {elapsed_ms:.1f} ms")
 
 
-def free_bytes(path: Path) -> int:
+def free_disk_bytes(path: Path) -> int:
     """Return the space available on the file system that holds, or will hold, `path`.
 
     Raises OSError.
     """
     while not path.exists() and path != path.parent:
         path = path.parent
-    found = os.statvfs(path)
-    return found.f_bavail * found.f_frsize
+    stats = os.statvfs(path)
+    return stats.f_bavail * stats.f_frsize
 
 
-def _shared_memory() -> Finding:
+def _diagnose_shared_memory() -> Finding:
     try:
-        free = free_bytes(Path("/dev/shm"))
+        free = free_disk_bytes(Path("/dev/shm"))
     except OSError as error:
         return Finding("shm", WARN, f"/dev/shm can't be used: {error.strerror}")
-    return Finding("shm", OK if free >= 2**26 else WARN, f"{about_size(free)} free in /dev/shm")
+    return Finding(
+        "shm", OK if free >= 2**26 else WARN, f"{format_rounded_size(free)} free in /dev/shm"
+    )
 
 
-def _store(settings: Settings) -> Finding:
+def _diagnose_metadata_store(settings: Settings) -> Finding:
     from pinfold.backends.base import StoreError, StoreMissing
     from pinfold.backends.metadata.ceiling import CeilingStore
     from pinfold.backends.metadata.lmdb import LmdbStore
     from pinfold.core.directory.state import RECORD_TYPES
 
-    own = settings.directory
-    whose = f"directory/{own.shard}"
+    directory_settings = settings.directory
+    owner = f"directory/{directory_settings.shard}"
     try:
         with LmdbStore(
-            own.data, RECORD_TYPES, owner=whose, shard=own.shard, readonly=True, versions=FORMAT
+            directory_settings.data,
+            RECORD_TYPES,
+            owner=owner,
+            shard=directory_settings.shard,
+            readonly=True,
+            versions=FORMAT,
         ) as store:
-            tables = (store if own.store == "lmdb" else CeilingStore(store, tell=str)).load()
+            tables = (
+                store if directory_settings.store == "lmdb" else CeilingStore(store, on_error=str)
+            ).load()
             if store.is_copy:
-                what = (
-                    f"{own.data} is a copy and may be out of date: run `pinfold restore` before "
-                    "starting the directory"
+                message = (
+                    f"{directory_settings.data} is a copy and may be out of date: run `pinfold "
+                    "restore` before starting the directory"
                 )
-                return Finding("store", FAIL, what)
+                return Finding("store", FAIL, message)
             records = (
-                f"{len(tables['groups'])} groups" if own.store == "lmdb" else "in-memory metadata"
+                f"{len(tables['groups'])} groups"
+                if directory_settings.store == "lmdb"
+                else "in-memory metadata"
             )
             return Finding(
                 "store",
                 OK,
-                f"{own.data} has store {store.identity.store_id}, term {store.term}, {records}",
+                f"{directory_settings.data} has store {store.identity.store_id}, term "
+                f"{store.term}, {records}",
             )
     except StoreMissing as error:
         return Finding("store", WARN, f"{error}; starting a directory here creates one")
@@ -202,7 +227,7 @@ def _store(settings: Settings) -> Finding:
         return Finding("store", FAIL, str(error))
 
 
-def _backup(settings: Settings, where: Path) -> Finding:
+def _diagnose_backups(settings: Settings, folder: Path) -> Finding:
     """Report on the newest metadata backup in `folder`."""
     if settings.directory.store == "memory":
         return Finding(
@@ -210,11 +235,11 @@ def _backup(settings: Settings, where: Path) -> Finding:
         )
     from pinfold.backends.base import StoreError
     from pinfold.backends.metadata.lmdb_folder import DATA_NAME
-    from pinfold.cli.backups import open_store
+    from pinfold.cli.backups import open_lmdb_store
 
     copies = (
-        [where, *where.iterdir(), *settings.directory.data.glob("before-*")]
-        if where.is_dir()
+        [folder, *folder.iterdir(), *settings.directory.data.glob("before-*")]
+        if folder.is_dir()
         else []
     )
     files = [
@@ -225,72 +250,77 @@ def _backup(settings: Settings, where: Path) -> Finding:
     )
     if not files:
         return Finding(
-            "backup", OK, f"none found in {where}; `pinfold restore --from-nodes` works without one"
+            "backup",
+            OK,
+            f"none found in {folder}; `pinfold restore --from-nodes` works without one",
         )
     newest = files[-1].parent
     hours = (time.time() - files[-1].stat().st_mtime) / 3_600
     try:
-        with open_store(settings, newest) as store:
+        with open_lmdb_store(settings, newest) as store:
             tables = store.load()
     except StoreError as error:
         return Finding("backup", WARN, f"the newest of {len(files)} can't be used: {error}")
     revision, groups = tables[META][META].revision, len(tables["groups"])
-    which = f"{newest}, {hours:.1f} hours old, at revision {revision}, with {groups} groups"
-    return Finding("backup", OK, f"{len(files)} in {where}; the newest is {which}")
+    details = f"{newest}, {hours:.1f} hours old, at revision {revision}, with {groups} groups"
+    return Finding("backup", OK, f"{len(files)} in {folder}; the newest is {details}")
 
 
-def _shared_stores(settings: Settings) -> list[Finding]:
-    found = []
+def _diagnose_shared_stores(settings: Settings) -> list[Finding]:
+    findings = []
     for name, store in settings.stores.items():
-        what = f"stores.{name}"
+        subject = f"stores.{name}"
         if store.compression != "none" and not find_spec("zstandard"):
-            found.append(
-                Finding(what, FAIL, "compressed stores need zstandard: pip install 'pinfold[zstd]'")
+            findings.append(
+                Finding(
+                    subject, FAIL, "compressed stores need zstandard: pip install 'pinfold[zstd]'"
+                )
             )
         elif isinstance(store.path, str):
-            found.append(_bucket(what, store.path))
+            findings.append(_diagnose_bucket(subject, store.path))
         elif not store.path.is_dir():
-            found.append(
+            findings.append(
                 Finding(
-                    what,
+                    subject,
                     FAIL,
                     f"{store.path} is not a folder; create it on storage that all nodes share",
                 )
             )
         elif not os.access(store.path, os.R_OK | os.W_OK | os.X_OK):
-            found.append(
-                Finding(what, FAIL, f"{store.path} can't be read and written by this user")
+            findings.append(
+                Finding(subject, FAIL, f"{store.path} can't be read and written by this user")
             )
         else:
-            free = free_bytes(store.path)
+            free = free_disk_bytes(store.path)
             verdict = OK if free >= store.capacity_bytes else WARN
-            wanted = show_size(store.capacity_bytes)
-            found.append(
+            capacity = format_size(store.capacity_bytes)
+            findings.append(
                 Finding(
-                    what,
+                    subject,
                     verdict,
-                    f"{store.path} has {about_size(free)} free; up to {wanted} may be stored there",
+                    f"{store.path} has {format_rounded_size(free)} free; up to {capacity} may be "
+                    "stored there",
                 )
             )
-    return found
+    return findings
 
 
-def _bucket(what: str, url: str) -> Finding:
+def _diagnose_bucket(subject: str, url: str) -> Finding:
     try:
-        mark = open_shared(url).check(10, write=True)
+        mark = open_shared_store(url).check(10, write=True)
     except WorldError as error:
-        return Finding(what, FAIL, str(error))
+        return Finding(subject, FAIL, str(error))
     return Finding(
-        what,
+        subject,
         OK,
         f"{url} is readable and writable, and "
         + (f"marked {mark!r}" if mark else "not marked yet"),
     )
 
 
-def _memory(settings: Settings) -> Finding:
-    if why := why_too_large(settings.node.dram_bytes):
-        return Finding("memory", FAIL, why)
+def _diagnose_memory(settings: Settings) -> Finding:
+    if problem := describe_memory_excess(settings.node.dram_bytes):
+        return Finding("memory", FAIL, problem)
     try:
         lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
         free = next(
@@ -298,30 +328,31 @@ def _memory(settings: Settings) -> Finding:
         )
     except (OSError, StopIteration, ValueError):
         return Finding("memory", WARN, "cannot read the available memory from /proc/meminfo")
-    wanted = settings.node.dram_bytes
-    verdict = OK if free > wanted else FAIL
+    needed = settings.node.dram_bytes
+    verdict = OK if free > needed else FAIL
     return Finding(
         "memory",
         verdict,
-        f"{about_size(free)} of memory is free; a node's DRAM tier needs {show_size(wanted)}",
+        f"{format_rounded_size(free)} of memory is free; a node's DRAM tier needs "
+        f"{format_size(needed)}",
     )
 
 
-def _disk(settings: Settings) -> Finding:
+def _diagnose_disk(settings: Settings) -> Finding:
     try:
-        free = free_bytes(settings.node.data.absolute())
+        free = free_disk_bytes(settings.node.data.absolute())
     except OSError as error:
         return Finding("disk", FAIL, f"{settings.node.data} can't be used: {error.strerror}")
-    wanted = settings.node.ssd_bytes
-    verdict = OK if free > wanted else WARN
-    sentence = (
-        f"{about_size(free)} is free for {settings.node.data}; the SSD tier may use "
-        f"{show_size(wanted)}"
+    needed = settings.node.ssd_bytes
+    verdict = OK if free > needed else WARN
+    message = (
+        f"{format_rounded_size(free)} is free for {settings.node.data}; the SSD tier may use "
+        f"{format_size(needed)}"
     )
-    return Finding("disk", verdict, sentence)
+    return Finding("disk", verdict, message)
 
 
-def _cluster(
+def _diagnose_cluster(
     settings: Settings, origins: Mapping[str, str], timeout_ms: int
 ) -> tuple[list[Finding], bool]:
     """Check the directory, and that this host can reach each node.
@@ -330,47 +361,52 @@ def _cluster(
     """
     from pinfold.processes import probe
 
-    if names_cells(settings.client.endpoints):
+    if is_cell_list(settings.client.endpoints):
         try:
             cells = read_cells(settings.client.endpoints)
         except ValueError as error:
             return [Finding("cells", FAIL, str(error))], False
-        each = {
+        cell_settings = {
             name: evolve(settings, client=evolve(settings.client, endpoints=cells[name]))
             for name in cells
         }
-        seen = [
-            (name, one) for name in cells for one in _cluster(each[name], origins, timeout_ms)[0]
+        cell_findings = [
+            (name, finding)
+            for name in cells
+            for finding in _diagnose_cluster(cell_settings[name], origins, timeout_ms)[0]
         ]
-        return [evolve(one, sentence=f"cell {name}: {one.sentence}") for name, one in seen], False
+        return [
+            evolve(finding, sentence=f"cell {name}: {finding.sentence}")
+            for name, finding in cell_findings
+        ], False
     endpoint = settings.client.endpoints[0]
     try:
-        report = probe.status(
-            ",".join(settings.client.endpoints), timeout_ms, client_key(settings.keys.file)
+        report = probe.fetch_status(
+            ",".join(settings.client.endpoints), timeout_ms, load_client_key(settings.keys.file)
         )
     except WorldError as error:
         verdict = FAIL if origins["client.endpoints"] != "default" else WARN
-        why = (
-            probe.why_unreached(endpoint)
+        problem = (
+            probe.describe_connect_failure(endpoint)
             or "the port is open: check that it is a directory and that #KEY is correct"
         )
-        return [Finding("directory", verdict, f"{error}; {why}")], False
+        return [Finding("directory", verdict, f"{error}; {problem}")], False
     nodes = [line for line in report.nodes if not line.store]
     missing = [line.node for line in nodes if not (line.alive and line.ready)]
     verdict = OK if nodes and not missing else WARN
-    sentence = (
+    summary = (
         f"{endpoint} is reachable; {len(nodes) - len(missing)} of {len(nodes)} nodes are ready"
     )
-    found = [
+    findings = [
         Finding(
-            "directory", verdict, sentence + (f", but not {', '.join(missing)}" if missing else "")
+            "directory", verdict, summary + (f", but not {', '.join(missing)}" if missing else "")
         )
     ]
     if report.trouble:
-        found.append(Finding("groups", FAIL, f"new groups are refused: {report.trouble}"))
+        findings.append(Finding("groups", FAIL, f"new groups are refused: {report.trouble}"))
     for line in nodes:
         if any(fill.short for fill in line.tiers):
-            found.append(
+            findings.append(
                 Finding(
                     "node",
                     WARN,
@@ -378,28 +414,30 @@ def _cluster(
                 )
             )
         if line.stuck:
-            found.append(
+            findings.append(
                 Finding("node", WARN, f"{line.node} is stuck: {line.stuck[0]} (`pinfold status`)")
             )
-        why = probe.why_unreached(line.address) if line.alive else ""
-        found += [
+        problem = probe.describe_connect_failure(line.address) if line.alive else ""
+        findings += [
             Finding("node", FAIL, f"{line.node}: {symptom.detail}") for symptom in line.symptoms
         ]
-        if line.alive and not why:
+        if line.alive and not problem:
             try:
-                probe.node_status(line.address, 2 * timeout_ms, client_key(settings.keys.file))
+                probe.fetch_node_status(
+                    line.address, 2 * timeout_ms, load_client_key(settings.keys.file)
+                )
             except WorldError:
-                why = "the port is open, but the node does not respond"
-        if why:
-            what = (
-                f"{line.node} is unreachable from this host at {line.address}: {why}. Check the "
-                "firewall and node.advertise"
+                problem = "the port is open, but the node does not respond"
+        if problem:
+            problem_message = (
+                f"{line.node} is unreachable from this host at {line.address}: {problem}. Check "
+                "the firewall and node.advertise"
             )
-            found.append(Finding("node", FAIL, what))
-    return found, True
+            findings.append(Finding("node", FAIL, problem_message))
+    return findings, True
 
 
-def _port(settings: Settings, reachable: bool) -> Finding:
+def _diagnose_port(settings: Settings, reachable: bool) -> Finding:
     from pinfold.processes.probe import can_bind
 
     bind = settings.directory.bind
@@ -408,7 +446,7 @@ def _port(settings: Settings, reachable: bool) -> Finding:
     host, _, port = bind.removeprefix("tcp://").rpartition(":")
     host = "0.0.0.0" if host == "*" else host.strip("[]")
     if reachable and (settings.directory.advertise or bind) in map(
-        without_key, settings.client.endpoints
+        strip_key, settings.client.endpoints
     ):
         return Finding("port", OK, f"{bind} is in use by the running directory")
     if can_bind(host, int(port)):
@@ -422,19 +460,19 @@ def _port(settings: Settings, reachable: bool) -> Finding:
     type=click.Path(path_type=Path),
     help="Folder of backups.  [default: next to directory.data]",
 )
-@shared
-@pass_given
-def doctor(given: Given, backups: Path | None) -> int:
+@add_global_options
+@pass_cli
+def doctor(cli: CliContext, backups: Path | None) -> int:
     """Diagnose the host, configuration and cluster.
 
     Prints one line per check. Exits with 1 if any check fails.
     """
     timeout_ms = 1_000
     with suppress(ConfigError):  # reported as a finding
-        timeout_ms = given.config.given.get("client.timeout", timeout_ms)
-    findings = examine(lambda: given.config, timeout_ms, backups)
+        timeout_ms = cli.config.explicit_values.get("client.timeout", timeout_ms)
+    findings = run_diagnostics(lambda: cli.config, timeout_ms, backups)
     failed = sum(1 for finding in findings if finding.verdict == FAIL)
-    given.data(
+    cli.print_result(
         {"failed": failed, "findings": [attrs.asdict(finding) for finding in findings]},
         lambda: [
             f"{finding.verdict:4}  {finding.what:14}  {finding.sentence}" for finding in findings
@@ -450,31 +488,33 @@ def config() -> None:
 
 @config.command()
 @click.option("--origin", is_flag=True, help="Show where each value was set.")
-@shared
-@pass_given
-def show(given: Given, origin: bool) -> None:
+@add_global_options
+@pass_cli
+def show(cli: CliContext, origin: bool) -> None:
     """Print the effective settings as TOML.
 
     The output can be passed to --config.
     """
-    rows = given.config.rows()
+    entries = cli.config.list_settings()
     document = [
-        {"key": row.key, "value": row.value} | ({"origin": row.origin} if origin else {})
-        for row in rows
+        {"key": entry.key, "value": entry.value} | ({"origin": entry.origin} if origin else {})
+        for entry in entries
     ]
-    given.data(document, lambda: _toml(given, origin))
+    cli.print_result(document, lambda: _format_config(cli, origin))
 
 
-def _toml(given: Given, origin: bool) -> list[str]:
+def _format_config(cli: CliContext, origin: bool) -> list[str]:
     """Format the settings as TOML. With `origin`, add each value's origin as a comment."""
-    config = given.config
+    config = cli.config
     lines, section = [], ""
-    for line in config.toml(only_set=False).splitlines():
+    for line in config.to_toml(only_set=False).splitlines():
         if line.startswith("["):
             section = line.strip("[]").replace('"', "")
         name, equals, _ = line.partition(" = ")
-        said = f"{line:<48} # {config.origins[f'{section}.{name}']}" if origin and equals else line
-        lines.append(said)
+        annotated = (
+            f"{line:<48} # {config.origins[f'{section}.{name}']}" if origin and equals else line
+        )
+        lines.append(annotated)
     return lines
 
 

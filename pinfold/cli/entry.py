@@ -23,7 +23,7 @@ EXTRAS: Final = {
 }
 """The extra that installs each library, by import name. The `server` extra includes them all."""
 
-APART: Final = {"textual": "top"}
+NON_SERVER_EXTRAS: Final = {"textual": "top"}
 """The extra that installs each library that `server` does not include."""
 
 
@@ -39,16 +39,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return run(arguments)
     except ImportError as error:
         library = (error.name or "").partition(".")[0]
-        extra = "server" if library in EXTRAS else APART.get(library)
+        extra = "server" if library in EXTRAS else NON_SERVER_EXTRAS.get(library)
         if extra is None and not hasattr(error, "exit_code"):
             raise
-        sentence = str(error)
+        message = str(error)
         if extra is not None:
-            sentence = (
+            message = (
                 f"this command needs {library}, which is not installed: pip install "
                 f"'pinfold[{extra}]'"
             )
-        print(f"pinfold: {sentence}", file=sys.stderr)
+        print(f"pinfold: {message}", file=sys.stderr)
         return 2
     except KeyboardInterrupt:
         print("pinfold: interrupted", file=sys.stderr)

@@ -39,7 +39,7 @@ MODULES: Final = (
 RETRIES: Final = {Retry.NEVER: "no", Retry.SAME_ID: "resend", Retry.AFTER: "later"}
 
 
-def page() -> str:
+def format_errors_page() -> str:
     """Return the text of docs/reference/errors.md."""
     lines = [
         "# Errors and exit codes",
@@ -83,19 +83,15 @@ def page() -> str:
         "|---|---|---|---|",
     ]
     for module in MODULES:
-        for name, kind in vars(import_module(module)).items():
-            if (
-                isinstance(kind, type)
-                and issubclass(kind, PinfoldError)
-                and kind.__module__ == module
-            ):
-                code = "by reason" if issubclass(kind, RefusalError) else kind.exit_code
+        for name, cls in vars(import_module(module)).items():
+            if isinstance(cls, type) and issubclass(cls, PinfoldError) and cls.__module__ == module:
+                code = "by reason" if issubclass(cls, RefusalError) else cls.exit_code
                 lines.append(
-                    f"| `{name}` | `{kind.__bases__[0].__name__}` | {code} | "
-                    f"{' '.join(str(kind.__doc__).split())} |"
+                    f"| `{name}` | `{cls.__bases__[0].__name__}` | {code} | "
+                    f"{' '.join(str(cls.__doc__).split())} |"
                 )
     return "\n".join([*lines, ""])
 
 
 if __name__ == "__main__":
-    sys.stdout.write(page())
+    sys.stdout.write(format_errors_page())

@@ -12,21 +12,30 @@ from typing import Any
 
 import click
 
-from pinfold.cli.calls import Caller, ready
-from pinfold.cli.common import COPY, DURATION, GROUP, HOLD, F, Given, pass_given, shared
+from pinfold.cli.calls import CliConnection, wait_readable
+from pinfold.cli.common import (
+    COPY,
+    DURATION,
+    GROUP,
+    HOLD,
+    CliContext,
+    F,
+    add_global_options,
+    pass_cli,
+)
 from pinfold.core import answers, commands
 from pinfold.core.client import calls
 from pinfold.core.ids import NO_COPY, CopyId, GroupId, HoldId, MovePolicy, NodeName
 from pinfold.processes.serving import ProcessHost
-from pinfold.settings.units import show_duration
+from pinfold.settings.units import format_duration
 
-SESSION = click.option(
+SESSION_OPTION = click.option(
     "--session",
     default="",
     metavar="NAME",
     help="Named session that keeps the hold between commands.",
 )
-LEASE = click.option(
+LEASE_OPTION = click.option(
     "--lease",
     default="0",
     type=DURATION,
@@ -34,13 +43,13 @@ LEASE = click.option(
     help="The session's lease.  [default: 10m with a name, else client.lease]",
 )
 
-LOOK_MS = 200
+POLL_MS = 200
 """The interval at which a waiting command checks that it still has its hold."""
 
 
-def _taking(command: F) -> F:
+def _add_hold_options(command: F) -> F:
     request = click.option("--request", default="", help="Request ID to label the hold with.")
-    return SESSION(LEASE(request(command)))
+    return SESSION_OPTION(LEASE_OPTION(request(command)))
 
 
 @click.command()
@@ -56,11 +65,11 @@ def _taking(command: F) -> F:
     type=click.Choice([each.name.lower() for each in MovePolicy]),
 )
 @click.option("--near", default="", help="Preferred node to read from.")
-@_taking
-@shared
-@pass_given
+@_add_hold_options
+@add_global_options
+@pass_cli
 def pin(
-    given: Given,
+    cli: CliContext,
     group: GroupId,
     copy_id: CopyId | None,
     policy: str,
@@ -76,59 +85,72 @@ def pin(
     body = commands.Pin(
         group, copy_id or NO_COPY, MovePolicy[policy.upper()], request, NodeName(near)
     )
-    _hold(given, session, lease, body, commands.Unpin)
+    _take_hold(cli, session, lease, body, commands.Unpin)
 
 
 @click.command()
 @click.argument("group", type=GROUP)
-@_taking
-@shared
-@pass_given
-def ref(given: Given, group: GroupId, session: str, lease: int, request: str) -> None:
+@_add_hold_options
+@add_global_options
+@pass_cli
+def ref(cli: CliContext, group: GroupId, session: str, lease: int, request: str) -> None:
     """Protect a group from eviction.
 
     The group can still migrate. Prints the hold ID.
     """
-    _hold(given, session, lease, commands.Ref(group, request), commands.Unref)
+    _take_hold(cli, session, lease, commands.Ref(group, request), commands.Unref)
 
 
-def _hold(
-    given: Given, session: str, lease_ms: int, body: Any, release: Callable[[HoldId], Any]
+def _take_hold(
+    cli: CliContext, session: str, lease_ms: int, body: Any, make_release: Callable[[HoldId], Any]
 ) -> None:
     if session:
-        with Caller(given, session=session, lease_ms=lease_ms) as caller:
-            taken = caller.do(body)
-            _tell(given, caller, taken, session)
+        with CliConnection(cli, session=session, lease_ms=lease_ms) as conn:
+            granted = conn.send_command(body)
+            _print_hold(cli, conn, granted, session)
         return
     # Enter `ProcessHost` last, so that its signal handlers replace the connection's.
-    with Caller(given, lease_ms=lease_ms) as caller, ProcessHost() as ending:
-        taken = caller.do(body)
-        _tell(given, caller, taken, "")
-        given.say_aside("held until Ctrl-C")
-        while not ending.reason:
-            ending.look(ready(ending.fds, LOOK_MS))
-            if taken.hold not in caller.collect(lambda state: tuple(state.holds)):
+    with CliConnection(cli, lease_ms=lease_ms) as conn, ProcessHost() as host:
+        granted = conn.send_command(body)
+        _print_hold(cli, conn, granted, "")
+        cli.print_progress("held until Ctrl-C")
+        while not host.stop_reason:
+            host.on_readable(wait_readable(host.fds, POLL_MS))
+            if granted.hold not in conn.collect(lambda state: tuple(state.holds)):
                 # Releasing the lost hold raises a refusal that explains why it ended.
-                caller.do(release(taken.hold))
-        caller.do(release(taken.hold), 1_000)
+                conn.send_command(make_release(granted.hold))
+        conn.send_command(make_release(granted.hold), 1_000)
 
 
-def _tell(
-    given: Given, caller: Caller, taken: answers.Pinned | answers.Referred, session: str
+def _print_hold(
+    cli: CliContext, conn: CliConnection, granted: answers.Pinned | answers.Referred, session: str
 ) -> None:
-    lease_ms = max(caller.collect(lambda state: (state.session.lease_ms,)))
-    document = {"hold": taken.hold, "group": taken.group, "session": session, "lease_ms": lease_ms}
-    if isinstance(taken, answers.Pinned):
-        document |= {"copy": taken.route.copy, "node": taken.route.node, "tier": taken.route.tier}
-    given.data(document, lambda: [str(taken.hold)])
+    lease_ms = max(conn.collect(lambda state: (state.session.lease_ms,)))
+    document = {
+        "hold": granted.hold,
+        "group": granted.group,
+        "session": session,
+        "lease_ms": lease_ms,
+    }
+    if isinstance(granted, answers.Pinned):
+        document |= {
+            "copy": granted.route.copy,
+            "node": granted.route.node,
+            "tier": granted.route.tier,
+        }
+    cli.print_result(document, lambda: [str(granted.hold)])
     if session:
-        given.say_aside(
-            f"held by session {session} for {show_duration(lease_ms)} after its last command"
+        cli.print_progress(
+            f"held by session {session} for {format_duration(lease_ms)} after its last command"
         )
 
 
-def _release(
-    given: Given, session: str, hold: HoldId | None, everything: bool, body: Callable[[HoldId], Any]
+def _release_holds(
+    cli: CliContext,
+    session: str,
+    hold: HoldId | None,
+    everything: bool,
+    make_release: Callable[[HoldId], Any],
 ) -> None:
     if (hold is None) == (not everything):
         raise click.UsageError(
@@ -139,20 +161,22 @@ def _release(
             f"{session} is a process (HOST:PID), not a session: stop it, and its holds expire "
             "with its lease"
         )
-    with Caller(given, session=session) as caller:
+    with CliConnection(cli, session=session) as conn:
         if hold is not None:
-            released: answers.Released = caller.do(body(hold))
-            given.data(
+            released: answers.Released = conn.send_command(make_release(hold))
+            cli.print_result(
                 {"hold": released.hold, "group": released.group}, lambda: [released.group.hex()]
             )
             return
         # The first command joins the session, so send one that releases nothing.
-        caller.do(commands.ReleaseRequest(""))
-        closed: answers.SessionClosed = caller.call(calls.CloseSessionOp(everything=True))
-    given.data({"session": session, "released": closed.released}, lambda: [str(closed.released)])
+        conn.send_command(commands.ReleaseRequest(""))
+        closed: answers.SessionClosed = conn.call(calls.CloseSessionOp(everything=True))
+    cli.print_result(
+        {"session": session, "released": closed.released}, lambda: [str(closed.released)]
+    )
 
 
-def _releasing(command: F) -> F:
+def _add_release_options(command: F) -> F:
     session = click.option(
         "--session", required=True, metavar="NAME", help="Named session that owns the hold."
     )
@@ -163,21 +187,21 @@ def _releasing(command: F) -> F:
 
 
 @click.command()
-@_releasing
-@shared
-@pass_given
-def unpin(given: Given, hold: HoldId | None, session: str, everything: bool) -> None:
+@_add_release_options
+@add_global_options
+@pass_cli
+def unpin(cli: CliContext, hold: HoldId | None, session: str, everything: bool) -> None:
     """Release a pin of a named session."""
-    _release(given, session, hold, everything, commands.Unpin)
+    _release_holds(cli, session, hold, everything, commands.Unpin)
 
 
 @click.command()
-@_releasing
-@shared
-@pass_given
-def unref(given: Given, hold: HoldId | None, session: str, everything: bool) -> None:
+@_add_release_options
+@add_global_options
+@pass_cli
+def unref(cli: CliContext, hold: HoldId | None, session: str, everything: bool) -> None:
     """Release a ref of a named session."""
-    _release(given, session, hold, everything, commands.Unref)
+    _release_holds(cli, session, hold, everything, commands.Unref)
 
 
 COMMANDS = (pin, unpin, ref, unref)

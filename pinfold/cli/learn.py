@@ -9,14 +9,14 @@ from typing import Any
 import click
 from attrs import asdict
 
-from pinfold.cli.common import Given, pass_given, shared, split
-from pinfold.verify.checker.search import Outcome
+from pinfold.cli.common import CliContext, add_global_options, pass_cli, split_lines
+from pinfold.verify.checker.search import CheckOutcome
 from pinfold.verify.course import lessons
-from pinfold.verify.course.lessons import LESSONS, SECONDS_MAX, STEPS_MAX, Lesson, Seen
+from pinfold.verify.course.lessons import LESSONS, SECONDS_MAX, STEPS_MAX, Lesson, LessonResult
 
 
 @click.command("learn")
-@shared
+@add_global_options
 @click.argument(
     "number",
     required=False,
@@ -31,8 +31,8 @@ from pinfold.verify.course.lessons import LESSONS, SECONDS_MAX, STEPS_MAX, Lesso
     is_flag=True,
     help="Verify that each lesson fails with its bug and passes without it.",
 )
-@pass_given
-def learn(given: Given, number: int | None, broken: bool, check: bool) -> int:
+@pass_cli
+def learn(cli: CliContext, number: int | None, broken: bool, check: bool) -> int:
     """Learn the protocol by introducing bugs.
 
     Without a number, lists the lessons. With a number, shows the edit to make and model-checks the
@@ -40,32 +40,38 @@ def learn(given: Given, number: int | None, broken: bool, check: bool) -> int:
     fails.
     """
     if check:
-        return _check(given, LESSONS if number is None else LESSONS[number : number + 1])
+        return _verify_lessons(cli, LESSONS if number is None else LESSONS[number : number + 1])
     if number is None:
         if broken:
             raise click.UsageError("--broken requires a lesson number")
-        given.data([_about(lesson) for lesson in LESSONS], _list)
+        cli.print_result([_describe_lesson(lesson) for lesson in LESSONS], _format_lesson_list)
         return 0
     lesson = LESSONS[number]
-    standing, line = lessons.standing(lesson)
-    seen = (
-        lessons.broken_apart(lesson)
+    code_status, line = lessons.edit_status(lesson)
+    results = (
+        lessons.check_broken_copy(lesson)
         if broken
-        else [lessons.explored(world) for world in lesson.worlds]
+        else [lessons.check_lesson_world(world) for world in lesson.worlds]
     )
-    document = _about(lesson) | {
-        "standing": standing,
+    document = _describe_lesson(lesson) | {
+        "standing": code_status,
         "line": line,
-        "seen": [asdict(one) for one in seen],
+        "seen": [asdict(result) for result in results],
     }
-    given.data(
+    cli.print_result(
         document,
-        lambda: split([*_task(lesson, line), "", *_verdict(lesson, standing, seen, broken)]),
+        lambda: split_lines(
+            [
+                *_format_task(lesson, line),
+                "",
+                *_format_verdict(lesson, code_status, results, broken),
+            ]
+        ),
     )
-    return int(Outcome[seen[0].outcome])
+    return int(CheckOutcome[results[0].outcome])
 
 
-def _about(lesson: Lesson) -> dict[str, Any]:
+def _describe_lesson(lesson: Lesson) -> dict[str, Any]:
     return {
         "number": LESSONS.index(lesson),
         "page": f"docs/learn/{lesson.name}.md",
@@ -73,7 +79,7 @@ def _about(lesson: Lesson) -> dict[str, Any]:
     }
 
 
-def _list() -> list[str]:
+def _format_lesson_list() -> list[str]:
     lines = [
         f"  {number}  {lesson.title:44} docs/learn/{lesson.name}.md"
         for number, lesson in enumerate(LESSONS)
@@ -87,88 +93,107 @@ def _list() -> list[str]:
     ]
 
 
-def _task(lesson: Lesson, line: int) -> list[str]:
+def _format_task(lesson: Lesson, line: int) -> list[str]:
     """Format a lesson's task: the location of the edit, and the edit as a diff."""
-    path = (lessons.package() / lesson.file).resolve()
-    near = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+    path = (lessons.package_folder() / lesson.file).resolve()
+    display_path = path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
     changes = [
-        one.rstrip()
-        for one in ndiff(lesson.right.splitlines(), lesson.wrong.splitlines())
-        if not one.startswith("?")
+        diff_line.rstrip()
+        for diff_line in ndiff(lesson.right.splitlines(), lesson.wrong.splitlines())
+        if not diff_line.startswith("?")
     ]
-    where = f"{near}, line {line}" if line else f"{near}, which has been modified"
-    return [f"Lesson {LESSONS.index(lesson)}: {lesson.title}", f"To break: {where}", "", *changes]
+    location = (
+        f"{display_path}, line {line}" if line else f"{display_path}, which has been modified"
+    )
+    return [
+        f"Lesson {LESSONS.index(lesson)}: {lesson.title}",
+        f"To break: {location}",
+        "",
+        *changes,
+    ]
 
 
-def _verdict(lesson: Lesson, standing: str, seen: list[Seen], apart: bool) -> list[str]:
+def _format_verdict(
+    lesson: Lesson, code_status: str, results: list[LessonResult], used_copy: bool
+) -> list[str]:
     """Format the first world's counterexample, or its absence, and the worlds that passed."""
-    first = seen[0]
-    again = f"pinfold learn {LESSONS.index(lesson)}"
-    fine = [
-        f"World {one.world}: no violation in {one.states:,} states." for one in seen if one.fine
+    first = results[0]
+    command = f"pinfold learn {LESSONS.index(lesson)}"
+    passed_lines = [
+        f"World {result.world}: no violation in {result.states:,} states."
+        for result in results
+        if result.passed
     ]
-    if first.fine and standing == "whole":
-        after = LESSONS[(LESSONS.index(lesson) + 1) % len(LESSONS)]
+    if first.passed and code_status == "whole":
+        next_lesson = LESSONS[(LESSONS.index(lesson) + 1) % len(LESSONS)]
         return [
-            *fine,
+            *passed_lines,
             (
                 "The code is unmodified. If you have fixed the bug, continue with "
-                f"docs/learn/{after.name}.md."
+                f"docs/learn/{next_lesson.name}.md."
             ),
-            f"To start the lesson, make the edit above and run `{again}` again.",
-            f"`{again} --broken` makes the edit in a temporary copy instead.",
+            f"To start the lesson, make the edit above and run `{command}` again.",
+            f"`{command} --broken` makes the edit in a temporary copy instead.",
         ]
-    if first.fine:
+    if first.passed:
         return [
-            *fine,
+            *passed_lines,
             "The code is modified and passes: your fix is correct within this configuration.",
         ]
-    story = [f"{number:3}  {step}" for number, step in enumerate(first.story, 1)]
-    last = (
+    trace = [f"{number:3}  {step}" for number, step in enumerate(first.story, 1)]
+    closing_line = (
         "Your files are unchanged."
-        if apart
-        else f"Now fix the bug, in your own way if you like, and run `{again}` again."
+        if used_copy
+        else f"Now fix the bug, in your own way if you like, and run `{command}` again."
     )
-    what, *record = first.what.splitlines()
+    violation, *record = first.what.splitlines()
     copies = [line for line in record if line.lstrip().startswith("copy ")]
     return [
         f"World {first.world}: shortest counterexample.",
         "",
-        *story,
+        *trace,
         "",
-        what,
+        violation,
         *copies,
         "",
-        *fine,
-        last,
+        *passed_lines,
+        closing_line,
     ]
 
 
-def _check(given: Given, chosen: tuple[Lesson, ...]) -> int:
+def _verify_lessons(cli: CliContext, chosen: tuple[Lesson, ...]) -> int:
     """Check that each lesson passes on the original code and fails with its bug."""
     results = []
     for lesson in chosen:
-        whole, (broken, *others) = lessons.explored(lesson.worlds[0]), lessons.broken_apart(lesson)
-        short = len(broken.story) <= STEPS_MAX and broken.seconds <= SECONDS_MAX
-        holds = whole.fine and not broken.fine and short and all(one.fine for one in others)
+        original, (broken, *others) = (
+            lessons.check_lesson_world(lesson.worlds[0]),
+            lessons.check_broken_copy(lesson),
+        )
+        is_short = len(broken.story) <= STEPS_MAX and broken.seconds <= SECONDS_MAX
+        passed = (
+            original.passed
+            and not broken.passed
+            and is_short
+            and all(other.passed for other in others)
+        )
         results.append(
             {
                 "lesson": lesson.name,
-                "holds": holds,
-                "whole": asdict(whole),
+                "holds": passed,
+                "whole": asdict(original),
                 "broken": asdict(broken),
             }
         )
-        given.say_aside(
-            f"{lesson.name}: {'passed' if holds else 'FAILED'}: original {whole.outcome}, broken "
-            f"{broken.outcome} {broken.invariant} in {len(broken.story)} steps and "
+        cli.print_progress(
+            f"{lesson.name}: {'passed' if passed else 'FAILED'}: original {original.outcome}, "
+            f"broken {broken.outcome} {broken.invariant} in {len(broken.story)} steps and "
             f"{broken.seconds:.1f} s"
         )
-    wrong = sum(not result["holds"] for result in results)
-    given.data(
-        {"lessons": results, "wrong": wrong}, lambda: [f"{len(results)} lessons, {wrong} failed"]
+    failed = sum(not result["holds"] for result in results)
+    cli.print_result(
+        {"lessons": results, "wrong": failed}, lambda: [f"{len(results)} lessons, {failed} failed"]
     )
-    return int(bool(wrong))
+    return int(bool(failed))
 
 
 COMMANDS = (learn,)

@@ -7,11 +7,11 @@ from typing import Any
 import click
 from attrs import asdict
 
-from pinfold.cli.calls import Caller
-from pinfold.cli.common import RATE, SIZE, Given, pass_given, shared
+from pinfold.cli.calls import CliConnection
+from pinfold.cli.common import RATE, SIZE, CliContext, add_global_options, pass_cli
 from pinfold.core import answers, commands
 from pinfold.core.limits import PRIORITIES, TenantLimits
-from pinfold.settings.units import about_size
+from pinfold.settings.units import format_rounded_size
 
 COUNT = click.IntRange(0, 2**60)
 
@@ -37,9 +37,9 @@ COUNT = click.IntRange(0, 2**60)
     help="Groups plus replicas.  [default: in proportion to the quota]",
 )
 @click.option("--clear", is_flag=True, help="Remove the limits that are not given.")
-@shared
-@pass_given
-def limits(given: Given, /, tenant: str | None, clear: bool, **changes: Any) -> None:
+@add_global_options
+@pass_cli
+def limits(cli: CliContext, /, tenant: str | None, clear: bool, **changes: Any) -> None:
     """Show or change tenant limits.
 
     Changes are durable and need no restart. 0 removes a limit. The tenant `*` holds the defaults
@@ -52,40 +52,48 @@ def limits(given: Given, /, tenant: str | None, clear: bool, **changes: Any) -> 
     is_change = any(value is not None for value in changes.values())
     if is_change and not tenant:
         raise click.UsageError("no tenant given: pass its name, or '*' for the defaults")
-    with Caller(given) as caller:
+    with CliConnection(cli) as conn:
         if is_change:
-            caller.do(commands.SetLimits(tenant or "", **changes))
-        report = caller.ask(commands.Status(caller.config.client, ""))
-    found = [
-        (cell, own) for cell, own in by_cell(report) if not tenant or own.tenant in (tenant, "*")
+            conn.send_command(commands.SetLimits(tenant or "", **changes))
+        report = conn.send_query(commands.Status(conn.config.client, ""))
+    matching = [
+        (cell, tenant_limits)
+        for cell, tenant_limits in list_limits_by_cell(report)
+        if not tenant or tenant_limits.tenant in (tenant, "*")
     ]
     if report.trouble:
-        given.say_aside(report.trouble)
-    document = {"limits": [asdict(own) | {"cell": cell} for cell, own in found]}
-    given.data(document, lambda: [limits_line(*each) for each in found] or ["no limits are set"])
+        cli.print_progress(report.trouble)
+    document = {
+        "limits": [asdict(tenant_limits) | {"cell": cell} for cell, tenant_limits in matching]
+    }
+    cli.print_result(
+        document, lambda: [format_limits(*each) for each in matching] or ["no limits are set"]
+    )
 
 
-def by_cell(report: answers.StatusReport) -> list[tuple[str, TenantLimits]]:
+def list_limits_by_cell(report: answers.StatusReport) -> list[tuple[str, TenantLimits]]:
     """Return each tenant's limits with their cell's name, which is "" without cells."""
     return [
-        (cell, own)
-        for cell, each in getattr(report, "cells", {"": report}).items()
-        if each
-        for own in each.limits
+        (cell, tenant_limits)
+        for cell, cell_report in getattr(report, "cells", {"": report}).items()
+        if cell_report
+        for tenant_limits in cell_report.limits
     ]
 
 
-def limits_line(cell: str, own: TenantLimits) -> str:
+def format_limits(cell: str, tenant_limits: TenantLimits) -> str:
     parts = (
-        own.read_bytes_per_s and f"read {about_size(own.read_bytes_per_s)}/s",
-        own.write_bytes_per_s and f"write {about_size(own.write_bytes_per_s)}/s",
-        own.requests_per_s and f"{own.requests_per_s} requests/s",
-        own.priority and f"{own.priority} priority",
-        own.quota_bytes and f"quota {about_size(own.quota_bytes)}",
-        own.records and f"{own.records} records",
+        tenant_limits.read_bytes_per_s
+        and f"read {format_rounded_size(tenant_limits.read_bytes_per_s)}/s",
+        tenant_limits.write_bytes_per_s
+        and f"write {format_rounded_size(tenant_limits.write_bytes_per_s)}/s",
+        tenant_limits.requests_per_s and f"{tenant_limits.requests_per_s} requests/s",
+        tenant_limits.priority and f"{tenant_limits.priority} priority",
+        tenant_limits.quota_bytes and f"quota {format_rounded_size(tenant_limits.quota_bytes)}",
+        tenant_limits.records and f"{tenant_limits.records} records",
         cell and f"in cell {cell}",
     )
-    return f"{own.tenant:12} limits    {', '.join([part for part in parts if part])}"
+    return f"{tenant_limits.tenant:12} limits    {', '.join([part for part in parts if part])}"
 
 
 COMMANDS = (limits,)

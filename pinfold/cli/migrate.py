@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from pinfold.cli.common import Given, pass_given, shared
+from pinfold.cli.common import CliContext, add_global_options, pass_cli
 
 
 @click.command()
@@ -16,9 +16,9 @@ from pinfold.cli.common import Given, pass_given, shared
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="The folder of `pinfold up`, a directory, a node or a shared store.",
 )
-@shared
-@pass_given
-def migrate(given: Given, data: Path) -> None:
+@add_global_options
+@pass_cli
+def migrate(cli: CliContext, data: Path) -> None:
     """Convert data of the first release, offline.
 
     Converts all metadata of record format 2 and all block files of format 1 in the folder. Stop the
@@ -28,7 +28,7 @@ def migrate(given: Given, data: Path) -> None:
     from pinfold import first_release
 
     files, stores = first_release.migrate(data)
-    given.data(
+    cli.print_result(
         {"block_files": files, "stores": stores},
         lambda: [f"converted {files} block files and {stores} metadata stores"],
     )

@@ -11,25 +11,25 @@ from collections.abc import Callable
 
 import click
 
-from pinfold.cli.calls import Caller, refused
-from pinfold.cli.common import COPY, DURATION, GROUP, Given, pass_given, shared
-from pinfold.cli.data import described
+from pinfold.cli.calls import CliConnection, make_refusal
+from pinfold.cli.common import COPY, DURATION, GROUP, CliContext, add_global_options, pass_cli
+from pinfold.cli.data import describe_group
 from pinfold.client.loop import CallFailed
 from pinfold.core import answers, commands
 from pinfold.core.ids import CopyId, GroupId, NodeName, Role
 from pinfold.processes.serving import clock_ms
 
-WAIT = click.option(
+WAIT_OPTION = click.option(
     "--wait/--no-wait",
     default=True,
     show_default=True,
     help="Wait for completion, up to --timeout.",
 )
-EPOCH = click.option(
+EPOCH_OPTION = click.option(
     "--expected-epoch", default=0, help="Refuse if the group has changed since this epoch."
 )
 PROGRESS_MS = 10_000
-LOOK_MS = 100
+POLL_MS = 100
 """The polling interval. A replica must be polled, because no event announces its completion."""
 
 
@@ -55,12 +55,12 @@ LOOK_MS = 100
     type=DURATION,
     help="Abort after this long.  [default: directory.move]",
 )
-@EPOCH
-@WAIT
-@shared
-@pass_given
+@EPOCH_OPTION
+@WAIT_OPTION
+@add_global_options
+@pass_cli
 def move(
-    given: Given,
+    cli: CliContext,
     group: GroupId,
     target: str | None,
     cancelled: CopyId | None,
@@ -75,35 +75,37 @@ def move(
     """
     if (target is None) == (cancelled is None):
         raise click.UsageError("pass a target node or store, or --cancel with a migration ID")
-    with Caller(given) as caller:
+    with CliConnection(cli) as conn:
         if cancelled is not None:
-            ended: answers.MoveCancelled = caller.do(commands.CancelMove(group, cancelled))
-            given.data(ended, lambda: [f"{ended.move} cancelled"])
+            response: answers.MoveCancelled = conn.send_command(
+                commands.CancelMove(group, cancelled)
+            )
+            cli.print_result(response, lambda: [f"{response.move} cancelled"])
             return
         body = commands.Move(group, NodeName(target or ""), allow_pinned, expected_epoch, deadline)
-        accepted: answers.MoveAccepted = caller.do(body)
+        accepted: answers.MoveAccepted = conn.send_command(body)
         outcome = "done" if accepted.done else "moving"
         if wait and not accepted.done:
-            outcome = _settled(caller, accepted)
+            outcome = _wait_for_move(conn, accepted)
     document = {"move": accepted.move, "group": group, "target": target, "outcome": outcome}
-    given.data(document, lambda: [str(accepted.move)])
+    cli.print_result(document, lambda: [str(accepted.move)])
     if wait and outcome == "moving":
-        given.say_aside(f"timed out waiting for the copy to {target}; the migration continues")
+        cli.print_progress(f"timed out waiting for the copy to {target}; the migration continues")
     if outcome not in ("done", "moving"):
-        raise refused(
+        raise make_refusal(
             "Cancelled", f"the move to {target} was aborted: {outcome}; see the node logs"
         )
 
 
-def _settled(caller: Caller, accepted: answers.MoveAccepted) -> str:
+def _wait_for_move(conn: CliConnection, accepted: answers.MoveAccepted) -> str:
     """Wait for a move, and return `done`, `moving` on timeout, or the reason why it failed."""
-    query = commands.Await(caller.config.client, "", "settled", accepted.group, accepted.move)
-    awaited: answers.Awaited = caller.ask(query)
+    query = commands.Await(conn.config.client, "", "settled", accepted.group, accepted.move)
+    awaited: answers.Awaited = conn.send_query(query)
     if awaited.outcome == "timeout":
         return "moving"
     if awaited.outcome == "gone":
         return "the group is gone"
-    record = described(caller, accepted.group)
+    record = describe_group(conn, accepted.group)
     for copy in record.copies:
         if copy.copy == accepted.move and copy.role is Role.AUTHORITATIVE:
             return "done"
@@ -125,12 +127,12 @@ def _settled(caller: Caller, accepted: answers.MoveAccepted) -> str:
     is_flag=True,
     help="If the group is held or being written, refuse new holds and evict it afterwards.",
 )
-@EPOCH
-@WAIT
-@shared
-@pass_given
+@EPOCH_OPTION
+@WAIT_OPTION
+@add_global_options
+@pass_cli
 def evict(
-    given: Given,
+    cli: CliContext,
     group: GroupId | None,
     tenant: str,
     model: str,
@@ -147,80 +149,85 @@ def evict(
     if revision == "":  # an unset shell variable must not purge every revision
         raise click.UsageError("--revision must not be empty")
     if group is None:
-        _purge(given, tenant, model, revision or "", wait)
+        _purge_tenant(cli, tenant, model, revision or "", wait)
         return
-    with Caller(given) as caller:
-        accepted: answers.EvictAccepted = caller.do(commands.Evict(group, expected_epoch, defer))
+    with CliConnection(cli) as conn:
+        accepted: answers.EvictAccepted = conn.send_command(
+            commands.Evict(group, expected_epoch, defer)
+        )
         outcome = "waiting" if accepted.waiting else "evicting"
         if wait:
-            awaited: answers.Awaited = caller.ask(
-                commands.Await(caller.config.client, "", "gone", group)
+            awaited: answers.Awaited = conn.send_query(
+                commands.Await(conn.config.client, "", "gone", group)
             )
             outcome = "gone" if awaited.outcome == "gone" else outcome
-    for cell in caller.silent_cells:
-        given.say_aside(
+    for cell in conn.unresponsive_cells:
+        cli.print_progress(
             f"cell {cell} is not responding and may still have the group; repeat the eviction "
             "when it is back"
         )
     if wait and outcome != "gone":
-        given.say_aside(
+        cli.print_progress(
             "timed out waiting for holds and writes to end, and for nodes to free the group; the "
             "eviction continues"
         )
-    skipped = {"skipped_cells": caller.silent_cells} if caller.silent_cells else {}
-    given.data(
+    skipped = {"skipped_cells": conn.unresponsive_cells} if conn.unresponsive_cells else {}
+    cli.print_result(
         {"group": group, "outcome": outcome, "epoch": accepted.epoch, **skipped},
         lambda: [f"{group.hex()} {outcome}"],
     )
 
 
-def _until_done(
-    given: Given, caller: Caller, query: commands.Await, progress: Callable[[answers.Awaited], str]
+def _wait_with_progress(
+    cli: CliContext,
+    conn: CliConnection,
+    query: commands.Await,
+    format_progress: Callable[[answers.Awaited], str],
 ) -> str:
     """Wait for a purge or drain, print its progress, and return its outcome.
 
     Only the --timeout flag limits the whole wait; the `client.timeout` setting limits each call.
     """
-    step = min(caller.config.timeout_ms, PROGRESS_MS)
-    until = (
-        clock_ms() + caller.config.timeout_ms
-        if given.config.origins["client.timeout"] == "--timeout"
+    step_ms = min(conn.config.timeout_ms, PROGRESS_MS)
+    deadline_ms = (
+        clock_ms() + conn.config.timeout_ms
+        if cli.config.origins["client.timeout"] == "--timeout"
         else sys.maxsize
     )
     while True:
         try:
-            awaited: answers.Awaited = caller.ask(query, step)
+            awaited: answers.Awaited = conn.send_query(query, step_ms)
             if awaited.outcome != "timeout":
                 return awaited.outcome
-            sentence = progress(awaited)
+            message = format_progress(awaited)
         except CallFailed as failed:
             if (
                 failed.refusal.reason != "DeadlineReached"
-                or until == sys.maxsize
-                or clock_ms() >= until
+                or deadline_ms == sys.maxsize
+                or clock_ms() >= deadline_ms
             ):
                 raise
-            sentence = "waiting for the directory"
-        if (left := until - clock_ms()) < PROGRESS_MS // 10:
-            raise refused("NodeNotReady", sentence)
-        given.say_aside(sentence)
-        step = min(step, left)
+            message = "waiting for the directory"
+        if (remaining_ms := deadline_ms - clock_ms()) < PROGRESS_MS // 10:
+            raise make_refusal("NodeNotReady", message)
+        cli.print_progress(message)
+        step_ms = min(step_ms, remaining_ms)
 
 
-def _purge(given: Given, tenant: str, model: str, revision: str, wait: bool) -> None:
+def _purge_tenant(cli: CliContext, tenant: str, model: str, revision: str, wait: bool) -> None:
     outcome = "evicting"
-    with Caller(given) as caller:
-        accepted: answers.PurgeAccepted = caller.do(commands.Purge(tenant, model, revision))
-        query = commands.Await(caller.config.client, "", "purged", node=NodeName(accepted.purge))
+    with CliConnection(cli) as conn:
+        accepted: answers.PurgeAccepted = conn.send_command(commands.Purge(tenant, model, revision))
+        query = commands.Await(conn.config.client, "", "purged", node=NodeName(accepted.purge))
         if wait:
-            outcome = _until_done(
-                given,
-                caller,
+            outcome = _wait_with_progress(
+                cli,
+                conn,
                 query,
                 lambda last: f"the purge continues and waits for {last.waiting_for}",
             )
     document = {"tenant": tenant, "model": model, "revision": revision, "outcome": outcome}
-    given.data(document, lambda: [f"{tenant} {model}{revision and '@'}{revision} {outcome}"])
+    cli.print_result(document, lambda: [f"{tenant} {model}{revision and '@'}{revision} {outcome}"])
 
 
 @click.command()
@@ -240,11 +247,11 @@ def _purge(given: Given, tenant: str, model: str, revision: str, wait: bool) -> 
     type=DURATION,
     help="Abort after this long.  [default: directory.move]",
 )
-@WAIT
-@shared
-@pass_given
+@WAIT_OPTION
+@add_global_options
+@pass_cli
 def replicate(
-    given: Given,
+    cli: CliContext,
     group: GroupId,
     target: str | None,
     dropped: CopyId | None,
@@ -257,30 +264,30 @@ def replicate(
     """
     if (target is None) == (dropped is None):
         raise click.UsageError("pass a target node or store, or --drop with a copy ID")
-    with Caller(given) as caller:
+    with CliConnection(cli) as conn:
         if dropped is not None:
-            caller.do(commands.DropReplica(group, dropped))
-            given.data({"group": group, "dropped": dropped}, lambda: [f"{dropped} dropped"])
+            conn.send_command(commands.DropReplica(group, dropped))
+            cli.print_result({"group": group, "dropped": dropped}, lambda: [f"{dropped} dropped"])
             return
-        accepted: answers.ReplicaAccepted = caller.do(
+        accepted: answers.ReplicaAccepted = conn.send_command(
             commands.Replicate(group, NodeName(target or ""), deadline)
         )
-        outcome = _made(caller, group, accepted.copy) if wait else "copying"
-    given.data(
+        outcome = _wait_for_replica(conn, group, accepted.copy) if wait else "copying"
+    cli.print_result(
         {"copy": accepted.copy, "group": group, "target": target, "outcome": outcome},
         lambda: [str(accepted.copy)],
     )
     if wait and outcome == "copying":
-        given.say_aside(f"timed out waiting for the copy to {target}; the replication continues")
+        cli.print_progress(f"timed out waiting for the copy to {target}; the replication continues")
     if outcome == "failed":
-        raise refused("TierFailed", f"replication to {target} was aborted")
+        raise make_refusal("TierFailed", f"replication to {target} was aborted")
 
 
-def _made(caller: Caller, group: GroupId, copy_id: CopyId) -> str:
+def _wait_for_replica(conn: CliConnection, group: GroupId, copy_id: CopyId) -> str:
     """Poll a new replica, and return `done`, `failed`, or `copying` on timeout."""
-    until = clock_ms() + caller.config.timeout_ms
+    deadline_ms = clock_ms() + conn.config.timeout_ms
     while True:
-        for copy in described(caller, group).copies:
+        for copy in describe_group(conn, group).copies:
             if copy.copy == copy_id:
                 break
         else:
@@ -289,9 +296,9 @@ def _made(caller: Caller, group: GroupId, copy_id: CopyId) -> str:
             return "done"
         if copy.role is not Role.INCOMING:
             return "failed"
-        if clock_ms() >= until:
+        if clock_ms() >= deadline_ms:
             return "copying"
-        time.sleep(LOOK_MS / 1_000)
+        time.sleep(POLL_MS / 1_000)
 
 
 @click.command()
@@ -302,60 +309,62 @@ def _made(caller: Caller, group: GroupId, copy_id: CopyId) -> str:
     default=False,
     help="Wait until the node is empty (with --off: registered). Fails after --timeout.",
 )
-@shared
-@pass_given
-def drain(given: Given, node: str, off: bool, wait: bool) -> None:
+@add_global_options
+@pass_cli
+def drain(cli: CliContext, node: str, off: bool, wait: bool) -> None:
     """Move all groups off a node.
 
     No new groups are placed on a draining node. The default node is node.name.
     """
-    name = NodeName(node or given.config.settings.node.name)
+    name = NodeName(node or cli.config.settings.node.name)
     if not name:
         raise click.UsageError("no node given: pass its name, or set node.name")
     outcome = "used again" if off else "draining"
-    with Caller(given) as caller:
-        accepted = _drain(
-            caller,
+    with CliConnection(cli) as conn:
+        accepted = _request_drain(
+            conn,
             commands.Drain(name, not off),
-            clock_ms() + caller.config.timeout_ms if off and wait else 0,
+            clock_ms() + conn.config.timeout_ms if off and wait else 0,
         )
 
-        def progress(_last: answers.Awaited) -> str:
-            report: answers.StatusReport = caller.ask(commands.Status(caller.config.client, ""))
+        def format_progress(_last: answers.Awaited) -> str:
+            report: answers.StatusReport = conn.send_query(commands.Status(conn.config.client, ""))
             return (
                 f"{name} is still draining: "
                 f"{sum(line.copies for line in report.nodes if line.node == name)} copies are left"
             )
 
         if wait and not off:
-            outcome = _until_done(
-                given,
-                caller,
-                commands.Await(caller.config.client, "", "drained", node=name),
-                progress,
+            outcome = _wait_with_progress(
+                cli,
+                conn,
+                commands.Await(conn.config.client, "", "drained", node=name),
+                format_progress,
             )
     document = {"node": name, "outcome": outcome, "copies": accepted.copies}
-    given.data(document, lambda: [f"{name} {outcome}, {accepted.copies} copies at the start"])
+    cli.print_result(document, lambda: [f"{name} {outcome}, {accepted.copies} copies at the start"])
 
 
-def _drain(caller: Caller, body: commands.Drain, until: int) -> answers.DrainAccepted:
+def _request_drain(
+    conn: CliConnection, body: commands.Drain, deadline_ms: int
+) -> answers.DrainAccepted:
     """Send a drain command, retrying until `deadline_ms` if the node has not registered yet.
 
     A deadline of 0 disables the retries.
     """
     while True:
         try:
-            accepted: answers.DrainAccepted = caller.do(body)
+            accepted: answers.DrainAccepted = conn.send_command(body)
             return accepted
         except CallFailed as failed:
-            if failed.refusal.reason != "UnknownNode" or not until:
+            if failed.refusal.reason != "UnknownNode" or not deadline_ms:
                 raise
-            if clock_ms() >= until:
-                raise refused(
+            if clock_ms() >= deadline_ms:
+                raise make_refusal(
                     "UnknownNode",
                     f"timed out waiting for {body.node} to register; check its node.advertise",
                 ) from None
-            time.sleep(LOOK_MS / 1_000)
+            time.sleep(POLL_MS / 1_000)
 
 
 COMMANDS = (move, evict, replicate, drain)

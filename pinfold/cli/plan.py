@@ -8,11 +8,11 @@ from typing import Final
 import click
 from attrs import asdict
 
-from pinfold.cli.common import SIZE, Given, pass_given, shared
-from pinfold.cli.workloads import MODELS, check_report
+from pinfold.cli.common import SIZE, CliContext, add_global_options, pass_cli
+from pinfold.cli.workloads import MODELS, check_report_folder
 from pinfold.core.directory.policy.policies import ADAPTIVE, POLICIES
-from pinfold.settings.units import about_size
-from pinfold.workloads.plan import chain_of, make_plan
+from pinfold.settings.units import format_rounded_size
+from pinfold.workloads.plan import make_capacity_plan, make_chunk_chain
 from pinfold.workloads.trace import TraceError, in_time_order, read_trace
 
 CHUNK_TOKENS: Final = 256
@@ -62,10 +62,10 @@ POSITIVE: Final = click.IntRange(1, 2**40)
     metavar="FILE",
     help="Write an HTML page with a plot.",
 )
-@shared
-@pass_given
+@add_global_options
+@pass_cli
 def plan(
-    given: Given,
+    cli: CliContext,
     trace: str,
     model: str,
     token_bytes: int | None,
@@ -81,12 +81,12 @@ def plan(
     TRACE is a JSON Lines file with the block hashes of each prompt (hash_ids). No cluster is
     needed.
     """
-    check_report(report)
+    check_report_folder(report)
     if token_bytes == 0:
         raise click.BadParameter("must be positive", param_hint="--token-bytes")
     token_bytes = token_bytes or MODELS[model] // 16
-    found = in_time_order(read_trace(trace, requests, block_tokens or 0))
-    block = found[0].block_tokens
+    trace_requests = in_time_order(read_trace(trace, requests, block_tokens or 0))
+    block = trace_requests[0].block_tokens
     if not block:
         raise TraceError(
             trace, 0, "cannot infer the tokens per hash from input_length: pass --block-tokens"
@@ -99,19 +99,21 @@ def plan(
         )
     if any(size < chunk * token_bytes for size in capacity):
         raise click.BadParameter(
-            f"must hold at least one chunk ({about_size(chunk * token_bytes)})",
+            f"must hold at least one chunk ({format_rounded_size(chunk * token_bytes)})",
             param_hint="--capacity",
         )
-    chains = [chain_of(request, chunk) for request in found]
+    chains = [make_chunk_chain(request, chunk) for request in trace_requests]
     if not any(chains):
         raise TraceError(
             trace, 0, f"no prompt fills a chunk of {chunk} tokens: lower --chunk-tokens"
         )
-    result = make_plan(chains, chunk, token_bytes, policy or (ADAPTIVE, "lru", "lfu"), capacity)
-    table = [" ".join(f"{cell:>10}" for cell in row) for row in result.table()]
-    given.data(asdict(result), lambda: [*result.summary(), "", *table])
+    result = make_capacity_plan(
+        chains, chunk, token_bytes, policy or (ADAPTIVE, "lru", "lfu"), capacity
+    )
+    table = [" ".join(f"{cell:>10}" for cell in row) for row in result.format_table()]
+    cli.print_result(asdict(result), lambda: [*result.format_summary(), "", *table])
     if report is not None:
-        report.write_text(result.html(), encoding="utf-8")
+        report.write_text(result.to_html(), encoding="utf-8")
         click.echo(f"report: {report}", err=True)
 
 

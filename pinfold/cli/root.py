@@ -11,9 +11,16 @@ from typing import Any, Final
 import click
 
 from pinfold import __version__
-from pinfold.cli.common import Given, code_of, reason_of, sentence_of, shared, tell_error
+from pinfold.cli.common import (
+    CliContext,
+    add_global_options,
+    error_reason_of,
+    exit_code_for,
+    format_error,
+    print_error,
+)
 from pinfold.core.errors import InvariantViolation, PinfoldError
-from pinfold.processes.serving import stdout_is_gone
+from pinfold.processes.serving import discard_stdout
 from pinfold.transport.base import MisuseError
 
 MODULES: Final = {
@@ -54,40 +61,44 @@ HEADINGS: Final = {
 }
 """The section of `pinfold --help` that lists each module's commands."""
 
-HOMES: Final = {command: module for module, commands in MODULES.items() for command in commands}
+COMMAND_MODULES: Final = {
+    command: module for module, commands in MODULES.items() for command in commands
+}
 
 
-class Lazy(click.Group):
+class LazyGroup(click.Group):
     """A command group that imports only the module of the requested command."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(HOMES)
+        return list(COMMAND_MODULES)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command:
-        home = HOMES.get(cmd_name := cmd_name.lower())
-        if home is None:
-            near = (
+        module = COMMAND_MODULES.get(cmd_name := cmd_name.lower())
+        if module is None:
+            suggestions = (
                 ["evict"]
                 if cmd_name in ("purge", "delete", "rm")
-                else get_close_matches(cmd_name, HOMES, 1)
+                else get_close_matches(cmd_name, COMMAND_MODULES, 1)
             )
-            hint = f"; did you mean {near[0]!r}?" if near else " (see 'pinfold --help')"
+            hint = (
+                f"; did you mean {suggestions[0]!r}?" if suggestions else " (see 'pinfold --help')"
+            )
             raise click.UsageError(f"unknown command {cmd_name!r}{hint}", ctx)
         commands: dict[str, click.Command] = {
-            each.name or "": each for each in import_module(f".{home}", __package__).COMMANDS
+            each.name or "": each for each in import_module(f".{module}", __package__).COMMANDS
         }
         return commands[cmd_name]
 
-    def sections(self, ctx: click.Context) -> dict[str, list[click.Command]]:
+    def commands_by_heading(self, ctx: click.Context) -> dict[str, list[click.Command]]:
         """Return all commands, grouped by their heading in `pinfold --help`."""
-        found: dict[str, list[click.Command]] = {}
-        for name, module in HOMES.items():
-            found.setdefault(HEADINGS[module], []).append(self.get_command(ctx, name))
-        return found
+        by_heading: dict[str, list[click.Command]] = {}
+        for name, module in COMMAND_MODULES.items():
+            by_heading.setdefault(HEADINGS[module], []).append(self.get_command(ctx, name))
+        return by_heading
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        width = max(map(len, HOMES))
-        for heading, commands in self.sections(ctx).items():
+        width = max(map(len, COMMAND_MODULES))
+        for heading, commands in self.commands_by_heading(ctx).items():
             with formatter.section(f"{heading} Commands"):
                 formatter.write_dl(
                     [
@@ -101,59 +112,61 @@ class Lazy(click.Group):
         try:
             return super().invoke(ctx)
         except BrokenPipeError:
-            stdout_is_gone()  # the reader needs no more output
+            discard_stdout()  # the reader needs no more output
             return 0
 
 
 @click.group(
-    cls=Lazy,
+    cls=LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"], "token_normalize_func": str.lower},
 )
 @click.version_option(__version__, message="%(version)s")
-@shared
+@add_global_options
 @click.pass_context
 def root(context: click.Context) -> None:
     """pinfold is a distributed KV cache for LLM serving."""
-    context.ensure_object(Given)
+    context.ensure_object(CliContext)
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run one command line, and return its exit code."""
-    given = Given()
+    cli = CliContext()
     try:
         outcome: Any = root.main(
             args=list(arguments) if arguments is not None else None,
             prog_name="pinfold",
             standalone_mode=False,
-            obj=given,
+            obj=cli,
         )
         sys.stdout.flush()
-    except click.exceptions.Exit as ending:
-        return ending.exit_code
+    except click.exceptions.Exit as exit_request:
+        return exit_request.exit_code
     except click.UsageError as error:
-        where = (
+        help_hint = (
             f" (see '{error.ctx.command_path} --help')"
             if error.ctx is not None and error.ctx.parent is not None
             else ""
         )
-        return tell_error(given, " ".join(error.format_message().split()).rstrip(".") + where, 2)
+        return print_error(cli, " ".join(error.format_message().split()).rstrip(".") + help_hint, 2)
     except click.ClickException as error:
-        return tell_error(given, error.format_message(), error.exit_code)
+        return print_error(cli, error.format_message(), error.exit_code)
     except (click.Abort, KeyboardInterrupt):
-        return tell_error(given, "interrupted", 1)
+        return print_error(cli, "interrupted", 1)
     except (InvariantViolation, MisuseError):
         raise  # bugs in pinfold keep their traceback
     except PinfoldError as error:
-        return tell_error(given, sentence_of(given, error), code_of(error), reason_of(error))
+        return print_error(
+            cli, format_error(cli, error), exit_code_for(error), error_reason_of(error)
+        )
     except BrokenPipeError:
-        stdout_is_gone()
+        discard_stdout()
         return 0
     except OSError as error:  # such as a full disk or a permission error
-        stdout_is_gone()
-        what = (
+        discard_stdout()
+        message = (
             f"{error.filename}: {error.strerror}"
             if error.filename
             else str(error.strerror or error)
         )
-        return tell_error(given, what, 1, type(error).__name__)
+        return print_error(cli, message, 1, type(error).__name__)
     return outcome if isinstance(outcome, int) else 0

@@ -12,33 +12,41 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 from attrs import define, evolve, field
 
-from pinfold.cli.common import ETCD, NODES, F, Given, pass_given, sets, shared
-from pinfold.processes.serving import ProcessHost, guarded
-from pinfold.settings.memory import why_too_large
+from pinfold.cli.common import (
+    ETCD_OPTION,
+    NODES_OPTION,
+    CliContext,
+    F,
+    add_global_options,
+    pass_cli,
+    setting_option,
+)
+from pinfold.processes.serving import ProcessHost, run_server
+from pinfold.settings.memory import describe_memory_excess
 from pinfold.settings.sources import ConfigError
 
 if TYPE_CHECKING:
     from pinfold.processes.cells import LocalCells
     from pinfold.processes.cluster import LocalCluster
 
-AGAIN_S: Final = 1.0
+RESTART_DELAY_S: Final = 1.0
 """The delay before restarting a process that exited unexpectedly. It doubles each time."""
-AGAIN_MAX: Final = 5
+RESTARTS_MAX: Final = 5
 """The maximum number of consecutive restarts of one process."""
-LASTING_S: Final = 60.0
+STABLE_S: Final = 60.0
 """A process that has run this long is no longer considered to be crash-looping."""
 
-STORE = sets(
+STORE_OPTION = setting_option(
     "stores",
     "--store",
     metavar="NAME=PATH[,CAPACITY][,zstd]",
     multiple=True,
     help="A shared store: a folder that all nodes can access, or s3://BUCKET/PREFIX.",
 )
-METADATA = sets("directory.store", "--metadata", metavar="lmdb|memory")
+METADATA_OPTION = setting_option("directory.store", "--metadata", metavar="lmdb|memory")
 
 
-def _process_options(command: F) -> F:
+def _add_process_options(command: F) -> F:
     ready = click.option(
         "--ready-file",
         default="",
@@ -48,22 +56,22 @@ def _process_options(command: F) -> F:
     parent = click.option(
         "--parent-fd", default=-1, hidden=True, help="Exit when this pipe is closed."
     )
-    return STORE(ready(parent(command)))
+    return STORE_OPTION(ready(parent(command)))
 
 
 @click.command()
-@sets("directory.bind", "--bind")
-@sets("directory.advertise", "--advertise")
-@sets("directory.metrics", "--metrics", metavar="HOST:PORT")
-@sets("directory.data", "--data", metavar="FOLDER")
-@METADATA
-@ETCD
-@sets("directory.shard", "--shard", metavar="N")
-@sets("directory.shards", "--shards", metavar="N")
-@_process_options
-@shared
-@pass_given
-def directory(given: Given, ready_file: str, parent_fd: int) -> int:
+@setting_option("directory.bind", "--bind")
+@setting_option("directory.advertise", "--advertise")
+@setting_option("directory.metrics", "--metrics", metavar="HOST:PORT")
+@setting_option("directory.data", "--data", metavar="FOLDER")
+@METADATA_OPTION
+@ETCD_OPTION
+@setting_option("directory.shard", "--shard", metavar="N")
+@setting_option("directory.shards", "--shards", metavar="N")
+@_add_process_options
+@add_global_options
+@pass_cli
+def directory(cli: CliContext, ready_file: str, parent_fd: int) -> int:
     """Run a directory (metadata server).
 
     Serves until SIGTERM or Ctrl-C. Prints one JSON line when it is ready. With --etcd it is a
@@ -71,43 +79,43 @@ def directory(given: Given, ready_file: str, parent_fd: int) -> int:
     """
     from pinfold.processes.directory import main
 
-    log = given.log("directory")
-    return guarded(
-        log, lambda: main(given.config.settings, log, ready_file=ready_file, parent_fd=parent_fd)
+    log = cli.make_logger("directory")
+    return run_server(
+        log, lambda: main(cli.config.settings, log, ready_file=ready_file, parent_fd=parent_fd)
     )
 
 
 @click.command()
-@sets("node.name", "--name")
-@sets("node.bind", "--bind")
-@sets("node.advertise", "--advertise")
-@sets("node.metrics", "--metrics", metavar="HOST:PORT")
-@sets("node.standbys", "--standbys", metavar="ADDRESS,...")
-@sets("node.data", "--data", metavar="FOLDER")
-@sets("node.dram", "--dram", metavar="SIZE")
-@sets("node.ssd", "--ssd", metavar="SIZE")
-@_process_options
-@shared
-@pass_given
-def node(given: Given, ready_file: str, parent_fd: int) -> int:
+@setting_option("node.name", "--name")
+@setting_option("node.bind", "--bind")
+@setting_option("node.advertise", "--advertise")
+@setting_option("node.metrics", "--metrics", metavar="HOST:PORT")
+@setting_option("node.standbys", "--standbys", metavar="ADDRESS,...")
+@setting_option("node.data", "--data", metavar="FOLDER")
+@setting_option("node.dram", "--dram", metavar="SIZE")
+@setting_option("node.ssd", "--ssd", metavar="SIZE")
+@_add_process_options
+@add_global_options
+@pass_cli
+def node(cli: CliContext, ready_file: str, parent_fd: int) -> int:
     """Run a storage node.
 
     Serves until SIGTERM or Ctrl-C. Prints one JSON line once it has registered with the directory.
     """
     from pinfold.processes.node import main
 
-    if not given.config.settings.node.name:
+    if not cli.config.settings.node.name:
         raise ConfigError(
             "a node needs a name that is unique in the cluster: pass --name NAME, or set node.name"
         )
-    log = given.log("node")
-    return guarded(
-        log, lambda: main(given.config.settings, log, ready_file=ready_file, parent_fd=parent_fd)
+    log = cli.make_logger("node")
+    return run_server(
+        log, lambda: main(cli.config.settings, log, ready_file=ready_file, parent_fd=parent_fd)
     )
 
 
 @click.command()
-@NODES
+@NODES_OPTION
 @click.option(
     "--cells",
     type=click.IntRange(1, 16),
@@ -116,24 +124,26 @@ def node(given: Given, ready_file: str, parent_fd: int) -> int:
 @click.option(
     "--data", type=click.Path(path_type=Path), help="Data folder.  [default: a temporary folder]"
 )
-@sets("directory.bind", "--bind", help="The directory's endpoint; a free port by default.")
-@sets(
+@setting_option(
+    "directory.bind", "--bind", help="The directory's endpoint; a free port by default."
+)
+@setting_option(
     "directory.metrics",
     "--metrics",
     metavar="HOST:PORT",
     help="Address for the cluster's /metrics, /livez and /readyz.",
 )
-@METADATA
-@sets("node.dram", "--dram", metavar="SIZE")
-@sets("node.ssd", "--ssd", metavar="SIZE")
-@STORE
+@METADATA_OPTION
+@setting_option("node.dram", "--dram", metavar="SIZE")
+@setting_option("node.ssd", "--ssd", metavar="SIZE")
+@STORE_OPTION
 @click.option(
     "--directories",
     type=click.IntRange(1, 9),
     default=1,
     help="Directories to run: a leader and its standbys.",
 )
-@sets(
+@setting_option(
     "etcd.endpoints",
     "--etcd",
     metavar="local|URL,...",
@@ -143,10 +153,10 @@ def node(given: Given, ready_file: str, parent_fd: int) -> int:
     "--keys", is_flag=True, help="Enable authentication and create an access key for each process."
 )
 @click.option("--parent-fd", default=-1, hidden=True)
-@shared
-@pass_given
+@add_global_options
+@pass_cli
 def up(
-    given: Given,
+    cli: CliContext,
     nodes: tuple[str, ...],
     data: Path | None,
     keys: bool,
@@ -162,9 +172,11 @@ def up(
     from pinfold.processes.cells import LocalCells
     from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
-    config = given.config
-    if why := why_too_large(config.settings.node.dram_bytes, len(nodes) * (cells or 1)):
-        raise click.UsageError(why)
+    config = cli.config
+    if problem := describe_memory_excess(
+        config.settings.node.dram_bytes, len(nodes) * (cells or 1)
+    ):
+        raise click.UsageError(problem)
     if config.settings.directory.shards > 1:
         raise click.UsageError(
             "nodes cannot be shared between shards: pass --cells N instead of directory.shards"
@@ -174,52 +186,58 @@ def up(
             f"{data} was created {'without' if cells else 'with'} --cells: do the same, or change "
             "--data"
         )
-    log = given.log("up")
-    chosen = config.origins["directory.bind"] != "default"
+    log = cli.make_logger("up")
+    has_explicit_bind = config.origins["directory.bind"] != "default"
     options = ClusterOptions(
-        nodes=nodes, data=data, endpoint=config.settings.directory.bind if chosen else "", keys=keys
+        nodes=nodes,
+        data=data,
+        endpoint=config.settings.directory.bind if has_explicit_bind else "",
+        keys=keys,
     )
     options = evolve(
         options,
         directories=directories,
         etcd_members=int(config.settings.etcd.endpoints == ("local",)),
     )
-    with ProcessHost(parent_fd) as ending:
+    with ProcessHost(parent_fd) as host:
         cluster = LocalCells(cells, options, config) if cells else LocalCluster(options, config)
         with ExitStack() as stack:
             url = ""
             if config.settings.directory.metrics:
-                from pinfold.metrics.endpoint import Page
+                from pinfold.metrics.endpoint import MetricsEndpoint
 
                 url = stack.enter_context(
-                    Page(config.settings.directory.metrics, cluster.figures)
+                    MetricsEndpoint(config.settings.directory.metrics, cluster.figures)
                 ).url
             stack.enter_context(cluster)
-            parts = cluster.cells if isinstance(cluster, LocalCells) else {"": cluster}
-            document = _document(cluster, parts) | {"metrics": url}
-            given.data(document, lambda: _lines(document))
+            clusters = cluster.cells if isinstance(cluster, LocalCells) else {"": cluster}
+            document = _describe_cluster(cluster, clusters) | {"metrics": url}
+            cli.print_result(document, lambda: _format_cluster(document))
             log.info("serving", peer=cluster.endpoint, data=str(cluster.data))
-            code = _stay(
+            code = _supervise(
                 [
-                    Keeper(one, (log.bind(cell=name) if name else log).error)
-                    for name, one in parts.items()
+                    Supervisor(local_cluster, (log.bind(cell=name) if name else log).error)
+                    for name, local_cluster in clusters.items()
                 ],
-                ending,
+                host,
             )
         if code == 0:
-            log.info("stopping", reason=ending.reason)
+            log.info("stopping", reason=host.stop_reason)
         return code
 
 
-def _document(cluster: LocalCluster | LocalCells, parts: dict[str, LocalCluster]) -> dict[str, Any]:
-    def members(kind: str) -> dict[str, Any]:
-        found = {
-            f"{cell}/{name}".lstrip("/"): one
-            for cell, part in parts.items()
-            for name, one in getattr(part, kind).items()
+def _describe_cluster(
+    cluster: LocalCluster | LocalCells, clusters: dict[str, LocalCluster]
+) -> dict[str, Any]:
+    def describe_members(kind: str) -> dict[str, Any]:
+        by_name = {
+            f"{cell}/{name}".lstrip("/"): process
+            for cell, local_cluster in clusters.items()
+            for name, process in getattr(local_cluster, kind).items()
         }
         return {
-            name: {"pid": member.pid, "endpoint": member.endpoint} for name, member in found.items()
+            name: {"pid": member.pid, "endpoint": member.endpoint}
+            for name, member in by_name.items()
         }
 
     return {
@@ -228,17 +246,17 @@ def _document(cluster: LocalCluster | LocalCells, parts: dict[str, LocalCluster]
         "config": str(cluster.config_file),
         "data": str(cluster.data),
         "keys": str(cluster.keys_folder) if cluster.options.keys else "",
-        "directory": next(iter(members("directories").values())),
-        "directories": members("directories"),
-        "nodes": members("nodes"),
+        "directory": next(iter(describe_members("directories").values())),
+        "directories": describe_members("directories"),
+        "nodes": describe_members("nodes"),
     }
 
 
-def _lines(document: dict[str, Any]) -> list[str]:
+def _format_cluster(document: dict[str, Any]) -> list[str]:
     return [
         f"directory  {document['endpoint']}",
         *(f"{name:9}  {node['endpoint']}" for name, node in document["nodes"].items()),
-        f"use it     pinfold {_how(document)} status",
+        f"use it     pinfold {_format_connect_flag(document)} status",
         f"config     {document['config']}",
         *([f"metrics    {document['metrics']}/metrics"] if document["metrics"] else []),
         *(
@@ -249,7 +267,7 @@ def _lines(document: dict[str, Any]) -> list[str]:
     ]
 
 
-def _how(document: dict[str, Any]) -> str:
+def _format_connect_flag(document: dict[str, Any]) -> str:
     return (
         f"--config {document['config']}"
         if document["keys"]
@@ -258,56 +276,58 @@ def _how(document: dict[str, Any]) -> str:
 
 
 @define
-class _Life:
-    began_s: float = float("-inf")
-    ends: int = 0
+class _RestartState:
+    started_s: float = float("-inf")
+    exits: int = 0
     """The number of consecutive exits without a run of `STABLE_S` between them."""
-    again_s: float | None = None
+    restart_s: float | None = None
 
 
 @define
-class Keeper:
+class Supervisor:
     """A supervisor that restarts a cluster's crashed processes.
 
     Each unexpected exit is reported to `log_error`.
     """
 
     cluster: LocalCluster
-    tell: Callable[..., None]
-    _lives: dict[str, _Life] = field(factory=dict)
+    log_error: Callable[..., None]
+    _restart_states: dict[str, _RestartState] = field(factory=dict)
 
-    def look(self, now_s: float) -> bool:
+    def restart_exited(self, now_s: float) -> bool:
         """Restart the exited processes whose delay has passed. Call this periodically.
 
         Return False if a process has exited too often.
         """
         for member in self.cluster.ended():
-            life = self._lives.setdefault(member.name, _Life())
-            if life.again_s is None:
-                life.ends = life.ends + 1 if now_s - life.began_s < LASTING_S else 1
-                pause_s = AGAIN_S * 2 ** (life.ends - 1)
-                life.again_s = now_s + pause_s
-                said = {
+            state = self._restart_states.setdefault(member.name, _RestartState())
+            if state.restart_s is None:
+                state.exits = state.exits + 1 if now_s - state.started_s < STABLE_S else 1
+                pause_s = RESTART_DELAY_S * 2 ** (state.exits - 1)
+                state.restart_s = now_s + pause_s
+                details = {
                     "node": member.name,
                     "exit_code": member.exit_code,
-                    "log": member.last_words(),
+                    "log": member.read_log_tail(),
                 }
-                if life.ends > AGAIN_MAX:
-                    self.tell("a cluster process keeps exiting", **said)
+                if state.exits > RESTARTS_MAX:
+                    self.log_error("a cluster process keeps exiting", **details)
                     return False
-                self.tell("a cluster process exited; restarting it", **said, pause_s=pause_s)
-            elif now_s >= life.again_s:
+                self.log_error(
+                    "a cluster process exited; restarting it", **details, pause_s=pause_s
+                )
+            elif now_s >= state.restart_s:
                 self.cluster.start_again(member.name)
-                life.began_s, life.again_s = now_s, None
+                state.started_s, state.restart_s = now_s, None
         return True
 
 
-def _stay(keepers: list[Keeper], ending: ProcessHost) -> int:
+def _supervise(supervisors: list[Supervisor], host: ProcessHost) -> int:
     """Supervise the processes until asked to stop (return 0) or one keeps exiting (return 1)."""
-    while not ending.reason:
-        readable, _, _ = select.select(ending.fds, (), (), 0.5)
-        ending.look(tuple(readable))
-        if not all(keeper.look(time.monotonic()) for keeper in keepers):
+    while not host.stop_reason:
+        readable, _, _ = select.select(host.fds, (), (), 0.5)
+        host.on_readable(tuple(readable))
+        if not all(supervisor.restart_exited(time.monotonic()) for supervisor in supervisors):
             return 1
     return 0
 

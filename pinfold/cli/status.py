@@ -15,53 +15,74 @@ from typing import Any
 
 import click
 
-from pinfold.cli.calls import Caller, ready, refused
-from pinfold.cli.common import COPY, DURATION, GROUP, HOLD, Given, pass_given, plain, shared
-from pinfold.cli.data import group_line, pages
-from pinfold.cli.limits import by_cell, limits_line
+from pinfold.cli.calls import CliConnection, make_refusal, wait_readable
+from pinfold.cli.common import (
+    COPY,
+    DURATION,
+    GROUP,
+    HOLD,
+    CliContext,
+    add_global_options,
+    pass_cli,
+    to_json_value,
+)
+from pinfold.cli.data import format_group_line, iter_groups
+from pinfold.cli.limits import format_limits, list_limits_by_cell
 from pinfold.core import answers, commands, requests
 from pinfold.core.client import calls
 from pinfold.core.ids import NO_COPY, SLOT_BYTES, CopyId, GroupId, HoldId, NodeName, Peer
 from pinfold.loops.client import CallFailed
-from pinfold.loops.stats import TENANT
-from pinfold.metrics import DIRECTORY, NODE, Flat
-from pinfold.metrics.latency import Step, hit_rate, prefix_hit_rate, since, slowest, steps
-from pinfold.metrics.summary import Sight, Sights, standing_of
-from pinfold.processes.serving import OPEN, ProcessHost, clock_ms
-from pinfold.settings.units import about_size, about_time
+from pinfold.loops.stats import TENANT_PREFIX
+from pinfold.metrics import DIRECTORY, NODE, ProcessCounters
+from pinfold.metrics.latency import (
+    StageLatency,
+    compute_hit_rate,
+    compute_prefix_hit_rate,
+    compute_stage_latencies,
+    find_slowest_stage,
+    subtract_samples,
+)
+from pinfold.metrics.summary import ClusterSummary, SummaryWindow, format_node_status
+from pinfold.processes.serving import NO_AUTH_WARNING, ProcessHost, clock_ms
+from pinfold.settings.units import format_rounded_size, format_rounded_time
 
-NODE_MS = 2_000
+NODE_TIMEOUT_MS = 2_000
 """A node that does not respond within this time is left out of the statistics."""
 
-LOOK_MS = 2_000
+SAMPLE_TIMEOUT_MS = 2_000
 """The time after which `top` reports that the directory is not responding, and tries again."""
 
 WATCHED_MAX = 10_000
 """The maximum number of groups that one sample of `watch` compares."""
 
 
-def _status(caller: Caller, timeout_ms: int = 0) -> answers.StatusReport:
-    report: answers.StatusReport = caller.ask(commands.Status(caller.config.client, ""), timeout_ms)
+def _fetch_status(conn: CliConnection, timeout_ms: int = 0) -> answers.StatusReport:
+    report: answers.StatusReport = conn.send_query(
+        commands.Status(conn.config.client, ""), timeout_ms
+    )
     return report
 
 
-def figures(caller: Caller, report: answers.StatusReport) -> dict[str, Flat]:
+def collect_counters(
+    conn: CliConnection, report: answers.StatusReport
+) -> dict[str, ProcessCounters]:
     """Return each process's counters, omitting nodes that do not respond in time.
 
     Processes are named as in `metrics/endpoint.py`.
     """
     nodes = [line for line in report.nodes if line.alive and not line.store]
-    told = caller.all(
-        [calls.AskNode(line.address, requests.NodeStat(Peer(""), "")) for line in nodes], NODE_MS
+    responses = conn.call_concurrently(
+        [calls.AskNode(line.address, requests.NodeStat(Peer(""), "")) for line in nodes],
+        NODE_TIMEOUT_MS,
     )
-    said = {
-        line.node: dict(one.counters)
-        for line, one in zip(nodes, told, strict=True)
-        if not isinstance(one, CallFailed)
+    by_node = {
+        line.node: dict(response.counters)
+        for line, response in zip(nodes, responses, strict=True)
+        if not isinstance(response, CallFailed)
     }
     return {
         DIRECTORY: dict(report.counters),
-        **{f"{NODE}/{node}": flat for node, flat in said.items()},
+        **{f"{NODE}/{node}": counters for node, counters in by_node.items()},
     }
 
 
@@ -73,58 +94,66 @@ def figures(caller: Caller, report: answers.StatusReport) -> dict[str, Flat]:
     type=DURATION,
     help="Measure hit rate and latency over this interval, not since startup.",
 )
-@shared
-@pass_given
-def status(given: Given, node: str, during: int) -> None:
+@add_global_options
+@pass_cli
+def status(cli: CliContext, node: str, during: int) -> None:
     """Show cluster health, usage, hit rate and latency."""
-    with Caller(given) as caller:
-        report = _status(caller)
+    with CliConnection(cli) as conn:
+        report = _fetch_status(conn)
         if not node:
-            seen = figures(caller, report)
+            counters = collect_counters(conn, report)
             if during:
                 time.sleep(during / 1_000)
-                report = _status(caller)
-                seen = since(figures(caller, report), seen)
-            gone = steps(seen)
-            silent = [
+                report = _fetch_status(conn)
+                counters = subtract_samples(collect_counters(conn, report), counters)
+            latencies = compute_stage_latencies(counters)
+            unresponsive = [
                 line.node
                 for line in report.nodes
-                if line.alive and not line.store and f"{NODE}/{line.node}" not in seen
+                if line.alive and not line.store and f"{NODE}/{line.node}" not in counters
             ]
-            speed: dict[str, object] = {
-                "hit_rate": hit_rate(seen),
-                "silent": silent,
-                "slowest": slowest(gone),
-                "steps": gone,
+            summary: dict[str, object] = {
+                "hit_rate": compute_hit_rate(counters),
+                "silent": unresponsive,
+                "slowest": find_slowest_stage(latencies),
+                "steps": latencies,
             }
-            speed["reserve_bytes"] = {
-                line.node: _reserve(line) * SLOT_BYTES for line in report.nodes if not line.store
+            summary["reserve_bytes"] = {
+                line.node: _reserve_slots(line) * SLOT_BYTES
+                for line in report.nodes
+                if not line.store
             }
-            speed["prefix_hit_rate"] = usable = prefix_hit_rate(seen)
+            summary["prefix_hit_rate"] = usable = compute_prefix_hit_rate(counters)
             lines = [] if usable is None else [f"usable-prefix hit rate {usable:.1%}"]
-            speed["unhealthy"] = unhealthy = _unhealthy(report, list(silent))
+            summary["unhealthy"] = unhealthy = _find_unhealthy(report, list(unresponsive))
             lines += [f"unhealthy: {', '.join(unhealthy)}"] if unhealthy else []
-            given.data(
-                plain(report) | speed,
-                lambda: _status_lines(report, lines + _speed_lines(hit_rate(seen), silent, gone)),
+            cli.print_result(
+                to_json_value(report) | summary,
+                lambda: _format_status(
+                    report,
+                    lines
+                    + _format_performance(compute_hit_rate(counters), unresponsive, latencies),
+                ),
             )
             return
         address = next(
             (line.address for line in report.nodes if line.node == node and not line.store), None
         )
         if address is None:
-            raise refused("UnknownNode", node)
-        found: requests.NodeStatus = caller.call(
+            raise make_refusal("UnknownNode", node)
+        node_status: requests.NodeStatus = conn.call(
             calls.AskNode(address, requests.NodeStat(Peer(""), ""))
         )
-    given.data(found, lambda: _node_lines(found))
+    cli.print_result(node_status, lambda: _format_node_status(node_status))
 
 
-def _speed_lines(rate: float | None, silent: list[NodeName], found: list[Step]) -> list[str]:
+def _format_performance(
+    rate: float | None, unresponsive: list[NodeName], latencies: list[StageLatency]
+) -> list[str]:
     """Format the hit rate, each step's latency at its slowest process, and the bottleneck."""
-    worst = {each.step: each for each in sorted(found, key=lambda each: each.p99_us)}
+    worst = {each.step: each for each in sorted(latencies, key=lambda each: each.p99_us)}
     lines = [] if rate is None else [f"hit rate {rate:.1%}"]
-    lines += [f"{node} is not responding, but its lease has not expired" for node in silent]
+    lines += [f"{node} is not responding, but its lease has not expired" for node in unresponsive]
     lines += (
         [f"{'step':14} {'slowest at':16} {'P50':>9} {'P90':>9} {'P99':>9} {'P99.9':>9}"]
         if worst
@@ -132,18 +161,22 @@ def _speed_lines(rate: float | None, silent: list[NodeName], found: list[Step]) 
     )
     for name, each in sorted(worst.items()):
         times = " ".join(
-            f"{about_time(us):>9}" for us in (each.p50_us, each.p90_us, each.p99_us, each.p999_us)
+            f"{format_rounded_time(us):>9}"
+            for us in (each.p50_us, each.p90_us, each.p99_us, each.p999_us)
         )
         lines.append(f"{name:14} {each.process:16} {times}")
-    slow = slowest(found)
-    if slow is not None:
-        lines.append(f"bottleneck: {slow.step} at {slow.process}; p99 is {about_time(slow.p99_us)}")
+    bottleneck = find_slowest_stage(latencies)
+    if bottleneck is not None:
+        lines.append(
+            f"bottleneck: {bottleneck.step} at {bottleneck.process}; p99 is "
+            f"{format_rounded_time(bottleneck.p99_us)}"
+        )
     return lines
 
 
-def _unhealthy(report: answers.StatusReport, silent: list[str]) -> list[str]:
+def _find_unhealthy(report: answers.StatusReport, unresponsive: list[str]) -> list[str]:
     """Return the names of the nodes, stores and directory that have a problem."""
-    names = {*silent, DIRECTORY} if report.trouble else set(silent)
+    names = {*unresponsive, DIRECTORY} if report.trouble else set(unresponsive)
     for line in report.nodes:
         names.update(symptom.subject or line.node for symptom in line.symptoms)
         if not (line.alive and line.ready) or any(fill.short for fill in line.tiers):
@@ -151,7 +184,7 @@ def _unhealthy(report: answers.StatusReport, silent: list[str]) -> list[str]:
     return sorted(names)
 
 
-def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
+def _format_status(report: answers.StatusReport, performance_lines: list[str]) -> list[str]:
     lines = [
         (
             f"store {report.store_id}: {report.groups} groups, {report.sessions} sessions, "
@@ -164,7 +197,7 @@ def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
             + (f"{cell.groups} groups, {cell.holds} holds" if cell else "not responding")
         )
         lines += [
-            f"{'':12} {line}" for line in _failover_lines(dict(cell.counters) if cell else {})
+            f"{'':12} {line}" for line in _format_failover(dict(cell.counters) if cell else {})
         ]
     lines += (
         ["in-memory metadata: a restart rebuilds it and ends all sessions"]
@@ -173,47 +206,52 @@ def _status_lines(report: answers.StatusReport, speed: list[str]) -> list[str]:
     )
     lines += [f"no new groups: {report.trouble}"] if report.trouble else []
     counters = dict(report.counters)
-    lines += [] if hasattr(report, "cells") else _failover_lines(counters)
-    lines += [OPEN] if counters.get("process.without_keys") else []
+    lines += [] if hasattr(report, "cells") else _format_failover(counters)
+    lines += [NO_AUTH_WARNING] if counters.get("process.without_keys") else []
     for line in report.nodes:
-        standing = (
+        node_state = (
             "store"
             if line.store
-            else standing_of(line.alive, line.ready, line.draining, bool(line.symptoms))
+            else format_node_status(line.alive, line.ready, line.draining, bool(line.symptoms))
         )
         tiers = " ".join(
-            f"{fill.tier.name} {_room(fill.used + fill.overhead, fill.capacity)}"
+            f"{fill.tier.name} {_format_usage(fill.used + fill.overhead, fill.capacity)}"
             for fill in line.tiers
         )
-        fill = f"{_room(line.used, line.capacity)} in {line.copies} copies"
-        kept = _reserve(line)
-        tiers += f" ({about_size(kept * SLOT_BYTES)} reserve)" if kept > 0 else ""
-        lines.append(f"{line.node:12} {standing:9} {fill}  {tiers}  {line.address}".rstrip())
-        lacking = [
-            (fill.tier.name, about_size(fill.short * SLOT_BYTES))
+        fill = f"{_format_usage(line.used, line.capacity)} in {line.copies} copies"
+        reserve = _reserve_slots(line)
+        tiers += f" ({format_rounded_size(reserve * SLOT_BYTES)} reserve)" if reserve > 0 else ""
+        lines.append(f"{line.node:12} {node_state:9} {fill}  {tiers}  {line.address}".rstrip())
+        shortfalls = [
+            (fill.tier.name, format_rounded_size(fill.short * SLOT_BYTES))
             for fill in line.tiers
             if fill.short
         ]
         lines += [
             f"{'':12} short     the {tier} disk is {size} short of its configured capacity"
-            for tier, size in lacking
+            for tier, size in shortfalls
         ]
         lines += [f"{'':12} stuck     {guard}" for guard in line.stuck]
         lines += [f"{'':12} symptom   {symptom.detail}" for symptom in line.symptoms]
     for tenant in [
-        name.removeprefix(f"{TENANT}used.")
+        name.removeprefix(f"{TENANT_PREFIX}used.")
         for name in counters
-        if name.startswith(f"{TENANT}used.")
+        if name.startswith(f"{TENANT_PREFIX}used.")
     ]:
         used, quota = (
-            about_size(counters[f"{TENANT}{what}.{tenant}"]) for what in ("used", "room")
+            format_rounded_size(counters[f"{TENANT_PREFIX}{counter}.{tenant}"])
+            for counter in ("used", "room")
         )
         lines.append(f"{tenant:12} tenant    {used}/{quota}")
-    lines += [limits_line(*each) for each in by_cell(report)]
-    return lines + speed + [f"{name} {value}" for name, value in report.counters if "/" not in name]
+    lines += [format_limits(*each) for each in list_limits_by_cell(report)]
+    return (
+        lines
+        + performance_lines
+        + [f"{name} {value}" for name, value in report.counters if "/" not in name]
+    )
 
 
-def _failover_lines(counters: Flat) -> list[str]:
+def _format_failover(counters: ProcessCounters) -> list[str]:
     leaders, lags, size = (
         {
             name.removeprefix(prefix): value
@@ -223,36 +261,43 @@ def _failover_lines(counters: Flat) -> list[str]:
         for prefix in ("etcd.leader.", "etcd.lag_ms.", "etcd.bytes.")
     )
     lines = [f"leader       {name}{'' if lags else ', no standby'}" for name in leaders]
-    lines += [f"standby      {name}, lag {about_time(1_000 * ms)}" for name, ms in lags.items()]
+    lines += [
+        f"standby      {name}, lag {format_rounded_time(1_000 * ms)}" for name, ms in lags.items()
+    ]
     if size:
         warning = (
             ": near its quota, where writes stop" if size["used"] > 0.8 * size["quota"] else ""
         )
         lines.append(
-            f"etcd         {about_size(size['used'])}/{about_size(size['quota'])}{warning}"
+            "etcd         "
+            f"{format_rounded_size(size['used'])}/{format_rounded_size(size['quota'])}{warning}"
         )
     return lines
 
 
-def _reserve(line: answers.NodeLine) -> int:
+def _reserve_slots(line: answers.NodeLine) -> int:
     return max(0, sum(fill.capacity for fill in line.tiers) - line.capacity)
 
 
-def _room(used: int, capacity: int) -> str:
-    return f"{about_size(used * SLOT_BYTES)}/{about_size(capacity * SLOT_BYTES)}"
+def _format_usage(used: int, capacity: int) -> str:
+    return f"{format_rounded_size(used * SLOT_BYTES)}/{format_rounded_size(capacity * SLOT_BYTES)}"
 
 
-def _node_lines(found: requests.NodeStatus) -> list[str]:
+def _format_node_status(node_status: requests.NodeStatus) -> list[str]:
     lines = [
-        f"{found.node} boot {found.boot} incarnation {found.incarnation}, {found.copies} copies"
-    ]
-    for fill in found.tiers:
-        quarantined = about_size(fill.quarantined * SLOT_BYTES)
-        lines.append(
-            f"{fill.tier.name:12} {_room(fill.used, fill.capacity)}, {quarantined} quarantined"
+        (
+            f"{node_status.node} boot {node_status.boot} incarnation {node_status.incarnation}, "
+            f"{node_status.copies} copies"
         )
-    lines += [f"guard {guard}" for guard in found.guards]
-    return lines + [f"job {job}" for job in found.jobs]
+    ]
+    for fill in node_status.tiers:
+        quarantined = format_rounded_size(fill.quarantined * SLOT_BYTES)
+        lines.append(
+            f"{fill.tier.name:12} {_format_usage(fill.used, fill.capacity)}, {quarantined} "
+            "quarantined"
+        )
+    lines += [f"guard {guard}" for guard in node_status.guards]
+    return lines + [f"job {job}" for job in node_status.jobs]
 
 
 @click.command()
@@ -265,34 +310,36 @@ def _node_lines(found: requests.NodeStatus) -> list[str]:
     type=click.IntRange(min=0),
     help="With --json: stop after this many samples.",
 )
-@shared
-@pass_given
-def top(given: Given, interval: int, looks: int) -> None:
+@add_global_options
+@pass_cli
+def top(cli: CliContext, interval: int, looks: int) -> None:
     """Show a live dashboard in the terminal.
 
     Displays tier usage, hit rate, holds, migrations, latency, refusals and the hottest chains.
     With --json, prints one line per sample.
     """
-    if not given.as_json and not sys.stdout.isatty():
+    if not cli.as_json and not sys.stdout.isatty():
         raise click.UsageError("top needs a terminal; pass --json to print one line per sample")
-    sights = Sights()
-    with Caller(given) as caller:
+    sampler = SummaryWindow()
+    with CliConnection(cli) as conn:
 
-        def look() -> Sight:
-            report = _status(caller, LOOK_MS)
-            return sights.look(report, figures(caller, report), time.monotonic())
+        def take_sample() -> ClusterSummary:
+            report = _fetch_status(conn, SAMPLE_TIMEOUT_MS)
+            return sampler.summarize(report, collect_counters(conn, report), time.monotonic())
 
-        if given.as_json:
-            with ProcessHost() as ending:
-                told = 0
-                while not ending.asked() and (not looks or told < looks):
-                    given.data(look())
-                    told += 1
-                    ending.look(ready(ending.fds, max(interval, 100) if told != looks else 0))
+        if cli.as_json:
+            with ProcessHost() as host:
+                printed = 0
+                while not host.is_stopping() and (not looks or printed < looks):
+                    cli.print_result(take_sample())
+                    printed += 1
+                    host.on_readable(
+                        wait_readable(host.fds, max(interval, 100) if printed != looks else 0)
+                    )
             return
         from pinfold.cli.top import Top
 
-        Top(look, max(interval, 100) / 1_000).run()
+        Top(take_sample, max(interval, 100) / 1_000).run()
 
 
 @click.command()
@@ -311,79 +358,96 @@ def top(given: Given, interval: int, looks: int) -> None:
 @click.option(
     "--changes", default=0, type=click.IntRange(min=0), help="Stop after this many changes."
 )
-@shared
-@pass_given
+@add_global_options
+@pass_cli
 def watch(
-    given: Given, groups: tuple[GroupId, ...], node: str, interval: int, length: int, changes: int
+    cli: CliContext,
+    groups: tuple[GroupId, ...],
+    node: str,
+    interval: int,
+    length: int,
+    changes: int,
 ) -> None:
     """Print changes to groups and nodes.
 
     Prints the current state first, then polls. Changes that revert between two samples are not
     shown.
     """
-    seen: dict[Any, Any] = {}
-    told = 0
-    until = clock_ms() + (length or 2**40)
-    with Caller(given) as caller, ProcessHost() as ending:
-        while not ending.asked() and clock_ms() < until:
-            now = _look(caller, frozenset(groups), node)
-            for key in [*now, *(key for key in seen if key not in now)]:
-                if seen.get(key) == now.get(key):
+    previous: dict[Any, Any] = {}
+    printed = 0
+    deadline_ms = clock_ms() + (length or 2**40)
+    with CliConnection(cli) as conn, ProcessHost() as host:
+        while not host.is_stopping() and clock_ms() < deadline_ms:
+            current = _sample_cluster(conn, frozenset(groups), node)
+            for key in [*current, *(key for key in previous if key not in current)]:
+                if previous.get(key) == current.get(key):
                     continue
-                given.data(_change(key, now.get(key)), _change_lines(key, now.get(key)))
-                told += 1
-                if changes and told >= changes:
+                cli.print_result(
+                    _describe_change(key, current.get(key)),
+                    _make_change_formatter(key, current.get(key)),
+                )
+                printed += 1
+                if changes and printed >= changes:
                     return
-            seen = now
-            again = clock_ms() + max(interval, 10)
-            while not ending.asked() and clock_ms() < again:
-                if clock_ms() >= until:
+            previous = current
+            next_sample_ms = clock_ms() + max(interval, 10)
+            while not host.is_stopping() and clock_ms() < next_sample_ms:
+                if clock_ms() >= deadline_ms:
                     return
-                ending.look(ready(ending.fds, max(0, min(again, until) - clock_ms())))
+                host.on_readable(
+                    wait_readable(host.fds, max(0, min(next_sample_ms, deadline_ms) - clock_ms()))
+                )
 
 
-def _look(caller: Caller, wanted: frozenset[GroupId], node: str) -> dict[Any, Any]:
-    found: dict[Any, Any] = {}
+def _sample_cluster(conn: CliConnection, wanted: frozenset[GroupId], node: str) -> dict[Any, Any]:
+    sample: dict[Any, Any] = {}
     if not wanted:
-        for line in _status(caller).nodes:
+        for line in _fetch_status(conn).nodes:
             if not line.store:
-                found[line.node] = (
+                sample[line.node] = (
                     line.alive,
                     line.ready,
                     line.draining,
                     line.incarnation,
                     line.address,
                 )
-    for group in islice(pages(caller, 0, node=NodeName(node)), WATCHED_MAX):
+    for group in islice(iter_groups(conn, 0, node=NodeName(node)), WATCHED_MAX):
         if not wanted or group.group in wanted:
-            found[group.group] = group
-    return found
+            sample[group.group] = group
+    return sample
 
 
-def _change(key: Any, value: Any) -> dict[str, Any]:
+def _describe_change(key: Any, value: Any) -> dict[str, Any]:
     if isinstance(key, bytes):
-        return {"group": plain(key), "is": plain(value) if value is not None else "gone"}
+        return {
+            "group": to_json_value(key),
+            "is": to_json_value(value) if value is not None else "gone",
+        }
     if value is None:
         return {"node": key, "is": "gone"}
     return {
         "node": key,
         "is": dict(
-            zip(("alive", "ready", "draining", "incarnation", "address"), plain(value), strict=True)
+            zip(
+                ("alive", "ready", "draining", "incarnation", "address"),
+                to_json_value(value),
+                strict=True,
+            )
         ),
     }
 
 
-def _change_lines(key: Any, value: Any) -> Callable[[], list[str]]:
-    def lines() -> list[str]:
+def _make_change_formatter(key: Any, value: Any) -> Callable[[], list[str]]:
+    def format_lines() -> list[str]:
         if isinstance(key, bytes):
-            return [group_line(value) if value is not None else f"{key.hex()}  gone"]
+            return [format_group_line(value) if value is not None else f"{key.hex()}  gone"]
         if value is None:
             return [f"node {key}  gone"]
         alive, ready, draining, incarnation, address = value
-        standing = standing_of(alive, ready, draining)
-        return [f"node {key}  {standing}  incarnation {incarnation}  {address}"]
+        node_state = format_node_status(alive, ready, draining)
+        return [f"node {key}  {node_state}  incarnation {incarnation}  {address}"]
 
-    return lines
+    return format_lines
 
 
 @click.group()
@@ -394,98 +458,104 @@ def explain() -> None:
     """
 
 
-def _explain(given: Given, session: str, body: commands.Body) -> None:
-    with Caller(given, session=session) as caller:
+def _explain_command(cli: CliContext, session: str, body: commands.Body) -> None:
+    with CliConnection(cli, session=session) as conn:
         if session:
             # Commands on holds are evaluated in the hold's session, so resume that session first.
-            caller.do(commands.ReleaseRequest(""))
-        found: answers.Explained = caller.ask(
-            commands.Explain(caller.config.client, "", session_of(caller), body)
+            conn.send_command(commands.ReleaseRequest(""))
+        explanation: answers.Explained = conn.send_query(
+            commands.Explain(conn.config.client, "", current_session_id(conn), body)
         )
     verdict = (
-        f"refused: {found.refusal}" if found.refusal is not None else "it would be accepted now"
+        f"refused: {explanation.refusal}"
+        if explanation.refusal is not None
+        else "it would be accepted now"
     )
-    given.data(found, lambda: [verdict, *found.steps])
+    cli.print_result(explanation, lambda: [verdict, *explanation.steps])
 
 
-def session_of(caller: Caller) -> Any:
+def current_session_id(conn: CliConnection) -> Any:
     """Return the ID of the session that a command would run in, or 0 if none is open yet."""
-    return caller.machine.state.session.id
+    return conn.machine.state.session.id
 
 
-SESSION = click.option(
+SESSION_OPTION = click.option(
     "--session", default="", metavar="NAME", help="Evaluate the command in this named session."
 )
 
 
-def _explains(name: str, make: Callable[..., commands.Body], *arguments: Any) -> None:
-    @shared
-    @pass_given
-    def explained(given: Given, /, session: str, **values: Any) -> None:
-        _explain(given, session, make(**values))
+def _add_explain_command(
+    name: str, make_body: Callable[..., commands.Body], *arguments: Any
+) -> None:
+    @add_global_options
+    @pass_cli
+    def run_explain(cli: CliContext, /, session: str, **values: Any) -> None:
+        _explain_command(cli, session, make_body(**values))
 
-    explained = SESSION(explained)
+    run_explain = SESSION_OPTION(run_explain)
     for argument in reversed(arguments):
-        explained = argument(explained)
-    explained.__doc__ = f"Dry-run `pinfold {name}`."
-    explain.command(name)(explained)
+        run_explain = argument(run_explain)
+    run_explain.__doc__ = f"Dry-run `pinfold {name}`."
+    explain.command(name)(run_explain)
 
 
-_GROUP = click.argument("group", type=GROUP)
-_TARGET = click.argument("target", metavar="NODE|STORE")
-_EPOCH = click.option(
+_GROUP_ARGUMENT = click.argument("group", type=GROUP)
+_TARGET_ARGUMENT = click.argument("target", metavar="NODE|STORE")
+_EPOCH_OPTION = click.option(
     "--expected-epoch", default=0, help="Refuse if the group has changed since this epoch."
 )
 
 
-def _move(group: GroupId, target: str, allow_pinned: bool, expected_epoch: int) -> commands.Body:
+def _make_move(
+    group: GroupId, target: str, allow_pinned: bool, expected_epoch: int
+) -> commands.Body:
     return commands.Move(group, NodeName(target), allow_pinned, expected_epoch)
 
 
-def _pin(group: GroupId, copy_id: CopyId | None) -> commands.Body:
+def _make_pin(group: GroupId, copy_id: CopyId | None) -> commands.Body:
     return commands.Pin(group, copy_id or NO_COPY)
 
 
-def _replicate(group: GroupId, target: str) -> commands.Body:
+def _make_replicate(group: GroupId, target: str) -> commands.Body:
     return commands.Replicate(group, NodeName(target))
 
 
-def _evict(group: GroupId, expected_epoch: int, defer: bool) -> commands.Body:
+def _make_evict(group: GroupId, expected_epoch: int, defer: bool) -> commands.Body:
     return commands.Evict(group, expected_epoch, defer)
 
 
-def _unpin(hold: HoldId) -> commands.Body:
+def _make_unpin(hold: HoldId) -> commands.Body:
     return commands.Unpin(hold)
 
 
-def _unref(hold: HoldId) -> commands.Body:
+def _make_unref(hold: HoldId) -> commands.Body:
     return commands.Unref(hold)
 
 
-_explains(
+_add_explain_command(
     "move",
-    _move,
-    _GROUP,
-    _TARGET,
+    _make_move,
+    _GROUP_ARGUMENT,
+    _TARGET_ARGUMENT,
     click.option("--allow-pinned", is_flag=True, help="As for `pinfold move`."),
-    _EPOCH,
+    _EPOCH_OPTION,
 )
-_explains("replicate", _replicate, _GROUP, _TARGET)
-_explains(
+_add_explain_command("replicate", _make_replicate, _GROUP_ARGUMENT, _TARGET_ARGUMENT)
+_add_explain_command(
     "evict",
-    _evict,
-    _GROUP,
-    _EPOCH,
+    _make_evict,
+    _GROUP_ARGUMENT,
+    _EPOCH_OPTION,
     click.option("--defer", is_flag=True, help="As for `pinfold evict`."),
 )
-_explains(
+_add_explain_command(
     "pin",
-    _pin,
-    _GROUP,
+    _make_pin,
+    _GROUP_ARGUMENT,
     click.option("--copy", "copy_id", default=None, type=COPY, help="As for `pinfold pin`."),
 )
-_explains("ref", commands.Ref, _GROUP)
-_explains("unpin", _unpin, click.argument("hold", type=HOLD))
-_explains("unref", _unref, click.argument("hold", type=HOLD))
+_add_explain_command("ref", commands.Ref, _GROUP_ARGUMENT)
+_add_explain_command("unpin", _make_unpin, click.argument("hold", type=HOLD))
+_add_explain_command("unref", _make_unref, click.argument("hold", type=HOLD))
 
 COMMANDS = (status, top, watch, explain)

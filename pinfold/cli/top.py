@@ -19,13 +19,13 @@ from textual.widgets import DataTable, Footer, Label, Sparkline
 
 from pinfold.core.errors import PinfoldError
 from pinfold.core.ids import SLOT_BYTES
-from pinfold.loops.logs import printable
-from pinfold.metrics.summary import Sight, standing_of
-from pinfold.settings.units import about_size, about_time
+from pinfold.loops.logs import escape_unprintable
+from pinfold.metrics.summary import ClusterSummary, format_node_status
+from pinfold.settings.units import format_rounded_size, format_rounded_time
 
-REMEMBERED: Final = 120
+HISTORY_SAMPLES: Final = 120
 """The number of samples in the hit rate sparkline."""
-BAR: Final = 12
+BAR_WIDTH: Final = 12
 
 TABLES: Final = {
     "tiers": ("node", "", "tier", "used", "", ""),
@@ -52,11 +52,11 @@ class Top(App[None]):
     #trouble { color: $text-error; display: none; }
     """
 
-    def __init__(self, look: Callable[[], Sight], every_s: float) -> None:
+    def __init__(self, take_sample: Callable[[], ClusterSummary], interval_s: float) -> None:
         super().__init__()
-        self._look = look
-        self._every_s = every_s
-        self._rates: deque[float] = deque(maxlen=REMEMBERED)
+        self._take_sample = take_sample
+        self._interval_s = interval_s
+        self._hit_rates: deque[float] = deque(maxlen=HISTORY_SAMPLES)
 
     def compose(self) -> ComposeResult:
         yield Label("...", id="now", markup=False)
@@ -71,93 +71,101 @@ class Top(App[None]):
             table = self.query_one(f"#{name}", DataTable)
             table.border_title, table.can_focus = name, False
             table.add_columns(*columns)
-        self.ask()
+        self.refresh_sample()
 
     @work(thread=True)
-    def ask(self) -> None:
+    def refresh_sample(self) -> None:
         """Take a sample and display it.
 
         The next sample is scheduled only afterwards, so that slow responses do not pile up.
         """
         try:
-            sight = self._look()
+            sample = self._take_sample()
         except PinfoldError as error:
-            self.call_later(self.tell, str(error))
+            self.call_later(self.show_problem, str(error))
         else:
-            self.call_later(self.show, sight)
-        self.call_later(self.set_timer, self._every_s, self.ask)
+            self.call_later(self.show_sample, sample)
+        self.call_later(self.set_timer, self._interval_s, self.refresh_sample)
 
-    def tell(self, trouble: str) -> None:
+    def show_problem(self, problem: str) -> None:
         """Show a problem on the error line, or hide the line if `problem` is ""."""
         label = self.query_one("#trouble", Label)
-        label.update(printable(trouble))
-        label.display = bool(trouble)
+        label.update(escape_unprintable(problem))
+        label.display = bool(problem)
 
-    def show(self, sight: Sight) -> None:
-        self.tell(sight.trouble and f"no new groups: {sight.trouble}")
-        if sight.hit_rate is not None:
-            self._rates.append(sight.hit_rate)
-            self.query_one(Sparkline).data = [*self._rates]
-        rate = "no reads" if sight.hit_rate is None else f"{sight.hit_rate:.1%} hits"
+    def show_sample(self, sample: ClusterSummary) -> None:
+        self.show_problem(sample.trouble and f"no new groups: {sample.trouble}")
+        if sample.hit_rate is not None:
+            self._hit_rates.append(sample.hit_rate)
+            self.query_one(Sparkline).data = [*self._hit_rates]
+        rate = "no reads" if sample.hit_rate is None else f"{sample.hit_rate:.1%} hits"
         rate += (
-            "" if sight.prefix_hit_rate is None else f" ({sight.prefix_hit_rate:.1%} usable prefix)"
+            ""
+            if sample.prefix_hit_rate is None
+            else f" ({sample.prefix_hit_rate:.1%} usable prefix)"
         )
-        slow = sight.slowest and f", bottleneck: {sight.slowest.step} at {sight.slowest.process}"
-        moved = f"{sight.moves:.1f} moves/s ({about_size(sight.moved_bytes)}/s)"
+        bottleneck = (
+            sample.slowest and f", bottleneck: {sample.slowest.step} at {sample.slowest.process}"
+        )
+        moved = f"{sample.moves:.1f} moves/s ({format_rounded_size(sample.moved_bytes)}/s)"
         text = (
-            f"{rate}, {sight.reads:.0f} reads/s, {moved}, {sight.evictions:.1f} evictions/s, "
-            f"{sight.holds} holds{slow or ''}"
+            f"{rate}, {sample.reads:.0f} reads/s, {moved}, {sample.evictions:.1f} evictions/s, "
+            f"{sample.holds} holds{bottleneck or ''}"
         )
-        self.query_one("#now", Label).update(printable(text))
-        self._fill("tiers", _tiers(sight))
-        worst = {each.step: each for each in sorted(sight.steps, key=lambda each: each.p99_us)}
+        self.query_one("#now", Label).update(escape_unprintable(text))
+        self._fill_table("tiers", _make_tier_rows(sample))
+        worst = {each.step: each for each in sorted(sample.steps, key=lambda each: each.p99_us)}
         times = [
-            (each, map(about_time, (each.p50_us, each.p99_us, each.p999_us)))
+            (each, map(format_rounded_time, (each.p50_us, each.p99_us, each.p999_us)))
             for each in reversed(worst.values())
         ]
-        self._fill("steps", ((each.step, each.process, *told) for each, told in times))
-        self._fill(
+        self._fill_table(
+            "steps", ((each.step, each.process, *percentiles) for each, percentiles in times)
+        )
+        self._fill_table(
             "holds",
             (
-                (each.owner, str(each.holds), about_time(1_000 * each.oldest_ms))
-                for each in sight.holders
+                (each.owner, str(each.holds), format_rounded_time(1_000 * each.oldest_ms))
+                for each in sample.holders
             ),
         )
-        self._fill("refusals", ((reason, f"{each:.1f}") for reason, each in sight.refusals.items()))
-        self._fill("hottest", _hottest(sight))
-        self.query_one("#hottest").display = bool(sight.hottest)
+        self._fill_table(
+            "refusals", ((reason, f"{each:.1f}") for reason, each in sample.refusals.items())
+        )
+        self._fill_table("hottest", _make_hot_chain_rows(sample))
+        self.query_one("#hottest").display = bool(sample.hottest)
 
-    def _fill(self, name: str, rows: Rows) -> None:
+    def _fill_table(self, name: str, rows: Rows) -> None:
         table = self.query_one(f"#{name}", DataTable)
         table.clear()
         # Wrap each cell in `Text`, because textual parses a plain string as markup.
-        table.add_rows([Text(printable(cell)) for cell in row] for row in rows)
+        table.add_rows([Text(escape_unprintable(cell)) for cell in row] for row in rows)
 
 
-def _hottest(sight: Sight) -> Rows:
-    for chain in sight.hottest:
-        traffic = str(chain.groups), str(chain.reads_per_s), about_size(chain.bytes_per_s)
+def _make_hot_chain_rows(sample: ClusterSummary) -> Rows:
+    for chain in sample.hottest:
+        traffic = str(chain.groups), str(chain.reads_per_s), format_rounded_size(chain.bytes_per_s)
         yield chain.head.hex(), *traffic, " ".join(chain.nodes), chain.tenant, chain.model
 
 
-def _tiers(sight: Sight) -> Rows:
-    for line in sight.nodes:
-        how = (
+def _make_tier_rows(sample: ClusterSummary) -> Rows:
+    for line in sample.nodes:
+        node_state = (
             "store"
             if line.store
-            else standing_of(line.alive, line.ready, line.draining, bool(line.symptoms))
+            else format_node_status(line.alive, line.ready, line.draining, bool(line.symptoms))
         )
         fills = [(fill.tier.name, fill.used, fill.capacity) for fill in line.tiers] or [
             ("", line.used, line.capacity)
         ]
-        for number, (tier, used, capacity) in enumerate(fills):
-            full = round(BAR * used / capacity) if capacity else 0
-            bar = "█" * full + "░" * (BAR - full)
-            name = ("", "") if number else (line.node, how)
+        for index, (tier, used, capacity) in enumerate(fills):
+            filled = round(BAR_WIDTH * used / capacity) if capacity else 0
+            bar = "█" * filled + "░" * (BAR_WIDTH - filled)
+            name = ("", "") if index else (line.node, node_state)
             yield (
                 *name,
                 tier,
                 bar,
-                about_size(used * SLOT_BYTES),
-                f"of {about_size(capacity * SLOT_BYTES)}",
+                format_rounded_size(used * SLOT_BYTES),
+                f"of {format_rounded_size(capacity * SLOT_BYTES)}",
             )

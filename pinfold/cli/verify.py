@@ -15,35 +15,35 @@ from typing import Final
 import click
 from attrs import asdict
 
-from pinfold.cli.common import Given, pass_given, shared
+from pinfold.cli.common import CliContext, add_global_options, pass_cli
 from pinfold.verify import simulator
-from pinfold.verify.checker import check as explored
+from pinfold.verify.checker import check as checker
 from pinfold.verify.checker import full_run
-from pinfold.verify.checker.full_run import write as write_section
+from pinfold.verify.checker.full_run import update_results_page as write_section
 from pinfold.verify.checker.world_file import load_world
 from pinfold.verify.mutants import MUTANTS
-from pinfold.verify.simulator import BadRun, Outcome
+from pinfold.verify.simulator import BadRun, SimulationResult
 from pinfold.verify.simulator.run import PROFILES
 
-OLD_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+EXISTING_FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 NEW_FILE = click.Path(dir_okay=False, path_type=Path)
 POSITIVE = click.FloatRange(min=0, min_open=True)
 
 
-def _mutant(_context: click.Context, _option: click.Parameter, name: str | None) -> str:
+def _parse_mutant(_context: click.Context, _option: click.Parameter, name: str | None) -> str:
     if name is None or name in MUTANTS:
         return name or ""
-    near = get_close_matches(name, MUTANTS, 1, 0.5)
+    closest = get_close_matches(name, MUTANTS, 1, 0.5)
     hint = (
-        f"did you mean {near[0]!r}?"
-        if near
+        f"did you mean {closest[0]!r}?"
+        if closest
         else "see pinfold/verify/mutants/registry.py for the list"
     )
     raise click.BadParameter(f"unknown mutant {name!r}; {hint}")
 
 
 @click.command("check")
-@shared
+@add_global_options
 @click.option(
     "--world",
     "worlds",
@@ -53,7 +53,9 @@ def _mutant(_context: click.Context, _option: click.Parameter, name: str | None)
 )
 @click.option("--all", "every", is_flag=True, help="Check all fast configurations.")
 @click.option("--deep", is_flag=True, help="With --all: include the deep configurations.")
-@click.option("--mutant", callback=_mutant, metavar="NAME", help="Inject this known bug first.")
+@click.option(
+    "--mutant", callback=_parse_mutant, metavar="NAME", help="Inject this known bug first."
+)
 @click.option(
     "--max-states",
     type=click.IntRange(min=1),
@@ -82,7 +84,7 @@ def _mutant(_context: click.Context, _option: click.Parameter, name: str | None)
 )
 @click.option(
     "--write-results",
-    type=OLD_FILE,
+    type=EXISTING_FILE,
     help="With --deep: update the model checking section of this page.",
 )
 @click.option(
@@ -95,9 +97,9 @@ def _mutant(_context: click.Context, _option: click.Parameter, name: str | None)
     type=NEW_FILE,
     help="Write the first counterexample here, in the Informal Trace Format.",
 )
-@pass_given
+@pass_cli
 def check_command(
-    given: Given,
+    cli: CliContext,
     worlds: tuple[str, ...],
     every: bool,
     deep: bool,
@@ -128,69 +130,77 @@ def check_command(
         raise click.UsageError("--fresh and --write-results require --deep")
     if mutants and (mutant or fresh or write_results):
         raise click.UsageError("--mutants can only be combined with --world or --all")
-    names = explored.choose(worlds, every, deep)
+    names = checker.select_worlds(worlds, every, deep)
     if not names:
         raise click.UsageError("pass --world NAME or --all")
 
-    def say(*lines: str) -> None:
+    def print_lines(*lines: str) -> None:
         for text in lines:
-            click.echo(text, err=given.as_json)
-        (sys.stderr if given.as_json else sys.stdout).flush()
+            click.echo(text, err=cli.as_json)
+        (sys.stderr if cli.as_json else sys.stdout).flush()
 
-    def tell(checked: explored.Checked, kept: bool = False) -> None:
-        say(
-            *explored.story_of(checked),
-            explored.line(checked) + (" (saved from an earlier run)" if kept else ""),
+    def print_checked(checked: checker.WorldResult, is_saved: bool = False) -> None:
+        print_lines(
+            *checker.format_counterexample(checked),
+            checker.format_result(checked) + (" (saved from an earlier run)" if is_saved else ""),
         )
 
     if mutants:
-        return _mutants(given, names, jobs, say)
+        return _run_mutants(cli, names, jobs, print_lines)
     if deep and not mutant:
         files = [load_world(name) for name in names]
-        results = full_run.run(
+        results = full_run.check_with_resume(
             files,
             states_max=max_states,
             jobs=jobs,
-            kept=full_run.Kept(keep),
+            saved=full_run.SavedResults(keep),
             fresh=fresh,
-            tell=tell,
+            on_result=print_checked,
         )
         if write_results is not None:
             write_section(write_results, results, jobs)
     else:
-        results = explored.check_all(
-            names, mutant=mutant, states_max=max_states, jobs=jobs, tell=tell
+        results = checker.check_worlds(
+            names, mutant=mutant, states_max=max_states, jobs=jobs, on_result=print_checked
         )
-    _write(results, scenario, itf)
-    given.data(explored.document(results), lambda: explored.summary(results))
-    return explored.worst(results)
+    _write_counterexample(results, scenario, itf)
+    cli.print_result(checker.build_json_report(results), lambda: checker.format_summary(results))
+    return checker.worst_exit_code(results)
 
 
-def _mutants(given: Given, names: Sequence[str], jobs: int, say: Callable[..., None]) -> int:
-    found = explored.mutants_of(
-        names, jobs=jobs, tell=lambda checked: say(explored.mutant_line(checked))
+def _run_mutants(
+    cli: CliContext, names: Sequence[str], jobs: int, print_lines: Callable[..., None]
+) -> int:
+    results = checker.check_mutants(
+        names,
+        jobs=jobs,
+        on_result=lambda checked: print_lines(checker.format_mutant_result(checked)),
     )
-    alive = [
-        f"{checked.world} with {checked.mutant}" for checked in found if explored.lives(checked)
+    survivors = [
+        f"{checked.world} with {checked.mutant}"
+        for checked in results
+        if checker.mutant_survived(checked)
     ]
-    given.data(
-        {"mutants": [asdict(checked) for checked in found], "alive": alive},
+    cli.print_result(
+        {"mutants": [asdict(checked) for checked in results], "alive": survivors},
         lambda: [
             (
-                f"{len(found)} mutants checked, {len(alive)} "
-                f"survived{': ' * bool(alive)}{', '.join(alive)}"
+                f"{len(results)} mutants checked, {len(survivors)} "
+                f"survived{': ' * bool(survivors)}{', '.join(survivors)}"
             )
         ],
     )
-    return int(bool(alive))
+    return int(bool(survivors))
 
 
-def _write(results: Sequence[explored.Checked], scenario: Path | None, itf: Path | None) -> None:
+def _write_counterexample(
+    results: Sequence[checker.WorldResult], scenario: Path | None, itf: Path | None
+) -> None:
     """Write the first counterexample to the requested files."""
-    broken = next((checked for checked in results if checked.scenario), None)
+    failed = next((checked for checked in results if checked.scenario), None)
     for file, text in (
-        (scenario, "" if broken is None else broken.scenario),
-        (itf, "" if broken is None else json.dumps(broken.itf, indent=1) + "\n"),
+        (scenario, "" if failed is None else failed.scenario),
+        (itf, "" if failed is None else json.dumps(failed.itf, indent=1) + "\n"),
     ):
         if file is None:
             continue
@@ -203,7 +213,7 @@ def _write(results: Sequence[explored.Checked], scenario: Path | None, itf: Path
             raise click.UsageError(f"{file} can't be written: {error.strerror}") from None
 
 
-def _seeds(text: str) -> range:
+def _parse_seeds(text: str) -> range:
     first, dots, last = text.partition("..")
     if not (first.isdecimal() and last.isdecimal() and dots) or int(last) < int(first):
         raise BadRun(f"--seeds takes FROM..TO, such as 0..99, not {text!r}")
@@ -211,7 +221,7 @@ def _seeds(text: str) -> range:
 
 
 @click.command("simulate")
-@shared
+@add_global_options
 @click.option(
     "--seed",
     type=click.IntRange(min=0),
@@ -221,7 +231,7 @@ def _seeds(text: str) -> range:
 @click.option(
     "--steps",
     type=click.IntRange(min=1),
-    help=f"Number of client and fault actions.  [default: {simulator.STEPS}]",
+    help=f"Number of client and fault actions.  [default: {simulator.DEFAULT_STEPS}]",
 )
 @click.option(
     "--seconds",
@@ -255,7 +265,9 @@ def _seeds(text: str) -> range:
 )
 @click.option("--scenario", type=NEW_FILE, help="Write a failing run here, for replay in pytest.")
 @click.option(
-    "--faults", type=OLD_FILE, help="A Python file with your own faults (see specs/simulator.md)."
+    "--faults",
+    type=EXISTING_FILE,
+    help="A Python file with your own faults (see specs/simulator.md).",
 )
 @click.option(
     "--minutes",
@@ -277,7 +289,7 @@ def _seeds(text: str) -> range:
 )
 @click.option(
     "--last",
-    default=simulator.LAST,
+    default=simulator.DEFAULT_LAST_EVENTS,
     show_default=True,
     help="Number of events to print on failure.",
 )
@@ -291,9 +303,9 @@ def _seeds(text: str) -> range:
     type=click.Path(path_type=Path, dir_okay=False),
     help="Write the client history here.",
 )
-@pass_given
+@pass_cli
 def simulate(
-    given: Given,
+    cli: CliContext,
     seed: int | None,
     seeds: str | None,
     steps: int | None,
@@ -336,19 +348,19 @@ def simulate(
             "--twice cannot be combined with --actions or --shrink, or with --scenario"
         )
 
-    def tell(outcome: Outcome) -> None:
-        for text in [*simulator.story_of(outcome), simulator.line(outcome)]:
-            click.echo(text, err=given.as_json)
-        (sys.stderr if given.as_json else sys.stdout).flush()
+    def print_outcome(outcome: SimulationResult) -> None:
+        for text in [*simulator.format_failure(outcome), simulator.format_result(outcome)]:
+            click.echo(text, err=cli.as_json)
+        (sys.stderr if cli.as_json else sys.stdout).flush()
 
-    def plan(each: int) -> simulator.Plan:
-        return simulator.plan(
-            each,
+    def make_plan(run_seed: int) -> simulator.RunPlan:
+        return simulator.make_plan(
+            run_seed,
             profile=profile,
-            actions=None if actions is None else _actions(actions),
+            actions=None if actions is None else _parse_actions(actions),
             mutant=mutant or "",
             last=last,
-            steps=steps or simulator.STEPS,
+            steps=steps or simulator.DEFAULT_STEPS,
             seconds=seconds or 0.0,
             trace=trace,
             history=history,
@@ -357,33 +369,37 @@ def simulate(
             shrink_seconds=shrink_seconds or simulator.SHRINK_SECONDS,
         )
 
-    numbers = _seeds(seeds) if seeds is not None else count(seed or 0) if minutes else [seed or 0]
-    how = simulator.run_twice if twice else partial(simulator.run_plan, shorten=shrink)
+    seed_values = (
+        _parse_seeds(seeds) if seeds is not None else count(seed or 0) if minutes else [seed or 0]
+    )
+    runner = simulator.run_twice if twice else partial(simulator.run_plan, shorten=shrink)
     outcomes = simulator.run_all(
-        map(plan, numbers),
+        map(make_plan, seed_values),
         jobs=jobs,
-        how=how,
-        tell=tell,
+        run_one=runner,
+        on_result=print_outcome,
         seconds=60 * (minutes or inf),
         stop_at_first=stop_at_first,
     )
     if scenario is not None and not any(outcome.wrong for outcome in outcomes):
         click.echo(f"no run failed, so {scenario} was not written", err=True)
-    given.data(simulator.document(outcomes), lambda: simulator.summary(outcomes))
-    return simulator.worst(outcomes)
+    cli.print_result(
+        simulator.build_json_report(outcomes), lambda: simulator.format_summary(outcomes)
+    )
+    return simulator.worst_exit_code(outcomes)
 
 
-def _actions(text: str) -> list[object]:
+def _parse_actions(text: str) -> list[object]:
     try:
-        found = json.loads(text)
+        actions = json.loads(text)
     except ValueError as error:
         raise BadRun(f"--actions is not valid JSON: {error}") from None
-    if not isinstance(found, list):
+    if not isinstance(actions, list):
         raise BadRun("--actions must be a list of [name, [numbers]]")
-    return found
+    return actions
 
 
-CODES: Final = {"ok": 0, "violated": 12, "unknown": 3}
+EXIT_CODES: Final = {"ok": 0, "violated": 12, "unknown": 3}
 """Exit codes by verdict, as in `pinfold check`: 12 for a violation, and 3 if inconclusive."""
 
 
@@ -399,24 +415,29 @@ def history() -> None:
     type=click.IntRange(min=1),
     help="Search step limit, for responses that carry no revision.",
 )
-@shared
-@pass_given
-def check(given: Given, files: tuple[Path, ...], budget: int | None) -> int:
+@add_global_options
+@pass_cli
+def check(cli: CliContext, files: tuple[Path, ...], budget: int | None) -> int:
     """Check history files for linearizability.
 
     Exit codes: 0 passed, 3 inconclusive (search limit reached), 12 violation. See specs/history.md.
     """
-    from pinfold.verify.history import load
-    from pinfold.verify.history.check import check as judge
-    from pinfold.verify.history.search import BUDGET
+    from pinfold.verify.history import load_history
+    from pinfold.verify.history.check import check_history
+    from pinfold.verify.history.search import SEARCH_STEPS_MAX
 
-    verdicts = [(file, judge(load(file), BUDGET if budget is None else budget)) for file in files]
-    given.data(
-        [{"file": str(file), **verdict.document()} for file, verdict in verdicts],
-        lambda: [f"{file}: {line}" for file, verdict in verdicts for line in verdict.lines()],
+    verdicts = [
+        (file, check_history(load_history(file), SEARCH_STEPS_MAX if budget is None else budget))
+        for file in files
+    ]
+    cli.print_result(
+        [{"file": str(file), **verdict.to_json()} for file, verdict in verdicts],
+        lambda: [
+            f"{file}: {line}" for file, verdict in verdicts for line in verdict.format_lines()
+        ],
     )
-    worst = max(("ok", "unknown", "violated").index(verdict.word) for _, verdict in verdicts)
-    return CODES[("ok", "unknown", "violated")[worst]]
+    worst = max(("ok", "unknown", "violated").index(verdict.status) for _, verdict in verdicts)
+    return EXIT_CODES[("ok", "unknown", "violated")[worst]]
 
 
 COMMANDS = (check_command, simulate, history)

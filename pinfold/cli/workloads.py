@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Final, Self
 
 import click
 
-from pinfold.cli.common import F, Given, pass_given, shared
+from pinfold.cli.common import CliContext, F, add_global_options, pass_cli
 from pinfold.core.directory.policy.policies import ADAPTIVE, POLICIES
 from pinfold.core.directory.state import DirectoryConfig
-from pinfold.settings.units import about_size, parse_size_bytes
+from pinfold.settings.units import format_rounded_size, parse_size_bytes
 
 if TYPE_CHECKING:
-    from pinfold.workloads.demo import JobOptions, JobRun
+    from pinfold.workloads.demo import WorkloadOptions, WorkloadRun
     from pinfold.workloads.report import Report
 
 REQUESTS: Final = 900
@@ -30,7 +30,7 @@ REQUESTS_MIN: Final = 20
 UNBOUNDED: Final = "unbounded"
 
 
-class _Judged:
+class _ReproduceOnFailure:
     """A context manager that prints the command to reproduce a run, unless `passed` is set."""
 
     def __init__(self, command: list[str]) -> None:
@@ -38,36 +38,38 @@ class _Judged:
         self.passed = False
 
     def __enter__(self) -> Self:
-        self._before = signal.signal(signal.SIGTERM, _interrupt)
+        self._previous_handler = signal.signal(signal.SIGTERM, _raise_interrupt)
         return self
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
-        signal.signal(signal.SIGTERM, self._before)
+        signal.signal(signal.SIGTERM, self._previous_handler)
         if not self.passed and not isinstance(error, KeyboardInterrupt):
             click.echo(f"REPRODUCE: {shlex.join(self.command)}", err=True)
 
 
-def _interrupt(_number: int, _frame: FrameType | None) -> None:
+def _raise_interrupt(_number: int, _frame: FrameType | None) -> None:
     """Handle SIGTERM like Ctrl-C: the workload stops its processes and removes its folder."""
     raise KeyboardInterrupt
 
 
-def _capacity(_context: click.Context, parameter: click.Parameter, text: str | None) -> str | None:
+def _validate_capacity(
+    _context: click.Context, parameter: click.Parameter, text: str | None
+) -> str | None:
     if text is not None and text != UNBOUNDED and re.fullmatch(r"\d+blocks", text) is None:
         try:
             parse_size_bytes(text)
         except ValueError:
-            what = f"takes {UNBOUNDED}, blocks such as 1500blocks, or a size such as 64MiB"
-            raise click.BadParameter(what, param=parameter) from None
+            message = f"takes {UNBOUNDED}, blocks such as 1500blocks, or a size such as 64MiB"
+            raise click.BadParameter(message, param=parameter) from None
     return text
 
 
-def slots_of(text: str | None, block_bytes: int, default: int | None) -> int | None:
+def parse_capacity_blocks(text: str | None, block_bytes: int, default: int | None) -> int | None:
     """Convert a `--capacity` value to a number of blocks, or None if it is unbounded."""
     if text is None:
         return default
@@ -82,13 +84,13 @@ MODELS: Final = {"8b": 2 * 2**20, "70b": 5 * 2**20}
 """KV bytes per 16 tokens: K and V for 32 or 80 layers, 8 heads, head size 128, 2-byte values."""
 
 
-def _of_model(context: click.Context, _: click.Parameter, model: str | None) -> None:
+def _on_model_option(context: click.Context, _: click.Parameter, model: str | None) -> None:
     """Default the block size to the model's. An explicit --block-bytes takes precedence."""
     if model is not None:
         context.default_map = {**(context.default_map or {}), "block_bytes": MODELS[model]}
 
 
-def _job_options(command: F) -> F:
+def _add_workload_options(command: F) -> F:
     file = click.Path(dir_okay=False, path_type=Path)
     for flag, kind, default, metavar, text in (
         ("--report", file, None, "FILE", "Write an HTML report with plots to this file."),
@@ -124,7 +126,7 @@ def _job_options(command: F) -> F:
     model = click.option(
         "--model",
         type=sizes,
-        callback=_of_model,
+        callback=_on_model_option,
         expose_value=False,
         is_eager=True,
         help="Size blocks to hold 16 tokens of this model.",
@@ -132,30 +134,30 @@ def _job_options(command: F) -> F:
     return model(command)
 
 
-def check_report(report: Path | None) -> None:
+def check_report_folder(report: Path | None) -> None:
     if report is not None and not report.absolute().parent.is_dir():
         raise click.BadParameter(
             f"there is no folder {report.absolute().parent}", param_hint="--report"
         )
 
 
-def _say(sentence: str) -> None:
-    click.echo(sentence, err=True)
+def _print_stderr(message: str) -> None:
+    click.echo(message, err=True)
 
 
-def _conclude(given: Given, report: Report, page: Path | None) -> int:
+def _print_report(cli: CliContext, report: Report, html_file: Path | None) -> int:
     """Print a workload's result, write the HTML report if requested, and return the exit code."""
-    given.data(report.to_json(), lambda: _lines(report))
-    if given.as_json:
-        for line in _problems(report):
-            _say(line)
-    if page is not None:
-        report.write_html(page)
-        _say(f"report: {page}")
+    cli.print_result(report.to_json(), lambda: _format_report(report))
+    if cli.as_json:
+        for line in _format_problems(report):
+            _print_stderr(line)
+    if html_file is not None:
+        report.write_html(html_file)
+        _print_stderr(f"report: {html_file}")
     return 0 if report.ok else 1
 
 
-def _lines(report: Report) -> list[str]:
+def _format_report(report: Report) -> list[str]:
     """Format a short summary of a report. `--json` prints all statistics."""
     tally = report.tally
     rows = {
@@ -177,21 +179,25 @@ def _lines(report: Report) -> list[str]:
             f"  {name}": f"recovered in {seconds:.2f} s"
             for name, seconds in report.recovery_s.items()
         },
-        "data": f"{about_size(tally.bytes_verified)} verified, {tally.wrong_bytes} wrong bytes",
+        "data": (
+            f"{format_rounded_size(tally.bytes_verified)} verified, {tally.wrong_bytes} wrong bytes"
+        ),
         "audit": (
             f"{report.violations} violations, {report.leaked_holds} leaked holds, "
             f"{report.orphan_copies} orphaned copies"
         ),
     }
     lines = [f"{name:16} {text}" for name, text in rows.items()]
-    lines += [f"{count:<16} {what}" for what, count in report.losses.items()]
+    lines += [f"{count:<16} {description}" for description, count in report.losses.items()]
     lines += [
-        f"{name:16} {one.told}" for name, one in report.growth.items() if report.job == "soak"
+        f"{name:16} {growth.description}"
+        for name, growth in report.growth.items()
+        if report.job == "soak"
     ]
-    return [*lines, *_problems(report), "passed" if report.ok else "FAILED"]
+    return [*lines, *_format_problems(report), "passed" if report.ok else "FAILED"]
 
 
-def _problems(report: Report) -> list[str]:
+def _format_problems(report: Report) -> list[str]:
     return [
         f"PROBLEM          {problem}" + (f" ({count} times)" if count > 1 else "")
         for problem, count in Counter(report.problems).items()
@@ -207,11 +213,11 @@ def _problems(report: Report) -> list[str]:
     help="Number of client processes.",
 )
 @click.option("--keep", is_flag=True, help="Keep the cluster's data folder.")
-@_job_options
-@shared
-@pass_given
+@_add_workload_options
+@add_global_options
+@pass_cli
 def demo(
-    given: Given,
+    cli: CliContext,
     seed: int,
     trace: str,
     requests: int | None,
@@ -227,15 +233,19 @@ def demo(
     third of the trace's working set. Exits with 1 on any invariant violation, corrupt read, leaked
     hold or orphaned copy.
     """
-    from pinfold.workloads.demo import JobOptions, JobRun
+    from pinfold.workloads.demo import WorkloadOptions, WorkloadRun
 
-    check_report(report)
+    check_report_folder(report)
     count = requests if requests is not None or trace else REQUESTS
-    options = JobOptions("demo", seed, trace, count, clients, group_blocks, block_bytes, keep=keep)
-    return _run(given, lambda: JobRun(options, _say), _again(options), report)
+    options = WorkloadOptions(
+        "demo", seed, trace, count, clients, group_blocks, block_bytes, keep=keep
+    )
+    return _run_workload(
+        cli, lambda: WorkloadRun(options, _print_stderr), _build_repro_command(options), report
+    )
 
 
-def _again(options: JobOptions, *more: str) -> list[str]:
+def _build_repro_command(options: WorkloadOptions, *extra_args: str) -> list[str]:
     """Return the command line that reproduces a run."""
     command = ["pinfold", options.job, "--seed", str(options.seed)]
     if options.trace:
@@ -244,20 +254,25 @@ def _again(options: JobOptions, *more: str) -> list[str]:
         command += ["--requests", str(options.requests)]
     for name in ("clients", "group_blocks", "block_bytes"):
         command += ["--" + name.replace("_", "-"), str(getattr(options, name))]
-    return [*command, *more]
+    return [*command, *extra_args]
 
 
-def _run(given: Given, make: Callable[[], JobRun], command: list[str], page: Path | None) -> int:
+def _run_workload(
+    cli: CliContext,
+    make_workload: Callable[[], WorkloadRun],
+    command: list[str],
+    html_file: Path | None,
+) -> int:
     """Create and run a workload, and return the exit code. Creating it rejects an invalid trace."""
-    job = make()
-    if job.options.faults and len(job.requests) < REQUESTS_MIN:
+    workload = make_workload()
+    if workload.options.faults and len(workload.requests) < REQUESTS_MIN:
         raise click.UsageError(
             f"a demo needs at least {REQUESTS_MIN} requests to space out its faults"
         )
-    with _Judged(command) as judged:
-        report = job.run()
-        judged.passed = report.ok
-        return _conclude(given, report, page)
+    with _ReproduceOnFailure(command) as run_guard:
+        report = workload.run()
+        run_guard.passed = report.ok
+        return _print_report(cli, report, html_file)
 
 
 @click.command()
@@ -267,7 +282,7 @@ def _run(given: Given, make: Callable[[], JobRun], command: list[str], page: Pat
 @click.option("--no-bytes", is_flag=True, help="With --embedded: omit payloads.")
 @click.option(
     "--capacity",
-    callback=_capacity,
+    callback=_validate_capacity,
     metavar="SIZE|unbounded",
     help="Total node capacity: 64MiB, 1500blocks or unbounded.",
 )
@@ -285,11 +300,11 @@ def _run(given: Given, make: Callable[[], JobRun], command: list[str], page: Pat
     show_default=True,
     help="Number of client processes.",
 )
-@_job_options
-@shared
-@pass_given
+@_add_workload_options
+@add_global_options
+@pass_cli
 def replay(
-    given: Given,
+    cli: CliContext,
     seed: int,
     trace: str,
     requests: int | None,
@@ -307,20 +322,20 @@ def replay(
     By default the nodes hold a third of the trace's working set, and a shared store adds half of
     their capacity.
     """
-    check_report(report)
+    check_report_folder(report)
     if no_bytes and not embedded:
         raise click.UsageError("--no-bytes requires --embedded")
     count = requests if requests is not None or trace else REQUESTS
     if embedded:
-        return _embedded(
-            given,
+        return _replay_embedded(
+            cli,
             (seed, trace, count),
             (group_blocks, block_bytes, policy, capacity, not no_bytes),
             report,
         )
-    from pinfold.workloads.demo import JobOptions, JobRun
+    from pinfold.workloads.demo import WorkloadOptions, WorkloadRun
 
-    options = JobOptions(
+    options = WorkloadOptions(
         "replay",
         seed,
         trace,
@@ -328,47 +343,57 @@ def replay(
         clients,
         group_blocks,
         block_bytes,
-        slots_of(capacity, block_bytes, 0),
+        parse_capacity_blocks(capacity, block_bytes, 0),
         policy,
         faults=False,
     )
-    more = ("--policy", policy, *(("--capacity", capacity) if capacity else ()))
-    return _run(given, lambda: JobRun(options, _say), _again(options, *more), report)
+    extra_args = ("--policy", policy, *(("--capacity", capacity) if capacity else ()))
+    return _run_workload(
+        cli,
+        lambda: WorkloadRun(options, _print_stderr),
+        _build_repro_command(options, *extra_args),
+        report,
+    )
 
 
-def _embedded(
-    given: Given,
+def _replay_embedded(
+    cli: CliContext,
     source: tuple[int, str, int | None],
-    shape: tuple[int, int, str, str | None, bool],
-    page: Path | None,
+    parameters: tuple[int, int, str, str | None, bool],
+    html_file: Path | None,
 ) -> int:
-    from pinfold.workloads.embedded import EmbeddedJob, EmbeddedRun
-    from pinfold.workloads.workers import distinct_blocks, load_requests
+    from pinfold.workloads.embedded import EmbeddedOptions, EmbeddedRun
+    from pinfold.workloads.workers import count_distinct_blocks, load_requests
 
-    (seed, trace, count), (group_blocks, block_bytes, policy, capacity, with_bytes) = source, shape
+    (seed, trace, count), (group_blocks, block_bytes, policy, capacity, with_bytes) = (
+        source,
+        parameters,
+    )
     requests = load_requests(trace, seed, count)
-    slots = slots_of(capacity, block_bytes, max(group_blocks, distinct_blocks(requests) // 3))
-    shipped = DirectoryConfig()
-    job = EmbeddedJob(
+    slots = parse_capacity_blocks(
+        capacity, block_bytes, max(group_blocks, count_distinct_blocks(requests) // 3)
+    )
+    defaults = DirectoryConfig()
+    workload = EmbeddedOptions(
         group_blocks,
         slots,
         policy,
-        shipped.high,
-        shipped.low,
+        defaults.high,
+        defaults.low,
         with_bytes=with_bytes,
         block_bytes=block_bytes,
     )
-    said = -1
+    last_decile = -1
 
-    def progress(done: int) -> None:
-        nonlocal said
-        if done * 10 // len(requests) > said:
-            said = done * 10 // len(requests)
-            _say(f"{done} of {len(requests)} requests")
+    def print_progress(done: int) -> None:
+        nonlocal last_decile
+        if done * 10 // len(requests) > last_decile:
+            last_decile = done * 10 // len(requests)
+            _print_stderr(f"{done} of {len(requests)} requests")
 
-    found = EmbeddedRun(job, requests, progress).run()
-    found.seed = seed
-    return _conclude(given, found, page)
+    report = EmbeddedRun(workload, requests, print_progress).run()
+    report.seed = seed
+    return _print_report(cli, report, html_file)
 
 
 @click.command()
@@ -409,10 +434,10 @@ def _embedded(
     metavar="FILE",
     help="Write an HTML report with plots to this file.",
 )
-@shared
-@pass_given
+@add_global_options
+@pass_cli
 def soak(
-    given: Given,
+    cli: CliContext,
     minutes: float,
     seed: int,
     clients: int,
@@ -426,17 +451,20 @@ def soak(
     with 1 on a corrupt read, an unexplained lost write, an unexpected process exit, a memory or
     file descriptor leak, or an inconsistent client history.
     """
-    from pinfold.workloads.demo import JobOptions
+    from pinfold.workloads.demo import WorkloadOptions
     from pinfold.workloads.soak import SoakRun
 
-    check_report(report)
-    options = JobOptions(
+    check_report_folder(report)
+    options = WorkloadOptions(
         "soak", seed, "", REQUESTS, clients, group_blocks=8, minutes=minutes, keep=keep
     )
-    again = ["pinfold", "soak", "--minutes", f"{minutes:g}", "--seed", str(seed)]
+    command = ["pinfold", "soak", "--minutes", f"{minutes:g}", "--seed", str(seed)]
     if faults is None:
-        return _run(
-            given, lambda: SoakRun(options, _say), [*again, "--clients", str(clients)], report
+        return _run_workload(
+            cli,
+            lambda: SoakRun(options, _print_stderr),
+            [*command, "--clients", str(clients)],
+            report,
         )
     from pinfold.workloads.fault_soak import FaultSoak, parse_kinds
 
@@ -451,10 +479,10 @@ def soak(
         kinds = parse_kinds(faults)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--faults") from None
-    return _run(
-        given,
-        lambda: FaultSoak(options, _say, kinds),
-        [*again, "--faults", ",".join(kinds)],
+    return _run_workload(
+        cli,
+        lambda: FaultSoak(options, _print_stderr, kinds),
+        [*command, "--faults", ",".join(kinds)],
         report,
     )
 

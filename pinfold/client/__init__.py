@@ -1,5 +1,12 @@
 """The thread-safe client library."""
 
-from pinfold.client.connection import Connection, connect, open_loop, start, zmq_wire
+from pinfold.client.connection import (
+    Connection,
+    connect,
+    make_zmq_wire,
+    open_loop,
+    start_client_loop,
+)
+from pinfold.client.loop import CallFailed
 
-__all__ = ["Connection", "connect", "open_loop", "start", "zmq_wire"]
+__all__ = ["CallFailed", "Connection", "connect", "make_zmq_wire", "open_loop", "start_client_loop"]

@@ -103,13 +103,13 @@ POLICIES: Final[dict[str, Order]] = {
 """Sort keys by policy name. The smallest wins, and ties rotate."""
 
 
-def where(located: Located) -> Stored:
+def group_locations(located: Located) -> Stored:
     places: dict[GroupId, set[Place]] = {}
     for route in located.routes:
         places.setdefault(route.group, set()).add((route.node, route.tier))
     return {
-        group: frozenset(found) if len(found) > 1 else found.pop()
-        for group, found in places.items()
+        group: frozenset(locations) if len(locations) > 1 else locations.pop()
+        for group, locations in places.items()
     }
 
 
@@ -142,38 +142,38 @@ def advise(
     if not workers:
         return []
 
-    def order(one: Advice) -> tuple[float, bool]:
-        return POLICIES[policy](one), one.worker != current
+    def sort_key(advice: Advice) -> tuple[float, bool]:
+        return POLICIES[policy](advice), advice.worker != current
 
     if policy == "power_of_two":
         number = splitmix64(number)
-    at = number % len(workers)
-    found = [
-        _at(worker, groups, stored, costs, decode_tokens, current)
-        for worker in (*workers[at:], *workers[:at])
+    offset = number % len(workers)
+    ranked = [
+        _estimate_cost(worker, groups, stored, costs, decode_tokens, current)
+        for worker in (*workers[offset:], *workers[:offset])
     ]
-    if policy == "power_of_two" and len(found) > 2:
-        other = found.pop(1 + (number >> 32) % (len(found) - 1))
-        found = [*sorted([found[0], other], key=order), *sorted(found[1:], key=order)]
+    if policy == "power_of_two" and len(ranked) > 2:
+        other = ranked.pop(1 + (number >> 32) % (len(ranked) - 1))
+        ranked = [*sorted([ranked[0], other], key=sort_key), *sorted(ranked[1:], key=sort_key)]
     else:
-        found.sort(key=order)
-    return sorted(found, key=lambda one: (one.action == "refuse", one.short_bytes))
+        ranked.sort(key=sort_key)
+    return sorted(ranked, key=lambda advice: (advice.action == "refuse", advice.short_bytes))
 
 
-def _load_ms(worker: Worker, place: Place, costs: Costs) -> float:
+def _estimate_load_ms(worker: Worker, place: Place, costs: Costs) -> float:
     cell, _, node = place[0].rpartition("/")
-    named, _, own = worker.node.rpartition("/")
-    is_foreign = bool(cell) and (worker.cell or named or cell).lower() != cell
+    worker_cell, _, worker_node = worker.node.rpartition("/")
+    is_foreign = bool(cell) and (worker.cell or worker_cell or cell).lower() != cell
     if place[1] not in (Tier.HBM, Tier.DRAM):
         return costs.disk + is_foreign * costs.other_cell
     return (
         costs.near
-        if node and node == own and not is_foreign
+        if node and node == worker_node and not is_foreign
         else costs.far + is_foreign * costs.other_cell
     )
 
 
-def _at(
+def _estimate_cost(
     worker: Worker,
     groups: Sequence[GroupId],
     stored: Stored,
@@ -186,26 +186,26 @@ def _at(
     Only a contiguous cached prefix counts: a token's KV data is useless without that of all earlier
     tokens.
     """
-    move_ms, there, resident = 0.0, 0, 0
+    move_ms, cached, resident = 0.0, 0, 0
     for group in groups:
         if group in worker.has:
             resident += 1
         elif places := stored.get(group):
             move_ms += min(
-                _load_ms(worker, place, costs)
+                _estimate_load_ms(worker, place, costs)
                 for place in (places if isinstance(places, frozenset) else [places])
             )
         else:
             break
-        there += 1
-    left, group_bytes = len(groups) - there, costs.group_tokens * costs.token_bytes
+        cached += 1
+    missing, group_bytes = len(groups) - cached, costs.group_tokens * costs.token_bytes
     total_bytes = len(groups) * group_bytes + decode_tokens * costs.token_bytes
-    short = (
+    short_bytes = (
         0
         if worker.free_hbm_bytes is None
         else max(0, total_bytes - resident * group_bytes - worker.free_hbm_bytes)
     )
-    action = "smaller_batch" if short else "run" if current in ("", worker.name) else "move"
+    action = "smaller_batch" if short_bytes else "run" if current in ("", worker.name) else "move"
     if worker.hbm_bytes is not None and total_bytes > worker.hbm_bytes:
         action = "refuse"
     decode_ms = decode_tokens * worker.token_ms
@@ -213,9 +213,9 @@ def _at(
         worker.name,
         worker.waiting_ms,
         move_ms,
-        left * costs.compute,
-        left,
+        missing * costs.compute,
+        missing,
         decode_ms,
         action,
-        short,
+        short_bytes,
     )

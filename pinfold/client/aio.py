@@ -20,17 +20,16 @@ from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from pinfold.client import calls, chains
-from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, where
+from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, group_locations
 from pinfold.client.calls import Group, Request
-from pinfold.client.connection import CLOSE_MS, Base, Connection, start
-from pinfold.client.streams import on_callers_streams
-from pinfold.client.writer import WINDOW, Writer
-from pinfold.core import answers as a
-from pinfold.core import commands as c
+from pinfold.client.connection import CLOSE_MS, Connection, ConnectionBase, start_client_loop
+from pinfold.client.streams import bind_caller_streams
+from pinfold.client.writer import WRITE_WINDOW, Writer
+from pinfold.core import answers, commands
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op, PutDone
 from pinfold.core.ids import NO_COPY, CopyId, HoldId, Key, MovePolicy, NodeName, Tier
 from pinfold.core.requests import NodeStatus
-from pinfold.loops.client import Answer, CallFailed, LoopWire
+from pinfold.loops.client import CallFailed, CallFuture, LoopWire
 
 T = TypeVar("T")
 
@@ -46,7 +45,7 @@ def connect_async(
 
     Takes the same arguments as `connect`.
     """
-    return Connecting(lambda: AsyncConnection(start(endpoints, make_wire, config, key)))
+    return Connecting(lambda: AsyncConnection(start_client_loop(endpoints, make_wire, config, key)))
 
 
 class Connecting:
@@ -66,67 +65,69 @@ class Connecting:
         await self._cache.close()
 
 
-async def _to_its_end(work: asyncio.Future[T], give_up: Callable[[], object] = lambda: None) -> T:
+async def _await_shielded(
+    future: asyncio.Future[T], on_cancel: Callable[[], object] = lambda: None
+) -> T:
     """Await `future`, and delay the task's cancellation until `future` has finished.
 
     The caller's buffers are in use until then. `on_cancel` is called if the task is canceled.
     """
     try:
-        return await asyncio.shield(work)
+        return await asyncio.shield(future)
     except asyncio.CancelledError:
-        give_up()
-        while not work.done():
+        on_cancel()
+        while not future.done():
             with suppress(asyncio.CancelledError):
-                await asyncio.wait((work,))
-        if not work.cancelled():
-            work.exception()  # asyncio warns about an exception that is never retrieved
+                await asyncio.wait((future,))
+        if not future.cancelled():
+            future.exception()  # asyncio warns about an exception that is never retrieved
         raise
 
 
-async def _in_thread(look: Callable[[], T]) -> T:
+async def _run_in_thread(function: Callable[[], T]) -> T:
     """Run a function that reads or writes the caller's buffers in a worker thread.
 
     The copied context carries the caller's CUDA streams.
     """
-    look = partial(copy_context().run, look)
-    return await _to_its_end(asyncio.get_running_loop().run_in_executor(None, look))
+    function = partial(copy_context().run, function)
+    return await _await_shielded(asyncio.get_running_loop().run_in_executor(None, function))
 
 
 class AsyncWriter:
     """The asyncio counterpart of `Writer`: `async with await cache.begin(key, sizes) as writer`."""
 
     def __init__(self, writer: Writer, cache: AsyncConnection) -> None:
-        self._writer, self._wait = writer, cache._wait
+        self._writer, self._wait_for_answer = writer, cache._wait_for_answer
 
     @property
     def created(self) -> bool:
         """Whether this writer creates the group."""
         return self._writer.created
 
-    @on_callers_streams
+    @bind_caller_streams
     async def write(self, index: int, block: Any) -> None:
         """Send one block. Do not modify it until `seal` returns."""
-        await _in_thread(partial(self._writer._send, index, block))
-        await self._drain(WINDOW)
+        await _run_in_thread(partial(self._writer._send_block, index, block))
+        await self._drain_writes(WRITE_WINDOW)
 
     async def seal(self) -> PutDone:
         """Finish the write and wait until the group is readable.
 
         Raises ValueError if blocks are missing.
         """
-        op = self._writer._sealing()
-        await self._drain(0)
-        self._writer._over = True
-        done: PutDone = (await self._wait(self._writer._submit(op))).value
+        op = self._writer._make_seal_op()
+        await self._drain_writes(0)
+        self._writer._is_finished = True
+        done: PutDone = (await self._wait_for_answer(self._writer._submit(op))).value
         return done
 
     async def abort(self) -> None:
         """Cancel the blocks in flight and abort the write. Does nothing after `seal`."""
-        await _in_thread(self._writer.abort)
+        await _run_in_thread(self._writer.abort)
 
-    async def _drain(self, left: int) -> None:
-        while len(self._writer._under_way) > left:
-            await self._wait(self._writer._under_way.pop(0))
+    async def _drain_writes(self, limit: int) -> None:
+        while len(self._writer._in_flight) > limit:
+            await self._wait_for_answer(self._writer._in_flight.pop(0))
 
     async def __aenter__(self) -> Self:
         return self
@@ -135,7 +136,7 @@ class AsyncWriter:
         await self.abort()
 
 
-class AsyncConnection(Base):
+class AsyncConnection(ConnectionBase):
     """The asyncio counterpart of `Connection`, created by `connect_async`.
 
     It may be shared between event loops. Cancelling a task cancels its call and releases any holds
@@ -157,67 +158,71 @@ class AsyncConnection(Base):
         await asyncio.to_thread(self._close, timeout_ms)
 
     async def run(self, op: Op, *, timeout_ms: int = 0) -> Done:
-        return await self._wait(self._loop.submit(op, timeout_ms))
+        return await self._wait_for_answer(self._loop.submit(op, timeout_ms))
 
-    async def _wait(self, answer: Answer) -> Done:
-        return await _to_its_end(asyncio.wrap_future(answer), lambda: self._loop.abandon(answer))
+    async def _wait_for_answer(self, answer: CallFuture) -> Done:
+        return await _await_shielded(
+            asyncio.wrap_future(answer), lambda: self._loop.abandon_call(answer)
+        )
 
-    async def _finish(self, request: Request[T], done: Done) -> T:
+    async def _finish_request(self, request: Request[T], done: Done) -> T:
         try:
-            if request.heavy:
-                return await _in_thread(partial(request.finish, done.value))
+            if request.reads_data:
+                return await _run_in_thread(partial(request.finish, done.value))
             return request.finish(done.value)
         except BaseException:
-            self._loop.give_back(done)
+            self._loop.release_holds(done)
             raise
 
-    async def _run(self, request: Request[T], timeout_ms: int) -> T:
-        read = await self._at_hand([request])
-        if read[0] is not None:
-            return read[0]
-        return await self._finish(request, await self.run(request.op, timeout_ms=timeout_ms))
+    async def _run_request(self, request: Request[T], timeout_ms: int) -> T:
+        local = await self._read_locally([request])
+        if local[0] is not None:
+            return local[0]
+        return await self._finish_request(
+            request, await self.run(request.op, timeout_ms=timeout_ms)
+        )
 
-    async def _at_hand(self, requests: Sequence[Request[T]]) -> list[T | None]:
+    async def _read_locally(self, requests: Sequence[Request[T]]) -> list[T | None]:
         """Serve read requests from this host's shared memory. The result is None for each miss."""
-        if not self._loop.shared or not any(request.heavy for request in requests):
+        if not self._loop.shared_memory or not any(request.reads_data for request in requests):
             return [None] * len(requests)
-        return await _in_thread(lambda: list(map(self._nearby.read, requests)))
+        return await _run_in_thread(lambda: list(map(self._local_reader.read, requests)))
 
-    async def _run_all(
+    async def _run_requests(
         self, requests: Sequence[Request[T]], timeout_ms: int
     ) -> list[T | CallFailed]:
-        read = await self._at_hand(requests)
-        left = [request for request, got in zip(requests, read, strict=True) if got is None]
-        asked = await self._ask_all(left, timeout_ms) if left else []
-        rest = iter(asked)
-        return [next(rest) if got is None else got for got in read]
+        local = await self._read_locally(requests)
+        misses = [request for request, got in zip(requests, local, strict=True) if got is None]
+        fetched = await self._run_remotely(misses, timeout_ms) if misses else []
+        remote = iter(fetched)
+        return [next(remote) if got is None else got for got in local]
 
-    async def _ask_all(
+    async def _run_remotely(
         self, requests: Sequence[Request[T]], timeout_ms: int
     ) -> list[T | CallFailed]:
-        async def outcome(request: Request[T], answer: Answer) -> T | CallFailed:
+        async def wait_for_result(request: Request[T], answer: CallFuture) -> T | CallFailed:
             try:
-                return await self._finish(request, await self._wait(answer))
+                return await self._finish_request(request, await self._wait_for_answer(answer))
             except CallFailed as failed:
                 return failed.with_traceback(None)
 
-        answers = self._loop.submit_all([(request.op, None) for request in requests], timeout_ms)
+        pending = self._loop.submit_all([(request.op, None) for request in requests], timeout_ms)
         # `return_exceptions` makes the gather wait for every request, even after a failure.
-        asked = asyncio.gather(*map(outcome, requests, answers), return_exceptions=True)
+        gathered = asyncio.gather(*map(wait_for_result, requests, pending), return_exceptions=True)
         try:
-            found: list[Any] = await _to_its_end(
-                asked, lambda: [answer.cancel() for answer in answers]
+            results: list[Any] = await _await_shielded(
+                gathered, lambda: [answer.cancel() for answer in pending]
             )
-            for each in found:
+            for each in results:
                 if isinstance(each, BaseException) and not isinstance(each, CallFailed):
                     raise each
         except (Exception, asyncio.CancelledError):
-            for each in asked.result():
-                self._loop.give_back(Done(each))
+            for each in gathered.result():
+                self._loop.release_holds(Done(each))
             raise
-        return found
+        return results
 
-    @on_callers_streams
+    @bind_caller_streams
     async def put_cache(
         self,
         key: Key,
@@ -237,9 +242,9 @@ class AsyncConnection(Base):
         copies: int = 1,
         timeout_ms: int = 0,
     ) -> PutDone:
-        request_ = await _in_thread(
+        request_ = await _run_in_thread(
             partial(
-                calls.put,
+                calls.make_put_request,
                 key,
                 blocks,
                 node=node,
@@ -257,7 +262,7 @@ class AsyncConnection(Base):
                 device=self._loop.device,
             )
         )
-        return await self._run(request_, timeout_ms)
+        return await self._run_request(request_, timeout_ms)
 
     async def get_cache(
         self,
@@ -272,10 +277,10 @@ class AsyncConnection(Base):
         layout: object = None,
         sizes: object = None,
     ) -> GotGroup:
-        request_ = calls.get(
+        request_ = calls.make_get_request(
             group, policy=policy, near=near, blocks=blocks, request=request, keep_pin=keep_pin
         )
-        return await self._run(request_, timeout_ms)
+        return await self._run_request(request_, timeout_ms)
 
     async def move_cache(
         self,
@@ -286,17 +291,23 @@ class AsyncConnection(Base):
         expected_epoch: int = 0,
         deadline_ms: int = 0,
         timeout_ms: int = 0,
-    ) -> a.MoveAccepted:
-        body = c.Move(
-            calls.id_of(group), NodeName(target), allow_pinned, expected_epoch, deadline_ms
+    ) -> answers.MoveAccepted:
+        body = commands.Move(
+            calls.to_group_id(group), NodeName(target), allow_pinned, expected_epoch, deadline_ms
         )
-        return await self._run(calls.do(body, a.MoveAccepted), timeout_ms)
+        return await self._run_request(
+            calls.make_command_request(body, answers.MoveAccepted), timeout_ms
+        )
 
     async def evict_cache(
         self, group: Group, *, expected_epoch: int = 0, wait: bool = False, timeout_ms: int = 0
-    ) -> a.EvictAccepted:
-        return await self._run(
-            calls.do(c.Evict(calls.id_of(group), expected_epoch, wait), a.EvictAccepted), timeout_ms
+    ) -> answers.EvictAccepted:
+        return await self._run_request(
+            calls.make_command_request(
+                commands.Evict(calls.to_group_id(group), expected_epoch, wait),
+                answers.EvictAccepted,
+            ),
+            timeout_ms,
         )
 
     async def pin_cache(
@@ -308,13 +319,15 @@ class AsyncConnection(Base):
         request: str = "",
         near: str = "",
         timeout_ms: int = 0,
-    ) -> a.Pinned:
-        return await self._run(calls.pin(group, copy, policy, request, near), timeout_ms)
+    ) -> answers.Pinned:
+        return await self._run_request(
+            calls.make_pin_request(group, copy, policy, request, near), timeout_ms
+        )
 
-    async def unpin_cache(self, hold: HoldId, *, timeout_ms: int = 0) -> a.Released:
-        return await self._run(calls.release(hold, c.Unpin), timeout_ms)
+    async def unpin_cache(self, hold: HoldId, *, timeout_ms: int = 0) -> answers.Released:
+        return await self._run_request(calls.make_release_request(hold, commands.Unpin), timeout_ms)
 
-    @on_callers_streams
+    @bind_caller_streams
     async def put_many(
         self,
         groups: Iterable[tuple[Key, Sequence[Any]]],
@@ -331,7 +344,7 @@ class AsyncConnection(Base):
         timeout_ms: int = 0,
     ) -> list[PutDone | CallFailed]:
         prepare = partial(
-            chains.puts,
+            chains.make_put_requests,
             groups,
             parents,
             node=node,
@@ -344,7 +357,7 @@ class AsyncConnection(Base):
             copies=copies,
             device=self._loop.device,
         )
-        return await self._run_all(await _in_thread(prepare), timeout_ms)
+        return await self._run_requests(await _run_in_thread(prepare), timeout_ms)
 
     async def find_prefix(
         self, chain: Sequence[Group], *, request: str = "", timeout_ms: int = 0
@@ -360,26 +373,31 @@ class AsyncConnection(Base):
         request: str = "",
         new_request: bool = True,
         timeout_ms: int = 0,
-    ) -> list[a.Route | None]:
+    ) -> list[answers.Route | None]:
         return [
             route
-            for part in chains.lookups(chain, request, new_request)
-            for route in await self._run(part, timeout_ms)
+            for part in chains.make_lookup_requests(chain, request, new_request)
+            for route in await self._run_request(part, timeout_ms)
         ]
 
     async def prefetch(
         self, groups: Sequence[Group], *, near: str = "", timeout_ms: int = 0
     ) -> int:
-        return sum([await self._run(part, timeout_ms) for part in chains.prefetches(groups, near)])
+        return sum(
+            [
+                await self._run_request(part, timeout_ms)
+                for part in chains.make_prefetch_requests(groups, near)
+            ]
+        )
 
-    @on_callers_streams
+    @bind_caller_streams
     async def load_prefix(
         self, chain: Sequence[Group], buffers: Sequence[Any] | None = None, *, timeout_ms: int = 0
     ) -> list[GotGroup]:
-        results = await self._run_all(chains.loads(chain, buffers), timeout_ms)
+        results = await self._run_requests(chains.make_load_requests(chain, buffers), timeout_ms)
         return chains.loaded_prefix(results)
 
-    @on_callers_streams
+    @bind_caller_streams
     async def store_chain(
         self,
         chain: Sequence[Key],
@@ -389,41 +407,44 @@ class AsyncConnection(Base):
         timeout_ms: int = 0,
         **options: Any,
     ) -> list[PutDone | CallFailed]:
-        groups, parents = chains.linked(chain, chunks, start)
+        groups, parents = chains.link_chunks(chain, chunks, start)
         return await self.put_many(groups, parents=parents, timeout_ms=timeout_ms, **options)
 
     async def get_many(
         self, groups: Iterable[Group], *, near: str = "", timeout_ms: int = 0
     ) -> list[GotGroup | CallFailed]:
-        return await self._run_all([calls.get(group, near=near) for group in groups], timeout_ms)
+        return await self._run_requests(
+            [calls.make_get_request(group, near=near) for group in groups], timeout_ms
+        )
 
-    @on_callers_streams
+    @bind_caller_streams
     async def get_into(
         self, group: Group, buffer: Any, *, near: str = "", timeout_ms: int = 0
     ) -> GotGroup:
-        return await self._run(calls.get_into(group, buffer, near), timeout_ms)
+        return await self._run_request(calls.make_get_into_request(group, buffer, near), timeout_ms)
 
-    @on_callers_streams
+    @bind_caller_streams
     async def get_into_many(
         self, groups: Iterable[tuple[Group, Any]], *, near: str = "", timeout_ms: int = 0
     ) -> list[GotGroup | CallFailed]:
-        return await self._run_all(
-            [calls.get_into(group, buffer, near) for group, buffer in groups], timeout_ms
+        return await self._run_requests(
+            [calls.make_get_into_request(group, buffer, near) for group, buffer in groups],
+            timeout_ms,
         )
 
     @asynccontextmanager
     async def view(
         self, group: Group, *, near: str = "", timeout_ms: int = 0
     ) -> AsyncIterator[GotGroup]:
-        request = calls.get(group, near=near)
-        found = (
-            await _in_thread(partial(self._nearby.view, request.op))
+        request = calls.make_get_request(group, near=near)
+        local_view = (
+            await _run_in_thread(partial(self._local_reader.view, request.op))
             if isinstance(request.op, GetGroup)
             else None
         )
-        yield await self._run(request, timeout_ms) if found is None else found[0]
-        if found is not None and not found[1]():
-            raise calls.stale_view(found[0])
+        yield await self._run_request(request, timeout_ms) if local_view is None else local_view[0]
+        if local_view is not None and not local_view[1]():
+            raise calls.make_stale_view_error(local_view[0])
 
     async def begin(
         self,
@@ -436,52 +457,69 @@ class AsyncConnection(Base):
         keep_pin: bool = False,
         timeout_ms: int = 0,
     ) -> AsyncWriter:
-        op = self._beginning(key, sizes, node, tier, request, keep_pin)
+        op = self._make_begin_op(key, sizes, node, tier, request, keep_pin)
         return AsyncWriter(
-            self._writer(op, await self.run(op, timeout_ms=timeout_ms), timeout_ms), self
+            self._make_writer(op, await self.run(op, timeout_ms=timeout_ms), timeout_ms), self
         )
 
     async def pin_many(
         self, groups: Iterable[Group], *, request: str = "", near: str = "", timeout_ms: int = 0
-    ) -> list[a.Pinned | CallFailed]:
-        return await self._run_all(
-            [calls.pin(group, NO_COPY, MovePolicy.SOURCE, request, near) for group in groups],
+    ) -> list[answers.Pinned | CallFailed]:
+        return await self._run_requests(
+            [
+                calls.make_pin_request(group, NO_COPY, MovePolicy.SOURCE, request, near)
+                for group in groups
+            ],
             timeout_ms,
         )
 
     async def locate_many(
         self, groups: Sequence[Group], *, near: str = "", timeout_ms: int = 0
-    ) -> list[a.Route | a.Missing]:
-        return await self._run(calls.locate_many(groups, near), timeout_ms)
+    ) -> list[answers.Route | answers.Missing]:
+        return await self._run_request(calls.make_locate_many_request(groups, near), timeout_ms)
 
     async def pin_prefix(
         self, groups: Sequence[Group], *, request: str = "", near: str = "", timeout_ms: int = 0
-    ) -> a.PrefixPinned:
-        return await self._run(calls.pin_prefix(groups, request, near), timeout_ms)
+    ) -> answers.PrefixPinned:
+        return await self._run_request(
+            calls.make_pin_prefix_request(groups, request, near), timeout_ms
+        )
 
-    async def ref(self, group: Group, *, request: str = "", timeout_ms: int = 0) -> a.Referred:
-        return await self._run(calls.do(c.Ref(calls.id_of(group), request), a.Referred), timeout_ms)
+    async def ref(
+        self, group: Group, *, request: str = "", timeout_ms: int = 0
+    ) -> answers.Referred:
+        return await self._run_request(
+            calls.make_command_request(
+                commands.Ref(calls.to_group_id(group), request), answers.Referred
+            ),
+            timeout_ms,
+        )
 
-    async def unref(self, hold: HoldId, *, timeout_ms: int = 0) -> a.Released:
-        return await self._run(calls.release(hold, c.Unref), timeout_ms)
+    async def unref(self, hold: HoldId, *, timeout_ms: int = 0) -> answers.Released:
+        return await self._run_request(calls.make_release_request(hold, commands.Unref), timeout_ms)
 
-    async def release_request(self, request: str, *, timeout_ms: int = 0) -> a.RequestReleased:
-        return await self._run(calls.do(c.ReleaseRequest(request), a.RequestReleased), timeout_ms)
+    async def release_request(
+        self, request: str, *, timeout_ms: int = 0
+    ) -> answers.RequestReleased:
+        return await self._run_request(
+            calls.make_command_request(commands.ReleaseRequest(request), answers.RequestReleased),
+            timeout_ms,
+        )
 
     async def batch(
-        self, bodies: Sequence[c.Body], *, timeout_ms: int = 0
-    ) -> tuple[a.ItemAnswer, ...]:
-        return await self._run(calls.batch(bodies), timeout_ms)
+        self, bodies: Sequence[commands.Body], *, timeout_ms: int = 0
+    ) -> tuple[answers.ItemAnswer, ...]:
+        return await self._run_request(calls.make_batch_request(bodies), timeout_ms)
 
     async def read(
         self,
-        route: a.Route,
+        route: answers.Route,
         *,
         blocks: Sequence[int] = (),
         timeout_ms: int = 0,
         layout: object = None,
     ) -> GotGroup:
-        return await self._run(calls.read(route, blocks), timeout_ms)
+        return await self._run_request(calls.make_read_request(route, blocks), timeout_ms)
 
     async def locate(
         self,
@@ -491,8 +529,10 @@ class AsyncConnection(Base):
         touch: bool = True,
         near: str = "",
         timeout_ms: int = 0,
-    ) -> a.Located:
-        return await self._run(calls.locate(groups, prefix, touch, near), timeout_ms)
+    ) -> answers.Located:
+        return await self._run_request(
+            calls.make_locate_request(groups, prefix, touch, near), timeout_ms
+        )
 
     async def advise(
         self,
@@ -506,8 +546,8 @@ class AsyncConnection(Base):
         current: str = "",
         timeout_ms: int = 0,
     ) -> list[Advice]:
-        ids = [calls.id_of(group) for group in groups]
-        stored = where(await self._run(self._survey(ids), timeout_ms))
+        ids = [calls.to_group_id(group) for group in groups]
+        stored = group_locations(await self._run_request(self._make_advice_lookup(ids), timeout_ms))
         return advise(
             ids,
             workers,
@@ -521,40 +561,57 @@ class AsyncConnection(Base):
 
     async def cancel_move(
         self, group: Group, move: CopyId, *, timeout_ms: int = 0
-    ) -> a.MoveCancelled:
-        return await self._run(
-            calls.do(c.CancelMove(calls.id_of(group), move), a.MoveCancelled), timeout_ms
+    ) -> answers.MoveCancelled:
+        return await self._run_request(
+            calls.make_command_request(
+                commands.CancelMove(calls.to_group_id(group), move), answers.MoveCancelled
+            ),
+            timeout_ms,
         )
 
     async def replicate(
         self, group: Group, target: str = "", *, deadline_ms: int = 0, timeout_ms: int = 0
-    ) -> a.ReplicaAccepted:
-        body = c.Replicate(calls.id_of(group), NodeName(target), deadline_ms)
-        return await self._run(calls.do(body, a.ReplicaAccepted), timeout_ms)
+    ) -> answers.ReplicaAccepted:
+        body = commands.Replicate(calls.to_group_id(group), NodeName(target), deadline_ms)
+        return await self._run_request(
+            calls.make_command_request(body, answers.ReplicaAccepted), timeout_ms
+        )
 
     async def drop_replica(
         self, group: Group, copy: CopyId, *, timeout_ms: int = 0
-    ) -> a.ReplicaDropped:
-        return await self._run(
-            calls.do(c.DropReplica(calls.id_of(group), copy), a.ReplicaDropped), timeout_ms
+    ) -> answers.ReplicaDropped:
+        return await self._run_request(
+            calls.make_command_request(
+                commands.DropReplica(calls.to_group_id(group), copy), answers.ReplicaDropped
+            ),
+            timeout_ms,
         )
 
-    async def drain(self, node: str, *, on: bool = True, timeout_ms: int = 0) -> a.DrainAccepted:
-        return await self._run(calls.do(c.Drain(NodeName(node), on), a.DrainAccepted), timeout_ms)
+    async def drain(
+        self, node: str, *, on: bool = True, timeout_ms: int = 0
+    ) -> answers.DrainAccepted:
+        return await self._run_request(
+            calls.make_command_request(commands.Drain(NodeName(node), on), answers.DrainAccepted),
+            timeout_ms,
+        )
 
-    async def await_readable(self, group: Group, *, timeout_ms: int = 0) -> a.Awaited:
-        return await self._run(calls.await_("readable", group=group), timeout_ms)
+    async def await_readable(self, group: Group, *, timeout_ms: int = 0) -> answers.Awaited:
+        return await self._run_request(
+            calls.make_await_request("readable", group=group), timeout_ms
+        )
 
     async def await_settled(
         self, group: Group, move: CopyId = NO_COPY, *, timeout_ms: int = 0
-    ) -> a.Awaited:
-        return await self._run(calls.await_("settled", group=group, copy=move), timeout_ms)
+    ) -> answers.Awaited:
+        return await self._run_request(
+            calls.make_await_request("settled", group=group, copy=move), timeout_ms
+        )
 
-    async def await_gone(self, group: Group, *, timeout_ms: int = 0) -> a.Awaited:
-        return await self._run(calls.await_("gone", group=group), timeout_ms)
+    async def await_gone(self, group: Group, *, timeout_ms: int = 0) -> answers.Awaited:
+        return await self._run_request(calls.make_await_request("gone", group=group), timeout_ms)
 
-    async def await_drained(self, node: str, *, timeout_ms: int = 0) -> a.Awaited:
-        return await self._run(calls.await_("drained", node=node), timeout_ms)
+    async def await_drained(self, node: str, *, timeout_ms: int = 0) -> answers.Awaited:
+        return await self._run_request(calls.make_await_request("drained", node=node), timeout_ms)
 
     async def set_limits(
         self,
@@ -567,8 +624,8 @@ class AsyncConnection(Base):
         quota_bytes: float | str | None = None,
         records: int | None = None,
         timeout_ms: int = 0,
-    ) -> a.LimitsSet:
-        body = calls.limits(
+    ) -> answers.LimitsSet:
+        body = calls.make_limits_command(
             tenant,
             read_bytes_per_s,
             write_bytes_per_s,
@@ -577,21 +634,30 @@ class AsyncConnection(Base):
             quota_bytes,
             records,
         )
-        return await self._run(calls.do(body, a.LimitsSet), timeout_ms)
+        return await self._run_request(
+            calls.make_command_request(body, answers.LimitsSet), timeout_ms
+        )
 
     async def purge(
         self, tenant: str, model: str = "", *, revision: str = "", timeout_ms: int = 0
-    ) -> a.PurgeAccepted:
-        return await self._run(
-            calls.do(c.Purge(tenant, model, revision), a.PurgeAccepted), timeout_ms
+    ) -> answers.PurgeAccepted:
+        return await self._run_request(
+            calls.make_command_request(
+                commands.Purge(tenant, model, revision), answers.PurgeAccepted
+            ),
+            timeout_ms,
         )
 
-    async def await_purged(self, purge: str, *, timeout_ms: int = 0) -> a.Awaited:
-        return await self._run(calls.await_("purged", node=purge), timeout_ms)
+    async def await_purged(self, purge: str, *, timeout_ms: int = 0) -> answers.Awaited:
+        return await self._run_request(calls.make_await_request("purged", node=purge), timeout_ms)
 
-    async def describe(self, group: Group, *, timeout_ms: int = 0) -> a.Described:
-        return await self._run(
-            calls.ask(c.Describe(calls.NOBODY, "", calls.id_of(group)), a.Described), timeout_ms
+    async def describe(self, group: Group, *, timeout_ms: int = 0) -> answers.Described:
+        return await self._run_request(
+            calls.make_query_request(
+                commands.Describe(calls.CLIENT_PLACEHOLDER, "", calls.to_group_id(group)),
+                answers.Described,
+            ),
+            timeout_ms,
         )
 
     async def list_groups(
@@ -606,20 +672,25 @@ class AsyncConnection(Base):
         block: str = "",
         revision: str = "",
         timeout_ms: int = 0,
-    ) -> a.Listed:
-        return await self._run(
-            calls.list_groups(after, limit, tenant, model, node, request, block, revision),
+    ) -> answers.Listed:
+        return await self._run_request(
+            calls.make_list_request(after, limit, tenant, model, node, request, block, revision),
             timeout_ms,
         )
 
-    async def status(self, *, timeout_ms: int = 0) -> a.StatusReport:
-        return await self._run(calls.ask(c.Status(calls.NOBODY, ""), a.StatusReport), timeout_ms)
+    async def status(self, *, timeout_ms: int = 0) -> answers.StatusReport:
+        return await self._run_request(
+            calls.make_query_request(
+                commands.Status(calls.CLIENT_PLACEHOLDER, ""), answers.StatusReport
+            ),
+            timeout_ms,
+        )
 
     async def stat(self, address: str, *, timeout_ms: int = 0) -> NodeStatus:
-        return await self._run(calls.node_status(address), timeout_ms)
+        return await self._run_request(calls.make_node_status_request(address), timeout_ms)
 
-    async def explain(self, body: c.Body, *, timeout_ms: int = 0) -> a.Explained:
-        return await self._run(calls.explain(body), timeout_ms)
+    async def explain(self, body: commands.Body, *, timeout_ms: int = 0) -> answers.Explained:
+        return await self._run_request(calls.make_explain_request(body), timeout_ms)
 
 
 for _name, _call in vars(AsyncConnection).items():

@@ -12,12 +12,12 @@ from math import prod
 from typing import Any
 
 from pinfold.core.ids import Layout
-from pinfold.transport.buffers import land
+from pinfold.transport.buffers import copy_blocks
 
 Buffer = bytes | bytearray | memoryview
 """The bytes of one block."""
 
-MERE_BYTES = "uint8"
+RAW_DTYPE = "uint8"
 
 
 def is_tensor(block: Any) -> bool:
@@ -26,7 +26,7 @@ def is_tensor(block: Any) -> bool:
     return kind is not None and isinstance(block, kind)
 
 
-def _tensors() -> Any:
+def _import_tensors() -> Any:
     from pinfold.backends import tensors
 
     return tensors
@@ -52,13 +52,13 @@ class Block:
         self.is_torch = is_tensor(first)
         self.view: memoryview | None = None
         if self.is_torch:
-            tensors = _tensors()
+            tensors = _import_tensors()
             if not all(map(tensors.is_dense, self.parts)):
                 raise ValueError(
                     f"{self.name} is a sparse, nested, quantized or meta tensor: pass a dense one"
                 )
             self.size: int = sum([part.nbytes for part in self.parts])
-            self.view = None if is_tuple else tensors.in_place(first)
+            self.view = None if is_tuple else tensors.zero_copy_view(first)
         else:
             views = [memoryview(part) for part in self.parts]
             if views[0].format == "O":
@@ -66,20 +66,22 @@ class Block:
             self.size = sum([view.nbytes for view in views])
             if not is_tuple and views[0].c_contiguous:
                 self.view = views[0].cast("B") if self.size else memoryview(bytearray())
-        self.dtype = str(getattr(first, "dtype", MERE_BYTES)).removeprefix("torch.")
+        self.dtype = str(getattr(first, "dtype", RAW_DTYPE)).removeprefix("torch.")
         shapes = [tuple(getattr(part, "shape", ())) for part in self.parts]
         self.shape: tuple[Any, ...] = shapes[0]
         if is_tuple:
             self.shape = (len(shapes), *shapes[0]) if len(set(shapes)) == 1 else tuple(shapes)
 
-    def check(self, layout: Layout, *, is_target: bool = False, holds: int = 0) -> None:
+    def check_layout(
+        self, layout: Layout, *, is_target: bool = False, block_count: int = 0
+    ) -> None:
         """Raise ValueError if this block's dtype or shape contradicts `layout`.
 
         `block_count` is the number of blocks if this one buffer holds them all, and otherwise 0.
         """
-        shape, wanted = self.shape, layout.shape
-        if self.dtype == MERE_BYTES and not (
-            is_target and layout.dtype == MERE_BYTES and len(shape) > 1
+        shape, expected = self.shape, layout.shape
+        if self.dtype == RAW_DTYPE and not (
+            is_target and layout.dtype == RAW_DTYPE and len(shape) > 1
         ):
             return  # raw bytes fit any layout
         if self.dtype != layout.dtype:
@@ -88,16 +90,16 @@ class Block:
                 f"{layout.dtype}: use Layout({self.dtype!r}, {shape}) in the key, or pass raw "
                 "bytes"
             )
-        if not wanted or shape == wanted or (is_target and len(shape) == 1):
+        if not expected or shape == expected or (is_target and len(shape) == 1):
             return
-        if holds and (
-            shape[-len(wanted) :] == wanted
-            or shape in ((holds, prod(wanted)), (holds * wanted[0], *wanted[1:]))
+        if block_count and (
+            shape[-len(expected) :] == expected
+            or shape in ((block_count, prod(expected)), (block_count * expected[0], *expected[1:]))
         ):
             return
         raise ValueError(
-            f"{'the buffer' if holds else self.name} has shape {shape}, but the key's layout "
-            f"specifies {wanted}"
+            f"{'the buffer' if block_count else self.name} has shape {shape}, but the key's layout "
+            f"specifies {expected}"
         )
 
     def check_writable(self) -> None:
@@ -111,49 +113,49 @@ class Block:
                     f"{self.name} is not C-contiguous: only tensors and arrays may be strided or "
                     "in parts"
                 )
-            strides, reach = (part.stride(), 1) if self.is_torch else (part.strides, part.itemsize)
+            strides, extent = (part.stride(), 1) if self.is_torch else (part.strides, part.itemsize)
             for stride, length in sorted(zip(map(abs, strides), part.shape, strict=True)):
-                if length > 1 and stride < reach:
+                if length > 1 and stride < extent:
                     raise ValueError(
                         f"elements of {self.name} may share memory, as in an expanded view: it "
                         "cannot be filled"
                     )
-                reach += stride * (length - 1)
+                extent += stride * (length - 1)
 
 
-def sources(blocks: Sequence[Any], layout: Layout) -> list[Block]:
-    found = [Block(block, index) for index, block in enumerate(blocks)]
-    for block in found:
-        block.check(layout)
-    return found
+def make_source_blocks(blocks: Sequence[Any], layout: Layout) -> list[Block]:
+    checked = [Block(block, index) for index, block in enumerate(blocks)]
+    for block in checked:
+        block.check_layout(layout)
+    return checked
 
 
-def buffers_of(blocks: Sequence[Any], layout: Layout) -> tuple[Buffer, ...]:
+def to_host_buffers(blocks: Sequence[Any], layout: Layout) -> tuple[Buffer, ...]:
     """Return the bytes of each block.
 
     Contiguous host memory is not copied. Raises ValueError for a block that contradicts `layout`.
     """
-    found: list[Any] = list(blocks)
+    buffers: list[Any] = list(blocks)
     staged = {}
-    for index, given in enumerate(found):
+    for index, given in enumerate(buffers):
         if isinstance(given, bytes | bytearray):
             continue
         block = Block(given, index)
-        block.check(layout)
+        block.check_layout(layout)
         if block.view is not None:
-            found[index] = block.view
+            buffers[index] = block.view
         elif block.is_torch:
             staged[index] = block.parts
         else:
-            found[index] = b"".join([memoryview(part).tobytes() for part in block.parts])
+            buffers[index] = b"".join([memoryview(part).tobytes() for part in block.parts])
     for index, view in zip(
-        staged, _tensors().download(list(staged.values())) if staged else (), strict=True
+        staged, _import_tensors().download(list(staged.values())) if staged else (), strict=True
     ):
-        found[index] = view
-    return tuple(found)
+        buffers[index] = view
+    return tuple(buffers)
 
 
-class Target:
+class ReadTarget:
     """The destination of a read: one buffer for all blocks, or a list with one per block.
 
     Strided and device memory is filled from staging memory, after verification. A `ReadTarget` must
@@ -169,19 +171,23 @@ class Target:
         self._has_shape = layout is not None and bool(layout.shape)
         for block in self.blocks:
             if layout is not None:
-                block.check(layout, is_target=True, holds=0 if self.is_list else blocks)
+                block.check_layout(
+                    layout, is_target=True, block_count=0 if self.is_list else blocks
+                )
             block.check_writable()
-        self._late = [block for block in self.blocks if block.is_torch and block.view is None]
-        late = [part for block in self._late for part in block.parts]
-        self.streams: Any = _tensors().Streams(late) if late else None
-        self.is_staged = bool(late)
+        self._staged_tensors = [
+            block for block in self.blocks if block.is_torch and block.view is None
+        ]
+        staged_parts = [part for block in self._staged_tensors for part in block.parts]
+        self.streams: Any = _import_tensors().Streams(staged_parts) if staged_parts else None
+        self.is_staged = bool(staged_parts)
         """Whether results omit `data`, because views of the staging memory would prevent its
         reuse.
         """
-        self.is_on_device = not all(part.is_cpu for part in late)
+        self.is_on_device = not all(part.is_cpu for part in staged_parts)
         self._staged: dict[Block, Any] = {}
 
-    def why_not(self, sizes: Sequence[int]) -> str:
+    def describe_size_mismatch(self, sizes: Sequence[int]) -> str:
         """Describe why blocks of these sizes do not fit the target, or return "" if they fit."""
         if self.is_list:
             if len(sizes) != len(self.blocks):
@@ -197,47 +203,53 @@ class Target:
             whole.is_torch and whole.parts[0].is_contiguous()
         )
         may_be_larger = is_contiguous and (
-            self._has_shape or len(whole.shape) < 2 or whole.dtype == MERE_BYTES
+            self._has_shape or len(whole.shape) < 2 or whole.dtype == RAW_DTYPE
         )
         if total == whole.size or (total < whole.size and may_be_larger):
             return ""
         return f"the group has {total} bytes, but the buffer has {whole.size}"
 
-    def land(self, blocks: Sequence[Sequence[Buffer]]) -> tuple[memoryview, ...]:
+    def copy_blocks(self, blocks: Sequence[Sequence[Buffer]]) -> tuple[memoryview, ...]:
         """Copy blocks, each given in pieces, to the target or its staging memory.
 
         Return views of the copies.
         """
         sizes = [sum(map(len, pieces)) for pieces in blocks]
-        if self._late:
-            wanted = [block.size for block in self._late] if self.is_list else [sum(sizes)]
-            self._staged = dict(
-                zip(self._late, _tensors().stage(self.streams, wanted), strict=True)
+        if self._staged_tensors:
+            wanted = (
+                [block.size for block in self._staged_tensors] if self.is_list else [sum(sizes)]
             )
-        views = list(map(self._room, self.blocks))
+            self._staged = dict(
+                zip(
+                    self._staged_tensors, _import_tensors().stage(self.streams, wanted), strict=True
+                )
+            )
+        views = list(map(self._destination_view, self.blocks))
         if self.is_list:
             for pieces, view in zip(blocks, views, strict=True):
-                land(pieces, view)
+                copy_blocks(pieces, view)
             return tuple(views)
-        land([piece for pieces in blocks for piece in pieces], views[0])
+        copy_blocks([piece for pieces in blocks for piece in pieces], views[0])
         return tuple([views[0][start:end] for start, end in pairwise(accumulate(sizes, initial=0))])
 
-    def _room(self, block: Block) -> memoryview:
+    def _destination_view(self, block: Block) -> memoryview:
         if block.view is not None:
             return block.view
         if block.is_torch:
             return memoryview(self._staged[block].numpy())
         return memoryview(self._staged.setdefault(block, bytearray(block.size)))
 
-    def finish(self) -> None:
+    def flush_staging(self) -> None:
         """Copy the verified staging memory to the caller's buffers, and wait for the copy."""
         staged, self._staged = self._staged, {}
-        if self._late:
-            sources = [staged.pop(block) for block in self._late]
-            with self.streams.copying():
-                _tensors().scatter(sources, [block.parts for block in self._late])
+        if self._staged_tensors:
+            sources = [staged.pop(block) for block in self._staged_tensors]
+            with self.streams.use_and_synchronize():
+                _import_tensors().scatter_blocks(
+                    sources, [block.parts for block in self._staged_tensors]
+                )
         for block, data in staged.items():
-            at = 0
+            offset = 0
             for array in block.parts:
-                array[...] = sys.modules["numpy"].ndarray(array.shape, array.dtype, data, at)
-                at += array.nbytes
+                array[...] = sys.modules["numpy"].ndarray(array.shape, array.dtype, data, offset)
+                offset += array.nbytes

@@ -11,12 +11,11 @@ from typing import Any, Generic, TypeVar
 
 from attrs import define
 
-from pinfold.backends.checksums import checksums
-from pinfold.client.buffers import Target
-from pinfold.client.device import LocalDevice, choose_checksum, payload
+from pinfold.backends.checksums import compute_checksums
+from pinfold.client.buffers import ReadTarget
+from pinfold.client.device import LocalDevice, choose_checksum, prepare_payload
 from pinfold.client.loop import CallFailed
-from pinfold.core import answers as a
-from pinfold.core import commands as c
+from pinfold.core import answers, commands
 from pinfold.core.client.calls import (
     Ask,
     AskNode,
@@ -51,7 +50,7 @@ from pinfold.settings.units import parse_rate, parse_size_bytes
 T = TypeVar("T")
 Group = Key | GroupId | bytes
 """A group's key, or its 16-byte ID."""
-NOBODY = Peer("")
+CLIENT_PLACEHOLDER = Peer("")
 """A placeholder that the client state machine replaces with its own address."""
 KEY_LISTENERS: list[Callable[[GroupId, Key], None]] = []
 """Callbacks of the open connections that choose a cell by fields of the cache key."""
@@ -71,46 +70,46 @@ class Request(Generic[T]):
 
     op: Op
     finish: Callable[[Any], T]
-    heavy: bool = False
-    target: Target | None = None
+    reads_data: bool = False
+    target: ReadTarget | None = None
 
 
-def id_of(group: Group) -> GroupId:
+def to_group_id(group: Group) -> GroupId:
     """Return the ID of a group given by key or ID. Raises TypeError for any other value."""
     if isinstance(group, Key):
-        found = group_id(group)
+        key_id = group_id(group)
         for listener in KEY_LISTENERS:
-            listener(found, group)
-        return found
+            listener(key_id, group)
+        return key_id
     if not isinstance(group, bytes | bytearray | memoryview):
         raise TypeError(f"expected a `pinfold.Key` or a 16-byte group ID, got {group!r}")
     return GroupId(bytes(group))
 
 
-def _as(kind: type[T]) -> Callable[[Any], T]:
+def _expect_type(kind: type[T]) -> Callable[[Any], T]:
     """Return a function that narrows a result to the type `kind`.
 
     This is for the type checker: the directory and the client state machine have already checked
     that the response matches the request.
     """
 
-    def finish(value: Any) -> T:
+    def narrow_result(value: Any) -> T:
         if not isinstance(value, kind):
             raise TypeError(f"expected {kind.__name__}, got {type(value).__name__}")
         return value
 
-    return finish
+    return narrow_result
 
 
-def do(body: c.Body, kind: type[T]) -> Request[T]:
-    return Request(Do(body), _as(kind))
+def make_command_request(body: commands.Body, kind: type[T]) -> Request[T]:
+    return Request(Do(body), _expect_type(kind))
 
 
-def ask(query: c.Query, kind: type[T]) -> Request[T]:
-    return Request(Ask(query), _as(kind))
+def make_query_request(query: commands.Query, kind: type[T]) -> Request[T]:
+    return Request(Ask(query), _expect_type(kind))
 
 
-def put(
+def make_put_request(
     key: Key,
     blocks: Sequence[Any],
     *,
@@ -134,18 +133,18 @@ def put(
         raise ValueError(f"copies must be 1 to {COPIES_MAX}, got {copies}")
     group = group_id(key)
     checksum = checksum or choose_checksum(device, group, tier)
-    data, sums = payload(device, blocks, key.layout, checksum)
+    data, sums = prepare_payload(device, blocks, key.layout, checksum)
     if len(data) != key.blocks:
         raise ValueError(f"the key specifies {key.blocks} blocks, but {len(data)} were given")
     sizes = tuple(len(buffer) for buffer in data)
-    spec = c.Spec(
+    spec = commands.Spec(
         group,
         key,
         sizes,
         tuple(block_ids),
         request,
         sequence,
-        None if parent is None else id_of(parent),
+        None if parent is None else to_group_id(parent),
         priority,
         recompute_cost,
         ttl_ms,
@@ -153,11 +152,11 @@ def put(
     )
     return Request(
         PutGroup(spec, sums, data, NodeName(node), tier, request, keep_pin, copies=index(copies)),
-        _as(PutDone),
+        _expect_type(PutDone),
     )
 
 
-def get(
+def make_get_request(
     group: Group,
     *,
     policy: MovePolicy = MovePolicy.SOURCE,
@@ -172,13 +171,13 @@ def get(
     """
     if not isinstance(near, str):
         raise TypeError(f"`near` must be the name of one node, got {near!r}")
-    wanted = GetGroup(
-        id_of(group), policy, NodeName(near), tuple(map(index, blocks)), request, keep_pin
+    op = GetGroup(
+        to_group_id(group), policy, NodeName(near), tuple(map(index, blocks)), request, keep_pin
     )
-    return Request(wanted, verified, heavy=True)
+    return Request(op, verify_checksums, reads_data=True)
 
 
-def limits(
+def make_limits_command(
     tenant: str,
     read: float | str | None,
     write: float | str | None,
@@ -186,70 +185,72 @@ def limits(
     priority: str | None,
     quota: float | str | None,
     records: int | None,
-) -> c.SetLimits:
+) -> commands.SetLimits:
     """Build a `SetLimits` command.
 
     Sizes and rates are whole numbers, or strings with a unit. Raises ValueError for other values.
     """
 
-    def whole(value: float | str | None, parse: Callable[[str], int] = int) -> int | None:
+    def parse_limit(value: float | str | None, parse: Callable[[str], int] = int) -> int | None:
         if isinstance(value, str):
             return parse(value)
         if value is not None and value % 1:
             raise ValueError(f"a limit must be a whole number, got {value!r}")
         return None if value is None else int(value)
 
-    rates = whole(read, parse_rate), whole(write, parse_rate), whole(requests)
-    return c.SetLimits(tenant, *rates, priority, whole(quota, parse_size_bytes), whole(records))
+    rates = parse_limit(read, parse_rate), parse_limit(write, parse_rate), parse_limit(requests)
+    return commands.SetLimits(
+        tenant, *rates, priority, parse_limit(quota, parse_size_bytes), parse_limit(records)
+    )
 
 
-def get_into(group: Group, buffer: Any, near: str) -> Request[GotGroup]:
+def make_get_into_request(group: Group, buffer: Any, near: str) -> Request[GotGroup]:
     """Build a read request that copies the verified blocks into `buffer` (see `ReadTarget`).
 
     The result's `data` are views of `buffer`.
     """
     target = (
-        Target(buffer, group.layout, group.blocks)
+        ReadTarget(buffer, group.layout, group.blocks)
         if isinstance(group, Key)
-        else Target(buffer, None)
+        else ReadTarget(buffer, None)
     )
-    request = get(group, near=near)
+    request = make_get_request(group, near=near)
 
-    def finish(value: Any) -> GotGroup:
+    def copy_to_target(value: Any) -> GotGroup:
         got = request.finish(value)
         data = [memoryview(block) for block in got.data]
-        if why := target.why_not(list(map(len, data))):
-            raise ValueError(why)
-        landed = target.land([[block] for block in data])
-        target.finish()
-        return evolve(got, data=() if target.is_staged else landed)
+        if mismatch := target.describe_size_mismatch(list(map(len, data))):
+            raise ValueError(mismatch)
+        views = target.copy_blocks([[block] for block in data])
+        target.flush_staging()
+        return evolve(got, data=() if target.is_staged else views)
 
-    return Request(request.op, finish, heavy=True, target=target)
+    return Request(request.op, copy_to_target, reads_data=True, target=target)
 
 
-def read(route: a.Route, blocks: Sequence[int]) -> Request[GotGroup]:
+def make_read_request(route: answers.Route, blocks: Sequence[int]) -> Request[GotGroup]:
     """Build a request to read by a pinned route. Raises TypeError unless `route` is a `Route`."""
-    if not isinstance(route, a.Route):
+    if not isinstance(route, answers.Route):
         raise TypeError(f"expected the `route` of a pin result, got {route!r}")
-    return Request(ReadRoute(route, tuple(map(index, blocks))), verified, heavy=True)
+    return Request(ReadRoute(route, tuple(map(index, blocks))), verify_checksums, reads_data=True)
 
 
-def stale_view(got: GotGroup) -> CallFailed:
+def make_stale_view_error(got: GotGroup) -> CallFailed:
     refusal = Refusal(
         "StaleCopy", f"{got.route.copy} left the memory of {got.route.node} while the view was open"
     )
     return CallFailed(Failed(refusal, definite=True))
 
 
-def verified(value: Any) -> GotGroup:
+def verify_checksums(value: Any) -> GotGroup:
     """Verify each block of a `GotGroup` against its checksum, and return the group.
 
     If all blocks were read, the state machine has already compared the checksums with the manifest
     hash (BYTES-1). Raises CallFailed (`Corrupt`) on a mismatch, and TierRefused for a checksum
     algorithm that is not available here.
     """
-    got = _as(GotGroup)(value)
-    sums = checksums(got.checksum, got.data) if got.data else ()  # payloads may be omitted
+    got = _expect_type(GotGroup)(value)
+    sums = compute_checksums(got.checksum, got.data) if got.data else ()  # payloads may be omitted
     for block, actual, expected in zip(got.blocks, sums, got.checksums, strict=False):
         if actual != expected:
             detail = f"checksum mismatch in block {block} of {got.route.copy} from {got.route.node}"
@@ -257,41 +258,63 @@ def verified(value: Any) -> GotGroup:
     return got
 
 
-def pin(
+def make_pin_request(
     group: Group, copy: CopyId, policy: MovePolicy, request: str, near: str
-) -> Request[a.Pinned]:
-    return do(c.Pin(id_of(group), copy, policy, request, NodeName(near)), a.Pinned)
-
-
-def pin_prefix(groups: Sequence[Group], request: str, near: str) -> Request[a.PrefixPinned]:
-    return do(c.PinPrefix(tuple(map(id_of, groups)), request, NodeName(near)), a.PrefixPinned)
-
-
-def locate_many(groups: Sequence[Group], near: str) -> Request[list[a.Route | a.Missing]]:
-    wanted = tuple(map(id_of, groups))
-
-    def finish(value: Any) -> list[a.Route | a.Missing]:
-        found = _as(a.Located)(value)
-        told: dict[GroupId, a.Route | a.Missing] = {route.group: route for route in found.routes}
-        told |= {missing.group: missing for missing in found.missing}
-        return [told[group] for group in wanted]
-
-    return Request(Ask(c.Locate(NOBODY, "", wanted, prefix=False, near=NodeName(near))), finish)
-
-
-def locate(groups: Sequence[Group], prefix: bool, touch: bool, near: str) -> Request[a.Located]:
-    return ask(
-        c.Locate(NOBODY, "", tuple(map(id_of, groups)), prefix, touch, NodeName(near)), a.Located
+) -> Request[answers.Pinned]:
+    return make_command_request(
+        commands.Pin(to_group_id(group), copy, policy, request, NodeName(near)), answers.Pinned
     )
 
 
-def await_(
+def make_pin_prefix_request(
+    groups: Sequence[Group], request: str, near: str
+) -> Request[answers.PrefixPinned]:
+    return make_command_request(
+        commands.PinPrefix(tuple(map(to_group_id, groups)), request, NodeName(near)),
+        answers.PrefixPinned,
+    )
+
+
+def make_locate_many_request(
+    groups: Sequence[Group], near: str
+) -> Request[list[answers.Route | answers.Missing]]:
+    ids = tuple(map(to_group_id, groups))
+
+    def order_by_group(value: Any) -> list[answers.Route | answers.Missing]:
+        located = _expect_type(answers.Located)(value)
+        by_group: dict[GroupId, answers.Route | answers.Missing] = {
+            route.group: route for route in located.routes
+        }
+        by_group |= {missing.group: missing for missing in located.missing}
+        return [by_group[group] for group in ids]
+
+    return Request(
+        Ask(commands.Locate(CLIENT_PLACEHOLDER, "", ids, prefix=False, near=NodeName(near))),
+        order_by_group,
+    )
+
+
+def make_locate_request(
+    groups: Sequence[Group], prefix: bool, touch: bool, near: str
+) -> Request[answers.Located]:
+    return make_query_request(
+        commands.Locate(
+            CLIENT_PLACEHOLDER, "", tuple(map(to_group_id, groups)), prefix, touch, NodeName(near)
+        ),
+        answers.Located,
+    )
+
+
+def make_await_request(
     want: str, *, group: Group = b"", copy: CopyId = NO_COPY, node: str = ""
-) -> Request[a.Awaited]:
-    return ask(c.Await(NOBODY, "", want, id_of(group), copy, NodeName(node)), a.Awaited)
+) -> Request[answers.Awaited]:
+    return make_query_request(
+        commands.Await(CLIENT_PLACEHOLDER, "", want, to_group_id(group), copy, NodeName(node)),
+        answers.Awaited,
+    )
 
 
-def list_groups(
+def make_list_request(
     after: Group,
     limit: int,
     tenant: str,
@@ -300,32 +323,50 @@ def list_groups(
     request: str,
     block: str,
     revision: str = "",
-) -> Request[a.Listed]:
-    query = c.ListGroups(
-        NOBODY, "", id_of(after), limit, tenant, model, NodeName(node), request, block, revision
+) -> Request[answers.Listed]:
+    query = commands.ListGroups(
+        CLIENT_PLACEHOLDER,
+        "",
+        to_group_id(after),
+        limit,
+        tenant,
+        model,
+        NodeName(node),
+        request,
+        block,
+        revision,
     )
-    return ask(query, a.Listed)
+    return make_query_request(query, answers.Listed)
 
 
-def explain(body: c.Body) -> Request[a.Explained]:
-    return ask(c.Explain(NOBODY, "", SessionId(0), body), a.Explained)
+def make_explain_request(body: commands.Body) -> Request[answers.Explained]:
+    return make_query_request(
+        commands.Explain(CLIENT_PLACEHOLDER, "", SessionId(0), body), answers.Explained
+    )
 
 
-def node_status(address: str) -> Request[NodeStatus]:
+def make_node_status_request(address: str) -> Request[NodeStatus]:
     """Build a node status request. Raises TypeError unless `address` is a string."""
     if not isinstance(address, str):
         raise TypeError(
             f"expected a node address from `status`, got {address!r}; for a group, use `describe`"
         )
-    return Request(AskNode(Peer(address), NodeStat(NOBODY, "")), _as(NodeStatus))
+    return Request(
+        AskNode(Peer(address), NodeStat(CLIENT_PLACEHOLDER, "")), _expect_type(NodeStatus)
+    )
 
 
-def batch(bodies: Sequence[c.Body]) -> Request[tuple[a.ItemAnswer, ...]]:
-    return Request(Do(c.Batch(tuple(bodies))), lambda value: _as(a.BatchAnswer)(value).items)
+def make_batch_request(bodies: Sequence[commands.Body]) -> Request[tuple[answers.ItemAnswer, ...]]:
+    return Request(
+        Do(commands.Batch(tuple(bodies))),
+        lambda value: _expect_type(answers.BatchAnswer)(value).items,
+    )
 
 
-def release(hold: HoldId, body: type[c.Unpin] | type[c.Unref]) -> Request[a.Released]:
+def make_release_request(
+    hold: HoldId, body: type[commands.Unpin] | type[commands.Unref]
+) -> Request[answers.Released]:
     """Build an `Unpin` or `Unref` request. Raises TypeError unless `hold` is a `HoldId`."""
     if not isinstance(hold, HoldId):
         raise TypeError(f"expected the `hold` of a pin or ref result, got {hold!r}")
-    return do(body(hold), a.Released)
+    return make_command_request(body(hold), answers.Released)

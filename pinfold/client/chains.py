@@ -12,7 +12,7 @@ from typing import Any, Final
 from pinfold.client import calls
 from pinfold.client.calls import Group, Request
 from pinfold.client.loop import CallFailed
-from pinfold.core import commands as c
+from pinfold.core import commands
 from pinfold.core.answers import Route
 from pinfold.core.client.calls import Ask, Do, GotGroup, PutDone, PutGroup
 from pinfold.core.ids import GroupId, Key, NodeName
@@ -22,43 +22,59 @@ LOOKUP_MAX: Final = 4_096
 Routes = list[Route | None]
 
 
-def lookups(chain: Sequence[Group], request: str, new_request: bool) -> list[Request[Routes]]:
-    ids = tuple(map(calls.id_of, chain))
+def make_lookup_requests(
+    chain: Sequence[Group], request: str, new_request: bool
+) -> list[Request[Routes]]:
+    ids = tuple(map(calls.to_group_id, chain))
     return [
-        _lookup(ids[first : first + LOOKUP_MAX], request, new_request)
+        _make_lookup_request(ids[first : first + LOOKUP_MAX], request, new_request)
         for first in range(0, len(ids), LOOKUP_MAX)
     ]
 
 
-def _lookup(ids: tuple[GroupId, ...], request: str, new_request: bool) -> Request[Routes]:
-    def finish(answer: Any) -> Routes:
+def _make_lookup_request(
+    ids: tuple[GroupId, ...], request: str, new_request: bool
+) -> Request[Routes]:
+    def order_routes(answer: Any) -> Routes:
         return list(map({route.group: route for route in answer.routes}.get, ids))
 
     if request:
-        return Request(Do(c.PinPrefix(ids, request, prefix=False, chain=new_request)), finish)
-    return Request(Ask(c.Locate(calls.NOBODY, "", ids, prefix=False, chain=new_request)), finish)
+        return Request(
+            Do(commands.PinPrefix(ids, request, prefix=False, chain=new_request)), order_routes
+        )
+    return Request(
+        Ask(commands.Locate(calls.CLIENT_PLACEHOLDER, "", ids, prefix=False, chain=new_request)),
+        order_routes,
+    )
 
 
-def prefetches(groups: Sequence[Group], near: str) -> list[Request[int]]:
-    ids = tuple(map(calls.id_of, groups))
+def make_prefetch_requests(groups: Sequence[Group], near: str) -> list[Request[int]]:
+    ids = tuple(map(calls.to_group_id, groups))
     parts = [ids[first : first + LOOKUP_MAX] for first in range(0, len(ids), LOOKUP_MAX)]
     queries = [
-        c.Locate(calls.NOBODY, "", part, prefix=False, near=NodeName(near), prefetch=True)
+        commands.Locate(
+            calls.CLIENT_PLACEHOLDER, "", part, prefix=False, near=NodeName(near), prefetch=True
+        )
         for part in parts
     ]
     return [Request(Ask(query), lambda answer: len(answer.routes)) for query in queries]
 
 
 def prefix_length(routes: Routes) -> int:
-    return next((at for at, route in enumerate(routes) if route is None), len(routes))
+    return next((position for position, route in enumerate(routes) if route is None), len(routes))
 
 
-def loads(chain: Sequence[Group], buffers: Sequence[Any] | None) -> list[Request[GotGroup]]:
+def make_load_requests(
+    chain: Sequence[Group], buffers: Sequence[Any] | None
+) -> list[Request[GotGroup]]:
     if buffers is None:
-        return list(map(calls.get, chain))
+        return list(map(calls.make_get_request, chain))
     if len(buffers) < len(chain):
         raise ValueError(f"{len(chain)} chunks need as many buffers, got {len(buffers)}")
-    return [calls.get_into(group, buffers[at], "") for at, group in enumerate(chain)]
+    return [
+        calls.make_get_into_request(group, buffers[position], "")
+        for position, group in enumerate(chain)
+    ]
 
 
 def loaded_prefix(results: list[GotGroup | CallFailed]) -> list[GotGroup]:
@@ -70,7 +86,7 @@ def loaded_prefix(results: list[GotGroup | CallFailed]) -> list[GotGroup]:
     return loaded
 
 
-def linked(
+def link_chunks(
     chain: Sequence[Key], chunks: Sequence[Sequence[Any]], start: int
 ) -> tuple[list[tuple[Key, Sequence[Any]]], list[Key | None]]:
     """Return the `(key, chunk)` pairs from position `start`, and each chunk's parent key."""
@@ -80,11 +96,11 @@ def linked(
             f"{len(chunks)} chunks from position {start} do not fit a chain of {len(chain)} keys"
         )
     return list(zip(chain[start:end], chunks, strict=True)), [
-        chain[at - 1] if at else None for at in range(start, end)
+        chain[position - 1] if position else None for position in range(start, end)
     ]
 
 
-def puts(
+def make_put_requests(
     groups: Iterable[tuple[Key, Sequence[Any]]],
     parents: Sequence[Group | None] | None,
     **options: Any,
@@ -94,8 +110,12 @@ def puts(
     if parents is not None and len(parents) != len(groups):
         raise ValueError(f"{len(groups)} groups need as many parents, got {len(parents)}")
     requests, previous = [], None
-    for at, (key, blocks) in enumerate(groups):
-        requests.append(calls.put(key, blocks, parent=parents[at] if parents else None, **options))
+    for position, (key, blocks) in enumerate(groups):
+        requests.append(
+            calls.make_put_request(
+                key, blocks, parent=parents[position] if parents else None, **options
+            )
+        )
         op = requests[-1].op
         assert isinstance(op, PutGroup)
         op.beside, previous = None if op.spec.parent else previous, op.spec.group

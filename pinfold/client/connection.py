@@ -26,37 +26,40 @@ from typing import Any, Final, Self, TypeVar
 import attrs
 
 from pinfold.client import calls, chains
-from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, where
+from pinfold.client.advice import COSTS, Advice, Costs, Worker, advise, group_locations
 from pinfold.client.calls import Group, Request
-from pinfold.client.cells.loop import CellLoop, CellNearby
+from pinfold.client.cells.loop import CellLocalReader, CellLoop
 from pinfold.client.device import choose_checksum
-from pinfold.client.futures import Filling
+from pinfold.client.futures import BufferFuture
 from pinfold.client.loop import GRACE_MS, Loop
-from pinfold.client.shared_memory import Nearby
+from pinfold.client.shared_memory import LocalReader
 from pinfold.client.writer import Writer
-from pinfold.core import answers as a
-from pinfold.core import commands as c
+from pinfold.core import answers, commands
 from pinfold.core.client.calls import Ask, BeginGroup, Done, GetGroup, GotGroup, Op, PutDone
 from pinfold.core.client.state import ClientConfig, Degradation
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import NO_COPY, CopyId, HoldId, Key, MovePolicy, NodeName, Peer, Tier
 from pinfold.core.requests import NodeStatus
-from pinfold.loops.client import Answer, CallFailed, LoopWire
-from pinfold.settings import KEYS, ClientSettings
-from pinfold.settings.addresses import canonical
-from pinfold.settings.cells import entries_of, names_cells, read_cells
+from pinfold.loops.client import CallFailed, CallFuture, LoopWire
+from pinfold.settings import SCHEMA, ClientSettings
+from pinfold.settings.addresses import normalize_address
+from pinfold.settings.cells import is_cell_list, read_cells, split_endpoints
 from pinfold.settings.host import host_label
-from pinfold.settings.keys import client_key
-from pinfold.transport.base import LIMITS as WIRE
-from pinfold.transport.keys import KeyPair, identity_of, key_of
+from pinfold.settings.keys import load_client_key
+from pinfold.transport.base import LIMITS as TRANSPORT_LIMITS
+from pinfold.transport.keys import KeyPair, make_client_identity, public_key_of
 
 T = TypeVar("T")
 CLOSE_MS: Final = 2_000
 """Time allowed for releasing holds on close. Session lease expiry releases the rest."""
-FILLED_IN: Final = ("client", "directories", "boot")
-OWN: Final = [name for name in attrs.fields_dict(ClientSettings) if name != "endpoints"]
+GENERATED_FIELDS: Final = ("client", "directories", "boot")
+CONNECTION_SETTINGS: Final = [
+    name for name in attrs.fields_dict(ClientSettings) if name != "endpoints"
+]
 """The settings that configure the connection itself instead of its state machine."""
-LIMITS: Final = {key.field: key for key in KEYS["client"].values() if key.name != "degradation"}
+SETTING_KEYS: Final = {
+    key.field: key for key in SCHEMA["client"].values() if key.name != "degradation"
+}
 
 
 def connect(
@@ -82,10 +85,10 @@ def connect(
     Raises TypeError for an unknown setting or a wrong type, ValueError for an out-of-range value or
     an invalid endpoint, and WorldError if the transport cannot be created.
     """
-    return Connection(start(endpoints, make_wire, config, key))
+    return Connection(start_client_loop(endpoints, make_wire, config, key))
 
 
-def start(
+def start_client_loop(
     endpoints: str | Sequence[str],
     make_wire: Callable[[str], LoopWire] | None,
     config: dict[str, Any],
@@ -99,47 +102,51 @@ def start(
     if make_wire is None:
         try:
             endpoints = addresses = [
-                canonical(part) for address in addresses for part in address.split(",")
+                normalize_address(part) for address in addresses for part in address.split(",")
             ]
         except ValueError as error:
             raise ValueError(
                 f"invalid endpoint: {error}; expected tcp://HOST:PORT, as printed by `pinfold up`"
             ) from None
-    reached = sum(read_cells(addresses).values(), ()) if names_cells(addresses) else addresses
-    pair = client_key(key) if key or any(map(key_of, reached)) else None
-    identity = identity_of(token, pair)
-    settings = config_of(addresses, identity, token, config)
-    own = ClientSettings(**{name: config[name] for name in OWN if name in config})
-    if not names_cells(addresses) and own != ClientSettings(links_max=own.links_max):
+    directories = sum(read_cells(addresses).values(), ()) if is_cell_list(addresses) else addresses
+    key_pair = load_client_key(key) if key or any(map(public_key_of, directories)) else None
+    identity = make_client_identity(token, key_pair)
+    settings = build_client_config(addresses, identity, token, config)
+    options = ClientSettings(
+        **{name: config[name] for name in CONNECTION_SETTINGS if name in config}
+    )
+    if not is_cell_list(addresses) and options != ClientSettings(links_max=options.links_max):
         raise ValueError(
             "a home cell and routing options need a cell list as the endpoint: "
             "NAME=tcp://HOST:PORT,NAME=..."
         )
     return open_loop(
-        settings, own, make_wire or partial(zmq_wire, key=pair, links_max=own.links_max)
+        settings,
+        options,
+        make_wire or partial(make_zmq_wire, key=key_pair, links_max=options.links_max),
     )
 
 
 def open_loop(
-    config: ClientConfig, own: ClientSettings, make_wire: Callable[[str], LoopWire]
+    config: ClientConfig, options: ClientSettings, make_wire: Callable[[str], LoopWire]
 ) -> Loop:
     """Connect to `config.directories`, which may be a cell list.
 
     Raises ValueError for an invalid cell list or routing options.
     """
 
-    def single(config: ClientConfig) -> Loop:
+    def open_single_loop(config: ClientConfig) -> Loop:
         return Loop(config, partial(make_wire, config.client))
 
     return (
-        CellLoop(config, config.directories, own, single)
-        if names_cells(config.directories)
-        else single(config)
+        CellLoop(config, config.directories, options, open_single_loop)
+        if is_cell_list(config.directories)
+        else open_single_loop(config)
     )
 
 
-def zmq_wire(
-    identity: str, key: KeyPair | None = None, links_max: int = WIRE.links_max
+def make_zmq_wire(
+    identity: str, key: KeyPair | None = None, links_max: int = TRANSPORT_LIMITS.links_max
 ) -> LoopWire:
     if not hasattr(select, "epoll"):
         raise WorldError(
@@ -151,36 +158,46 @@ def zmq_wire(
     except ImportError as error:
         raise WorldError(f"connecting needs {error.name}: pip install 'pinfold[wire]'") from error
     try:
-        return ClientWire(identity, key=key, limits=attrs.evolve(WIRE, links_max=links_max))
+        return ClientWire(
+            identity, key=key, limits=attrs.evolve(TRANSPORT_LIMITS, links_max=links_max)
+        )
     except OSError as error:
-        why = (
+        remedy = (
             "a connection needs six file descriptors per node; raise `ulimit -n`, or share one "
             "connection among threads"
         )
-        raise WorldError(f"cannot connect: {error.strerror}: {why}") from error
+        raise WorldError(f"cannot connect: {error.strerror}: {remedy}") from error
 
 
-def config_of(
+def build_client_config(
     endpoints: str | Sequence[str], identity: str, token: str, values: dict[str, Any]
 ) -> ClientConfig:
     addresses = (endpoints,) if isinstance(endpoints, str) else tuple(endpoints)
     if not addresses or not all(addresses):
         raise ValueError("a connection needs the endpoint of a directory")
-    known = [each.name for each in attrs.fields(ClientConfig) if each.name not in FILLED_IN] + OWN
+    valid_names = [
+        each.name for each in attrs.fields(ClientConfig) if each.name not in GENERATED_FIELDS
+    ] + CONNECTION_SETTINGS
     for name, value in values.items():
-        if name not in known:
-            close = ["home"] if name == "cell" else get_close_matches(name, known, 1)
+        if name not in valid_names:
+            suggestions = ["home"] if name == "cell" else get_close_matches(name, valid_names, 1)
             raise TypeError(
-                f"unknown setting {name!r}" + (f"; did you mean {close[0]!r}?" if close else "")
+                f"unknown setting {name!r}"
+                + (f"; did you mean {suggestions[0]!r}?" if suggestions else "")
             )
-        limit = LIMITS.get(name)
+        limit = SETTING_KEYS.get(name)
         if limit is not None and not isinstance(value, type(limit.default)):
             raise TypeError(f"{name} takes {type(limit.default).__name__}, not {value!r}")
         if limit is not None and type(value) is int and value < limit.low:
             raise ValueError(f"{name} must be at least {limit.low}, not {value}")
-        if limit is not None and name in OWN and type(value) is int and value > limit.high:
+        if (
+            limit is not None
+            and name in CONNECTION_SETTINGS
+            and type(value) is int
+            and value > limit.high
+        ):
             raise ValueError(f"{name} must be at most {limit.high}, not {value}")
-    values = {name: value for name, value in values.items() if name not in OWN}
+    values = {name: value for name, value in values.items() if name not in CONNECTION_SETTINGS}
     # The retry jitter is seeded randomly, unless the caller passes a seed to make it reproducible.
     values = {
         "seed": int.from_bytes(os.urandom(8), "big"),
@@ -192,17 +209,20 @@ def config_of(
     return ClientConfig(Peer(identity), tuple(map(Peer, addresses)), token, **values)
 
 
-class Base:
+class ConnectionBase:
     """State shared by the synchronous and asyncio connections."""
 
     def __init__(self, loop: Loop) -> None:
         self._loop = loop
-        self._nearby = CellNearby(loop.router) if isinstance(loop, CellLoop) else Nearby(loop)
-        self._fillers = ThreadPoolExecutor(2, "pinfold-fill")  # starts no thread until first use
+        self._local_reader = (
+            CellLocalReader(loop.router) if isinstance(loop, CellLoop) else LocalReader(loop)
+        )
+        # Starts no thread until first use.
+        self._copy_workers = ThreadPoolExecutor(2, "pinfold-fill")
         # A named session outlives this connection. A private one ends with it.
-        self._ends = not loop.config.session_name
+        self._ends_session = not loop.config.session_name
         self._finalizer = weakref.finalize(
-            self, loop.close, end_session=self._ends, timeout_ms=CLOSE_MS
+            self, loop.close, end_session=self._ends_session, timeout_ms=CLOSE_MS
         )
 
     @property
@@ -211,20 +231,20 @@ class Base:
         return self._loop.config
 
     @property
-    def found_holds(self) -> tuple[a.HoldLine, ...]:
+    def found_holds(self) -> tuple[answers.HoldLine, ...]:
         """Holds that the named session already had when it was opened.
 
         They may come from a previous process, and this client should release them. The first
         command opens the session; `release_request("")` opens it without other effects.
         """
-        return self._loop.collect(lambda state: state.session.found)
+        return self._loop.collect_state(lambda state: state.session.found)
 
     @property
     def lost_holds(self) -> tuple[HoldId, ...]:
         """Holds that the directory has ended because their data or session was lost, oldest
         first.
         """
-        return self._loop.collect(lambda state: state.lost_holds)
+        return self._loop.collect_state(lambda state: state.lost_holds)
 
     @property
     def counters(self) -> dict[str, int]:
@@ -232,9 +252,11 @@ class Base:
 
         Examples are `retries`, `stale_routes`, `breakers_opened` and `failed.<reason>`.
         """
-        each = self._loop.collect(lambda state: (dict(state.counters),))
+        per_cell = self._loop.collect_state(lambda state: (dict(state.counters),))
         return {
-            name: sum(one.get(name, 0) for one in each) for counters in each for name in counters
+            name: sum(cell_counters.get(name, 0) for cell_counters in per_cell)
+            for counters in per_cell
+            for name in counters
         }
 
     @property
@@ -244,7 +266,7 @@ class Base:
         Empty without a cell list.
         """
         cells = self._loop.router.cells if isinstance(self._loop, CellLoop) else {}
-        return {name: not cell.silent for name, cell in cells.items()}
+        return {name: not cell.unresponsive for name, cell in cells.items()}
 
     def set_cells(self, endpoints: str | Sequence[str]) -> None:
         """Replace the cell list.
@@ -253,15 +275,15 @@ class Base:
         """
         if not isinstance(self._loop, CellLoop):
             raise ValueError("this connection has no cell list: connect with NAME=tcp://HOST:PORT")
-        self._loop.set_cells(entries_of(endpoints))
+        self._loop.set_cells(split_endpoints(endpoints))
 
-    def _survey(self, groups: Sequence[Group]) -> Request[a.Located]:
-        request = calls.locate(groups, False, False, "")
+    def _make_advice_lookup(self, groups: Sequence[Group]) -> Request[answers.Located]:
+        request = calls.make_locate_request(groups, False, False, "")
         if isinstance(self._loop, CellLoop) and isinstance(request.op, Ask):
             request.op = calls.AskEveryCell(request.op.query)
         return request
 
-    def _beginning(
+    def _make_begin_op(
         self,
         key: Key,
         sizes: int | Sequence[int],
@@ -270,20 +292,20 @@ class Base:
         request: str,
         keep_pin: bool,
     ) -> BeginGroup:
-        group, each = (
-            calls.id_of(key),
+        group, block_sizes = (
+            calls.to_group_id(key),
             (sizes,) * key.blocks if isinstance(sizes, int) else tuple(sizes),
         )
-        spec = c.Spec(
+        spec = commands.Spec(
             group,
             key,
-            each,
+            block_sizes,
             request=request,
             checksum=choose_checksum(self._loop.device, group, tier),
         )
         return BeginGroup(spec, NodeName(node), tier, request, keep_pin)
 
-    def _writer(self, op: BeginGroup, begun: Done, timeout_ms: int) -> Writer:
+    def _make_writer(self, op: BeginGroup, begun: Done, timeout_ms: int) -> Writer:
         submit, wait = (
             partial(self._loop.submit, timeout_ms=timeout_ms),
             partial(self._loop.wait, timeout_ms=timeout_ms),
@@ -294,11 +316,11 @@ class Base:
 
     def _close(self, timeout_ms: int) -> None:
         self._finalizer.detach()
-        self._loop.close(end_session=self._ends, timeout_ms=timeout_ms)
-        self._fillers.shutdown(wait=False)
+        self._loop.close(end_session=self._ends_session, timeout_ms=timeout_ms)
+        self._copy_workers.shutdown(wait=False)
 
 
-class Connection(Base):
+class Connection(ConnectionBase):
     """A connection to a cluster, created by `connect`.
 
     It is thread-safe, but cannot be used in a forked child.
@@ -346,49 +368,54 @@ class Connection(Base):
         done: Done = self._loop.wait(self._loop.submit(op, timeout_ms), timeout_ms)
         return done
 
-    def _submit(self, requests: Sequence[Request[T]], timeout_ms: int) -> list[Answer]:
+    def _submit_requests(self, requests: Sequence[Request[T]], timeout_ms: int) -> list[CallFuture]:
         return self._loop.submit_all(
-            [(request.op, partial(self._finish, request)) for request in requests], timeout_ms
+            [(request.op, partial(self._finish_request, request)) for request in requests],
+            timeout_ms,
         )
 
-    def _finish(self, request: Request[T], done: Done) -> T:
+    def _finish_request(self, request: Request[T], done: Done) -> T:
         try:
             return request.finish(done.value)
         except BaseException:  # including KeyboardInterrupt
-            self._loop.give_back(done)
+            self._loop.release_holds(done)
             raise
 
-    def _run(self, request: Request[T], timeout_ms: int) -> T:
-        result = self._nearby.read(request)
+    def _run_request(self, request: Request[T], timeout_ms: int) -> T:
+        result = self._local_reader.read(request)
         if result is None:
-            result = self._loop.wait(self._submit([request], timeout_ms)[0], timeout_ms)
+            result = self._loop.wait(self._submit_requests([request], timeout_ms)[0], timeout_ms)
         return result
 
-    def _run_all(self, requests: Sequence[Request[T]], timeout_ms: int) -> list[T | CallFailed]:
+    def _run_requests(
+        self, requests: Sequence[Request[T]], timeout_ms: int
+    ) -> list[T | CallFailed]:
         """Return a result or a `CallFailed` for each request. An interrupt cancels them all."""
-        read = list(map(self._nearby.read, requests))
-        left = [request for request, got in zip(requests, read, strict=True) if got is None]
-        asked = self._ask_all(left, timeout_ms) if left else []
-        rest = iter(asked)
-        return [next(rest) if got is None else got for got in read]
+        local = list(map(self._local_reader.read, requests))
+        misses = [request for request, got in zip(requests, local, strict=True) if got is None]
+        fetched = self._run_remotely(misses, timeout_ms) if misses else []
+        remote = iter(fetched)
+        return [next(remote) if got is None else got for got in local]
 
-    def _ask_all(self, requests: Sequence[Request[T]], timeout_ms: int) -> list[T | CallFailed]:
-        answers, found = self._submit(requests, timeout_ms), list[T | CallFailed]()
+    def _run_remotely(
+        self, requests: Sequence[Request[T]], timeout_ms: int
+    ) -> list[T | CallFailed]:
+        pending, results = self._submit_requests(requests, timeout_ms), list[T | CallFailed]()
         try:
-            for answer in answers:
+            for answer in pending:
                 try:
-                    found.append(self._loop.wait(answer, timeout_ms))
+                    results.append(self._loop.wait(answer, timeout_ms))
                 except CallFailed as failed:
                     # The traceback would keep the caller's buffers alive.
-                    found.append(failed.with_traceback(None))
+                    results.append(failed.with_traceback(None))
         except BaseException:
-            for answer in answers[len(found) :]:
-                self._loop.abandon(answer)
-            wait(answers, GRACE_MS / 1000)  # the caller's buffers are in use until the calls end
-            for value in found:
-                self._loop.give_back(Done(value))
+            for answer in pending[len(results) :]:
+                self._loop.abandon_call(answer)
+            wait(pending, GRACE_MS / 1000)  # the caller's buffers are in use until the calls end
+            for value in results:
+                self._loop.release_holds(Done(value))
             raise
-        return found
+        return results
 
     def put_cache(
         self,
@@ -422,8 +449,8 @@ class Connection(Base):
         Do not modify the buffers until the call returns. Raises ValueError if they do not match the
         key.
         """
-        return self._run(
-            calls.put(
+        return self._run_request(
+            calls.make_put_request(
                 key,
                 blocks,
                 node=node,
@@ -461,10 +488,10 @@ class Connection(Base):
         A cache miss raises `CallFailed`. `layout` and `sizes` are deprecated: verification no
         longer needs them.
         """
-        request_ = calls.get(
+        request_ = calls.make_get_request(
             group, policy=policy, near=near, blocks=blocks, request=request, keep_pin=keep_pin
         )
-        return self._run(request_, timeout_ms)
+        return self._run_request(request_, timeout_ms)
 
     def move_cache(
         self,
@@ -475,26 +502,30 @@ class Connection(Base):
         expected_epoch: int = 0,
         deadline_ms: int = 0,
         timeout_ms: int = 0,
-    ) -> a.MoveAccepted:
+    ) -> answers.MoveAccepted:
         """Start migrating a group to a node or shared store.
 
         Use `await_settled(group, move)` to wait for the migration.
         """
-        body = c.Move(
-            calls.id_of(group), NodeName(target), allow_pinned, expected_epoch, deadline_ms
+        body = commands.Move(
+            calls.to_group_id(group), NodeName(target), allow_pinned, expected_epoch, deadline_ms
         )
-        return self._run(calls.do(body, a.MoveAccepted), timeout_ms)
+        return self._run_request(calls.make_command_request(body, answers.MoveAccepted), timeout_ms)
 
     def evict_cache(
         self, group: Group, *, expected_epoch: int = 0, wait: bool = False, timeout_ms: int = 0
-    ) -> a.EvictAccepted:
+    ) -> answers.EvictAccepted:
         """Evict a group.
 
         With `wait`, eviction is deferred until the group's write and holds end. `await_gone` waits
         until the space is freed.
         """
-        return self._run(
-            calls.do(c.Evict(calls.id_of(group), expected_epoch, wait), a.EvictAccepted), timeout_ms
+        return self._run_request(
+            calls.make_command_request(
+                commands.Evict(calls.to_group_id(group), expected_epoch, wait),
+                answers.EvictAccepted,
+            ),
+            timeout_ms,
         )
 
     def pin_cache(
@@ -506,16 +537,18 @@ class Connection(Base):
         request: str = "",
         near: str = "",
         timeout_ms: int = 0,
-    ) -> a.Pinned:
+    ) -> answers.Pinned:
         """Pin a copy so that it stays on its node.
 
         Read it with `read(route)` and release it with `unpin_cache(hold)`.
         """
-        return self._run(calls.pin(group, copy, policy, request, near), timeout_ms)
+        return self._run_request(
+            calls.make_pin_request(group, copy, policy, request, near), timeout_ms
+        )
 
-    def unpin_cache(self, hold: HoldId, *, timeout_ms: int = 0) -> a.Released:
+    def unpin_cache(self, hold: HoldId, *, timeout_ms: int = 0) -> answers.Released:
         """Release a pin."""
-        return self._run(calls.release(hold, c.Unpin), timeout_ms)
+        return self._run_request(calls.make_release_request(hold, commands.Unpin), timeout_ms)
 
     def put_many(
         self,
@@ -538,7 +571,7 @@ class Connection(Base):
         each group's predecessor in its chain.
         """
         prepare = partial(
-            chains.puts,
+            chains.make_put_requests,
             groups,
             parents,
             node=node,
@@ -551,7 +584,7 @@ class Connection(Base):
             copies=copies,
             device=self._loop.device,
         )
-        return self._run_all(prepare(), timeout_ms)
+        return self._run_requests(prepare(), timeout_ms)
 
     def find_prefix(self, chain: Sequence[Group], *, request: str = "", timeout_ms: int = 0) -> int:
         """Return how many chunks from the start of a prompt's chain are cached.
@@ -571,7 +604,7 @@ class Connection(Base):
         request: str = "",
         new_request: bool = True,
         timeout_ms: int = 0,
-    ) -> list[a.Route | None]:
+    ) -> list[answers.Route | None]:
         """Like `find_prefix`, but return each chunk's location, or None for a missing one.
 
         Pass `new_request=False` for further lookups of the same request, so that it counts once in
@@ -579,8 +612,8 @@ class Connection(Base):
         """
         return [
             route
-            for part in chains.lookups(chain, request, new_request)
-            for route in self._run(part, timeout_ms)
+            for part in chains.make_lookup_requests(chain, request, new_request)
+            for route in self._run_request(part, timeout_ms)
         ]
 
     def prefetch(self, groups: Sequence[Group], *, near: str = "", timeout_ms: int = 0) -> int:
@@ -590,7 +623,12 @@ class Connection(Base):
         the data. Groups from a shared store go to node `near`, if given. `find_prefix` prefetches
         its prefix without this call.
         """
-        return sum([self._run(part, timeout_ms) for part in chains.prefetches(groups, near)])
+        return sum(
+            [
+                self._run_request(part, timeout_ms)
+                for part in chains.make_prefetch_requests(groups, near)
+            ]
+        )
 
     def load_prefix(
         self, chain: Sequence[Group], buffers: Sequence[Any] | None = None, *, timeout_ms: int = 0
@@ -599,7 +637,7 @@ class Connection(Base):
 
         The data is written to `buffers`, if given.
         """
-        results = self._run_all(chains.loads(chain, buffers), timeout_ms)
+        results = self._run_requests(chains.make_load_requests(chain, buffers), timeout_ms)
         return chains.loaded_prefix(results)
 
     def store_chain(
@@ -615,14 +653,16 @@ class Connection(Base):
 
         A chunk is a list of blocks. Options and results are those of `put_many`.
         """
-        groups, parents = chains.linked(chain, chunks, start)
+        groups, parents = chains.link_chunks(chain, chunks, start)
         return self.put_many(groups, parents=parents, timeout_ms=timeout_ms, **options)
 
     def get_many(
         self, groups: Iterable[Group], *, near: str = "", timeout_ms: int = 0
     ) -> list[GotGroup | CallFailed]:
         """Batched `get_cache`. Returns a result or a `CallFailed` for each group, in order."""
-        return self._run_all([calls.get(group, near=near) for group in groups], timeout_ms)
+        return self._run_requests(
+            [calls.make_get_request(group, near=near) for group in groups], timeout_ms
+        )
 
     def get_into(
         self, group: Group, buffer: Any, *, near: str = "", timeout_ms: int = 0
@@ -636,7 +676,7 @@ class Connection(Base):
         is never written after the call ends. Raises ValueError if it is too small or does not match
         the key's layout.
         """
-        return self._run(calls.get_into(group, buffer, near), timeout_ms)
+        return self._run_request(calls.make_get_into_request(group, buffer, near), timeout_ms)
 
     @contextmanager
     def view(self, group: Group, *, near: str = "", timeout_ms: int = 0) -> Iterator[GotGroup]:
@@ -647,15 +687,17 @@ class Connection(Base):
         (`StaleCopy`), and anything derived from the data must be discarded. For longer use, take a
         pin.
         """
-        request = calls.get(group, near=near)
-        found = self._nearby.view(request.op) if isinstance(request.op, GetGroup) else None
-        if found is None:
-            yield self._run(request, timeout_ms)
+        request = calls.make_get_request(group, near=near)
+        local_view = (
+            self._local_reader.view(request.op) if isinstance(request.op, GetGroup) else None
+        )
+        if local_view is None:
+            yield self._run_request(request, timeout_ms)
             return
-        got, is_there = found
+        got, is_still_valid = local_view
         yield got
-        if not is_there():
-            raise calls.stale_view(got)
+        if not is_still_valid():
+            raise calls.make_stale_view_error(got)
 
     def get_into_many(
         self, groups: Iterable[tuple[Group, Any]], *, near: str = "", timeout_ms: int = 0
@@ -664,27 +706,31 @@ class Connection(Base):
 
         Returns a result or a `CallFailed` for each `(group, buffer)` pair, in order.
         """
-        return self._run_all(
-            [calls.get_into(group, buffer, near) for group, buffer in groups], timeout_ms
+        return self._run_requests(
+            [calls.make_get_into_request(group, buffer, near) for group, buffer in groups],
+            timeout_ms,
         )
 
     def pin_many(
         self, groups: Iterable[Group], *, request: str = "", near: str = "", timeout_ms: int = 0
-    ) -> list[a.Pinned | CallFailed]:
+    ) -> list[answers.Pinned | CallFailed]:
         """Batched `pin_cache`. Returns a result or a `CallFailed` for each group, in order."""
-        return self._run_all(
-            [calls.pin(group, NO_COPY, MovePolicy.SOURCE, request, near) for group in groups],
+        return self._run_requests(
+            [
+                calls.make_pin_request(group, NO_COPY, MovePolicy.SOURCE, request, near)
+                for group in groups
+            ],
             timeout_ms,
         )
 
     def locate_many(
         self, groups: Sequence[Group], *, near: str = "", timeout_ms: int = 0
-    ) -> list[a.Route | a.Missing]:
+    ) -> list[answers.Route | answers.Missing]:
         """Return each group's current `Route`, or `Missing` if it is not readable.
 
         Routes may become stale.
         """
-        return self._run(calls.locate_many(groups, near), timeout_ms)
+        return self._run_request(calls.make_locate_many_request(groups, near), timeout_ms)
 
     def begin(
         self,
@@ -702,8 +748,8 @@ class Connection(Base):
         `sizes` is the size in bytes of each block, or one size for all. `timeout_ms` covers the
         whole write.
         """
-        op = self._beginning(key, sizes, node, tier, request, keep_pin)
-        return self._writer(op, self.run(op, timeout_ms=timeout_ms), timeout_ms)
+        op = self._make_begin_op(key, sizes, node, tier, request, keep_pin)
+        return self._make_writer(op, self.run(op, timeout_ms=timeout_ms), timeout_ms)
 
     def submit_put(
         self, key: Key, blocks: Sequence[Any], *, timeout_ms: int = 0, **options: Any
@@ -712,15 +758,18 @@ class Connection(Base):
 
         Do not modify the buffers until the future is done, even after cancelling it.
         """
-        return self._loop.watch(
-            self._submit([calls.put(key, blocks, device=self._loop.device, **options)], timeout_ms)[
-                0
-            ]
+        return self._loop.track_completion(
+            self._submit_requests(
+                [calls.make_put_request(key, blocks, device=self._loop.device, **options)],
+                timeout_ms,
+            )[0]
         )
 
     def submit_get(self, group: Group, *, near: str = "", timeout_ms: int = 0) -> Future[GotGroup]:
         """Non-blocking `get_cache`."""
-        return self._loop.watch(self._submit([calls.get(group, near=near)], timeout_ms)[0])
+        return self._loop.track_completion(
+            self._submit_requests([calls.make_get_request(group, near=near)], timeout_ms)[0]
+        )
 
     def submit_get_into(
         self, group: Group, buffer: Any, *, near: str = "", timeout_ms: int = 0
@@ -729,19 +778,22 @@ class Connection(Base):
 
         The future is done only when the buffer is filled, or the call has failed.
         """
-        request, future = calls.get_into(group, buffer, near), Filling(self._fillers)
+        request, future = (
+            calls.make_get_into_request(group, buffer, near),
+            BufferFuture(self._copy_workers),
+        )
 
-        def read() -> GotGroup | None:
-            got = self._nearby.read(request)
+        def read_or_submit() -> GotGroup | None:
+            got = self._local_reader.read(request)
             if got is None:
-                future.follow(self._submit([request], timeout_ms)[0])
+                future.chain_to(self._submit_requests([request], timeout_ms)[0])
             return got
 
-        if self._loop.shared or self._loop.device is not None:
-            future.attempt(read)
+        if self._loop.shared_memory or self._loop.device is not None:
+            future.submit_read(read_or_submit)
         else:
-            future.follow(self._submit([request], timeout_ms)[0])
-        return self._loop.watch(future)
+            future.chain_to(self._submit_requests([request], timeout_ms)[0])
+        return self._loop.track_completion(future)
 
     def fileno(self) -> int:
         """Return a file descriptor for polling.
@@ -755,39 +807,49 @@ class Connection(Base):
 
         Tracking starts with the first call of `fileno`.
         """
-        return self._loop.take_ended()
+        return self._loop.take_completed()
 
     def pin_prefix(
         self, groups: Sequence[Group], *, request: str = "", near: str = "", timeout_ms: int = 0
-    ) -> a.PrefixPinned:
+    ) -> answers.PrefixPinned:
         """Pin the longest readable prefix of `groups`, which may be empty."""
-        return self._run(calls.pin_prefix(groups, request, near), timeout_ms)
+        return self._run_request(calls.make_pin_prefix_request(groups, request, near), timeout_ms)
 
-    def ref(self, group: Group, *, request: str = "", timeout_ms: int = 0) -> a.Referred:
+    def ref(self, group: Group, *, request: str = "", timeout_ms: int = 0) -> answers.Referred:
         """Take a ref, which prevents eviction but allows migration.
 
         Release it with `unref(hold)`.
         """
-        return self._run(calls.do(c.Ref(calls.id_of(group), request), a.Referred), timeout_ms)
+        return self._run_request(
+            calls.make_command_request(
+                commands.Ref(calls.to_group_id(group), request), answers.Referred
+            ),
+            timeout_ms,
+        )
 
-    def unref(self, hold: HoldId, *, timeout_ms: int = 0) -> a.Released:
+    def unref(self, hold: HoldId, *, timeout_ms: int = 0) -> answers.Released:
         """Release a ref."""
-        return self._run(calls.release(hold, c.Unref), timeout_ms)
+        return self._run_request(calls.make_release_request(hold, commands.Unref), timeout_ms)
 
-    def release_request(self, request: str, *, timeout_ms: int = 0) -> a.RequestReleased:
+    def release_request(self, request: str, *, timeout_ms: int = 0) -> answers.RequestReleased:
         """Release all holds that this session took for `request`."""
-        return self._run(calls.do(c.ReleaseRequest(request), a.RequestReleased), timeout_ms)
+        return self._run_request(
+            calls.make_command_request(commands.ReleaseRequest(request), answers.RequestReleased),
+            timeout_ms,
+        )
 
-    def batch(self, bodies: Sequence[c.Body], *, timeout_ms: int = 0) -> tuple[a.ItemAnswer, ...]:
+    def batch(
+        self, bodies: Sequence[commands.Body], *, timeout_ms: int = 0
+    ) -> tuple[answers.ItemAnswer, ...]:
         """Apply several commands in one step, in order.
 
         Each has its own response, which may be `Refused`.
         """
-        return self._run(calls.batch(bodies), timeout_ms)
+        return self._run_request(calls.make_batch_request(bodies), timeout_ms)
 
     def read(
         self,
-        route: a.Route,
+        route: answers.Route,
         *,
         blocks: Sequence[int] = (),
         timeout_ms: int = 0,
@@ -797,7 +859,7 @@ class Connection(Base):
 
         A stale route fails with `StaleCopy`: pin the group again. `layout` is deprecated.
         """
-        return self._run(calls.read(route, blocks), timeout_ms)
+        return self._run_request(calls.make_read_request(route, blocks), timeout_ms)
 
     def locate(
         self,
@@ -807,13 +869,13 @@ class Connection(Base):
         touch: bool = True,
         near: str = "",
         timeout_ms: int = 0,
-    ) -> a.Located:
+    ) -> answers.Located:
         """Look up the routes of the longest readable prefix of `groups`.
 
         If `prefix` is false, look up all readable groups. Routes may become stale. With `touch`,
         the lookup counts as an access for eviction.
         """
-        return self._run(calls.locate(groups, prefix, touch, near), timeout_ms)
+        return self._run_request(calls.make_locate_request(groups, prefix, touch, near), timeout_ms)
 
     def advise(
         self,
@@ -831,8 +893,8 @@ class Connection(Base):
 
         See `pinfold.advise`.
         """
-        ids = [calls.id_of(group) for group in groups]
-        stored = where(self._run(self._survey(ids), timeout_ms))
+        ids = [calls.to_group_id(group) for group in groups]
+        stored = group_locations(self._run_request(self._make_advice_lookup(ids), timeout_ms))
         return advise(
             ids,
             workers,
@@ -844,34 +906,49 @@ class Connection(Base):
             current=current,
         )
 
-    def cancel_move(self, group: Group, move: CopyId, *, timeout_ms: int = 0) -> a.MoveCancelled:
+    def cancel_move(
+        self, group: Group, move: CopyId, *, timeout_ms: int = 0
+    ) -> answers.MoveCancelled:
         """Cancel a migration that has not committed yet."""
-        return self._run(
-            calls.do(c.CancelMove(calls.id_of(group), move), a.MoveCancelled), timeout_ms
+        return self._run_request(
+            calls.make_command_request(
+                commands.CancelMove(calls.to_group_id(group), move), answers.MoveCancelled
+            ),
+            timeout_ms,
         )
 
     def replicate(
         self, group: Group, target: str = "", *, deadline_ms: int = 0, timeout_ms: int = 0
-    ) -> a.ReplicaAccepted:
+    ) -> answers.ReplicaAccepted:
         """Start creating a read replica on `target`, or on a node that the directory chooses.
 
         `describe` shows its progress.
         """
-        body = c.Replicate(calls.id_of(group), NodeName(target), deadline_ms)
-        return self._run(calls.do(body, a.ReplicaAccepted), timeout_ms)
-
-    def drop_replica(self, group: Group, copy: CopyId, *, timeout_ms: int = 0) -> a.ReplicaDropped:
-        """Delete a read replica."""
-        return self._run(
-            calls.do(c.DropReplica(calls.id_of(group), copy), a.ReplicaDropped), timeout_ms
+        body = commands.Replicate(calls.to_group_id(group), NodeName(target), deadline_ms)
+        return self._run_request(
+            calls.make_command_request(body, answers.ReplicaAccepted), timeout_ms
         )
 
-    def drain(self, node: str, *, on: bool = True, timeout_ms: int = 0) -> a.DrainAccepted:
+    def drop_replica(
+        self, group: Group, copy: CopyId, *, timeout_ms: int = 0
+    ) -> answers.ReplicaDropped:
+        """Delete a read replica."""
+        return self._run_request(
+            calls.make_command_request(
+                commands.DropReplica(calls.to_group_id(group), copy), answers.ReplicaDropped
+            ),
+            timeout_ms,
+        )
+
+    def drain(self, node: str, *, on: bool = True, timeout_ms: int = 0) -> answers.DrainAccepted:
         """Start moving all groups off a node (see `await_drained`).
 
         With `on=False`, return the node to service.
         """
-        return self._run(calls.do(c.Drain(NodeName(node), on), a.DrainAccepted), timeout_ms)
+        return self._run_request(
+            calls.make_command_request(commands.Drain(NodeName(node), on), answers.DrainAccepted),
+            timeout_ms,
+        )
 
     def set_limits(
         self,
@@ -884,13 +961,13 @@ class Connection(Base):
         quota_bytes: float | str | None = None,
         records: int | None = None,
         timeout_ms: int = 0,
-    ) -> a.LimitsSet:
+    ) -> answers.LimitsSet:
         """Change a tenant's limits, or with `*` the defaults.
 
         None keeps a limit, and 0 or "" removes it. `priority` is "high", "normal" or "low".
         `status().limits` lists them.
         """
-        body = calls.limits(
+        body = calls.make_limits_command(
             tenant,
             read_bytes_per_s,
             write_bytes_per_s,
@@ -899,53 +976,64 @@ class Connection(Base):
             quota_bytes,
             records,
         )
-        return self._run(calls.do(body, a.LimitsSet), timeout_ms)
+        return self._run_request(calls.make_command_request(body, answers.LimitsSet), timeout_ms)
 
     def purge(
         self, tenant: str, model: str = "", *, revision: str = "", timeout_ms: int = 0
-    ) -> a.PurgeAccepted:
+    ) -> answers.PurgeAccepted:
         """Evict all groups of a tenant, or those of one model or revision.
 
         This includes groups that are being written, held or unreachable. The revision NAME also
         matches `NAME#VARIANT`. See `await_purged`.
         """
-        return self._run(calls.do(c.Purge(tenant, model, revision), a.PurgeAccepted), timeout_ms)
+        return self._run_request(
+            calls.make_command_request(
+                commands.Purge(tenant, model, revision), answers.PurgeAccepted
+            ),
+            timeout_ms,
+        )
 
-    def await_readable(self, group: Group, *, timeout_ms: int = 0) -> a.Awaited:
+    def await_readable(self, group: Group, *, timeout_ms: int = 0) -> answers.Awaited:
         """Wait until a group is readable.
 
         `outcome` is "readable", or "gone" if it can no longer become readable.
         """
-        return self._run(calls.await_("readable", group=group), timeout_ms)
+        return self._run_request(calls.make_await_request("readable", group=group), timeout_ms)
 
     def await_settled(
         self, group: Group, move: CopyId = NO_COPY, *, timeout_ms: int = 0
-    ) -> a.Awaited:
+    ) -> answers.Awaited:
         """Wait until `move` (by default, any migration) completes or aborts.
 
         Use `describe` or `locate` for the result.
         """
-        return self._run(calls.await_("settled", group=group, copy=move), timeout_ms)
+        return self._run_request(
+            calls.make_await_request("settled", group=group, copy=move), timeout_ms
+        )
 
-    def await_gone(self, group: Group, *, timeout_ms: int = 0) -> a.Awaited:
+    def await_gone(self, group: Group, *, timeout_ms: int = 0) -> answers.Awaited:
         """Wait until an evicted group's space has been freed."""
-        return self._run(calls.await_("gone", group=group), timeout_ms)
+        return self._run_request(calls.make_await_request("gone", group=group), timeout_ms)
 
-    def await_drained(self, node: str, *, timeout_ms: int = 0) -> a.Awaited:
+    def await_drained(self, node: str, *, timeout_ms: int = 0) -> answers.Awaited:
         """Wait until a draining node holds no copies."""
-        return self._run(calls.await_("drained", node=node), timeout_ms)
+        return self._run_request(calls.make_await_request("drained", node=node), timeout_ms)
 
-    def await_purged(self, purge: str, *, timeout_ms: int = 0) -> a.Awaited:
+    def await_purged(self, purge: str, *, timeout_ms: int = 0) -> answers.Awaited:
         """Wait until a purge has deleted all its data.
 
         `purge` is the name returned in `PurgeAccepted`.
         """
-        return self._run(calls.await_("purged", node=purge), timeout_ms)
+        return self._run_request(calls.make_await_request("purged", node=purge), timeout_ms)
 
-    def describe(self, group: Group, *, timeout_ms: int = 0) -> a.Described:
+    def describe(self, group: Group, *, timeout_ms: int = 0) -> answers.Described:
         """Return a group's metadata, copies and holds."""
-        return self._run(
-            calls.ask(c.Describe(calls.NOBODY, "", calls.id_of(group)), a.Described), timeout_ms
+        return self._run_request(
+            calls.make_query_request(
+                commands.Describe(calls.CLIENT_PLACEHOLDER, "", calls.to_group_id(group)),
+                answers.Described,
+            ),
+            timeout_ms,
         )
 
     def list_groups(
@@ -960,31 +1048,36 @@ class Connection(Base):
         block: str = "",
         revision: str = "",
         timeout_ms: int = 0,
-    ) -> a.Listed:
+    ) -> answers.Listed:
         """Return a page of groups in ID order.
 
         While the result's `more` is true, pass its `last` as `after` for the next page. A filtered
         page may be empty even though more pages follow.
         """
-        return self._run(
-            calls.list_groups(after, limit, tenant, model, node, request, block, revision),
+        return self._run_request(
+            calls.make_list_request(after, limit, tenant, model, node, request, block, revision),
             timeout_ms,
         )
 
-    def status(self, *, timeout_ms: int = 0) -> a.StatusReport:
+    def status(self, *, timeout_ms: int = 0) -> answers.StatusReport:
         """Return the directory's view of nodes, sessions, capacity usage and counters."""
-        return self._run(calls.ask(c.Status(calls.NOBODY, ""), a.StatusReport), timeout_ms)
+        return self._run_request(
+            calls.make_query_request(
+                commands.Status(calls.CLIENT_PLACEHOLDER, ""), answers.StatusReport
+            ),
+            timeout_ms,
+        )
 
     def stat(self, address: str, *, timeout_ms: int = 0) -> NodeStatus:
         """Return the tier usage, guards and jobs of the node at `address`.
 
         `address` is a `NodeLine.address` from `status`.
         """
-        return self._run(calls.node_status(address), timeout_ms)
+        return self._run_request(calls.make_node_status_request(address), timeout_ms)
 
-    def explain(self, body: c.Body, *, timeout_ms: int = 0) -> a.Explained:
+    def explain(self, body: commands.Body, *, timeout_ms: int = 0) -> answers.Explained:
         """Dry-run a command: report whether it would be refused.
 
         A refusal names the failed check, the transition and the holder.
         """
-        return self._run(calls.explain(body), timeout_ms)
+        return self._run_request(calls.make_explain_request(body), timeout_ms)

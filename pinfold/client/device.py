@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import define
 
-from pinfold.backends.checksums import ON_DEVICE, best, checksums
-from pinfold.client.buffers import buffers_of, sources
+from pinfold.backends.checksums import DEVICE_CHECKSUM, compute_checksums, fastest_checksum_name
+from pinfold.client.buffers import make_source_blocks, to_host_buffers
 from pinfold.core.ids import GroupId, Layout, NodeName, Peer, Tier
 
 if TYPE_CHECKING:
@@ -34,22 +34,26 @@ def choose_checksum(device: LocalDevice | None, group: GroupId, tier: Tier) -> s
     A stored group keeps its algorithm, so that putting the same bytes again succeeds in any tier.
     """
     if device is None:
-        return best()
-    return device.checksum_of(group) or (ON_DEVICE if tier is Tier.HBM else best())
+        return fastest_checksum_name()
+    return device.checksum_of(group) or (
+        DEVICE_CHECKSUM if tier is Tier.HBM else fastest_checksum_name()
+    )
 
 
-def payload(
+def prepare_payload(
     device: LocalDevice | None, blocks: Sequence[Any], layout: Layout, checksum: str
 ) -> tuple[tuple[Any, ...], tuple[int, ...]]:
     """Return the data and checksums of a write.
 
     Tensors stay on the tier's device if the device can compute `checksum`.
     """
-    if device is not None and checksum == ON_DEVICE:
+    if device is not None and checksum == DEVICE_CHECKSUM:
         blocks = list(blocks)
-        given = sources(blocks, layout)
-        if given and all(block.is_torch for block in given):
-            if (found := device.tier.snapshot([block.parts for block in given])) is not None:
-                return found
-    data = buffers_of(blocks, layout)
-    return data, checksums(checksum, data)
+        source_blocks = make_source_blocks(blocks, layout)
+        if source_blocks and all(block.is_torch for block in source_blocks):
+            if (
+                snapshot := device.tier.snapshot_blocks([block.parts for block in source_blocks])
+            ) is not None:
+                return snapshot
+    data = to_host_buffers(blocks, layout)
+    return data, compute_checksums(checksum, data)

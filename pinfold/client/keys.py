@@ -47,18 +47,18 @@ def chain_keys(
         packed = struct.pack(f"<{len(ids)}q", *ids)
     except (struct.error, TypeError):
         raise ValueError("tokens must be the integer token IDs of one prompt") from None
-    running = sha256(sha256(salt.encode()).digest())
+    prefix_hash = sha256(sha256(salt.encode()).digest())
     keys: list[Key] = []
     for end in range(chunk_tokens, len(ids) + 1, chunk_tokens):
         start, root = end - chunk_tokens, keys[0].prefix if keys else ""
-        running.update(packed[8 * start : 8 * end])
+        prefix_hash.update(packed[8 * start : 8 * end])
         keys.append(
             Key(
                 tenant,
                 name[0],
                 name[1],
                 layout,
-                running.hexdigest()[:32],
+                prefix_hash.hexdigest()[:32],
                 blocks,
                 tokens=(start, end),
                 root=root,

@@ -19,17 +19,17 @@ from pinfold.client.device import LocalDevice
 from pinfold.core.client.calls import Done, Op
 from pinfold.core.client.state import ClientConfig, ClientState
 from pinfold.core.errors import WorldError
-from pinfold.loops.client import Answer, ClientLoop, LoopWire
 from pinfold.loops.client import CallFailed as CallFailed
+from pinfold.loops.client import CallFuture, ClientLoop, LoopWire
 from pinfold.loops.client import ConnectionEnded as ConnectionEnded
 from pinfold.loops.leader import LeaderWire
-from pinfold.metrics.traces import tracer
-from pinfold.transport.base import MisuseError, Shared, WireClosed
+from pinfold.metrics.traces import make_tracer
+from pinfold.transport.base import MisuseError, SharedMappings, WireClosed
 
 T = TypeVar("T")
 GRACE_MS: Final = 5_000
 """How long to wait past a call's deadline before assuming that the I/O thread is dead."""
-NOTHING: Final = Shared()
+NO_SHARED_MEMORY: Final = SharedMappings()
 
 
 def clock_ms() -> int:
@@ -44,33 +44,33 @@ class Loop(ClientLoop):
     """
 
     def __init__(self, config: ClientConfig, make_wire: Callable[[], LoopWire]) -> None:
-        self._prepare(config)
+        self._init_state(config)
         # Not passed as a thread argument: a thread keeps its arguments alive, and this one may
         # refer to the connection that owns the loop.
         self._make_wire: Callable[[], LoopWire] | None = make_wire
         started = threading.Event()
         self._thread = threading.Thread(
-            target=self._live, args=(started,), name="pinfold-client", daemon=True
+            target=self._run_thread, args=(started,), name="pinfold-client", daemon=True
         )
         self._thread.start()
         started.wait()
-        cause = self._died()
+        cause = self._failure_cause()
         if cause is not None:
             self._thread.join()
             raise cause
         _loops.add(self)
 
-    def _prepare(self, config: ClientConfig) -> None:
+    def _init_state(self, config: ClientConfig) -> None:
         super().__init__(config, clock_ms)
-        self.tracer = tracer()
+        self.tracer = make_tracer()
         self._process = os.getpid()
-        self._bell = -1
-        self._ended_calls: deque[futures.Future[Any]] = deque()
+        self._completion_fd = -1
+        self._completed_calls: deque[futures.Future[Any]] = deque()
 
     def _is_own_thread(self) -> bool:
         return threading.current_thread() is self._thread
 
-    def collect(self, read: Callable[[ClientState], tuple[T, ...]]) -> tuple[T, ...]:
+    def collect_state(self, read: Callable[[ClientState], tuple[T, ...]]) -> tuple[T, ...]:
         """Apply `read` to each of the connection's state machines, and concatenate the results."""
         return read(self.machine.state)
 
@@ -80,7 +80,7 @@ class Loop(ClientLoop):
         timeout_ms: int = 0,
         *,
         closing: bool = False,
-    ) -> list[Answer]:
+    ) -> list[CallFuture]:
         # Check before taking any lock: in a forked child, a thread that no longer exists may hold
         # it.
         if os.getpid() != self._process:
@@ -90,19 +90,19 @@ class Loop(ClientLoop):
         return super().submit_all(ops, timeout_ms, closing=closing)
 
     @property
-    def shared(self) -> Shared:
+    def shared_memory(self) -> SharedMappings:
         """The readable shared memory of the nodes on this host. Empty in a forked child."""
-        return getattr(self._wire, "shared", None) or NOTHING
+        return getattr(self._wire, "shared", None) or NO_SHARED_MEMORY
 
     @property
     def device(self) -> LocalDevice | None:
         """The HBM tier in this process, if there is one."""
         return getattr(self._wire, "device", None)
 
-    def watch(self, answer: Answer) -> Answer:
+    def track_completion(self, answer: CallFuture) -> CallFuture:
         """Report `answer` through `take_completed` when it is done, if `fileno` has been called."""
-        if self._bell >= 0:
-            answer.add_done_callback(self._ring)
+        if self._completion_fd >= 0:
+            answer.add_done_callback(self._signal_completion)
         return answer
 
     def fileno(self) -> int:
@@ -110,28 +110,28 @@ class Loop(ClientLoop):
 
         Tracking starts with the first call.
         """
-        if self._bell < 0:
-            self._bell = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-            weakref.finalize(self, os.close, self._bell)
-        return self._bell
+        if self._completion_fd < 0:
+            self._completion_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+            weakref.finalize(self, os.close, self._completion_fd)
+        return self._completion_fd
 
-    def take_ended(self) -> list[futures.Future[Any]]:
+    def take_completed(self) -> list[futures.Future[Any]]:
         with suppress(BlockingIOError):
             os.eventfd_read(self.fileno())
-        return [self._ended_calls.popleft() for _ in range(len(self._ended_calls))]
+        return [self._completed_calls.popleft() for _ in range(len(self._completed_calls))]
 
-    def _ring(self, answer: futures.Future[Any]) -> None:
-        self._ended_calls.append(answer)
-        os.eventfd_write(self._bell, 1)
+    def _signal_completion(self, answer: futures.Future[Any]) -> None:
+        self._completed_calls.append(answer)
+        os.eventfd_write(self._completion_fd, 1)
 
-    def wait(self, answer: Answer, timeout_ms: int) -> Any:
+    def wait(self, answer: CallFuture, timeout_ms: int) -> Any:
         """Wait for a call and return its result, or raise its exception.
 
         If the wait is interrupted, the call is abandoned and stops using its buffers before the
         exception propagates.
         """
         if not answer.done() and self._is_own_thread():
-            self.abandon(answer)
+            self.abandon_call(answer)
             raise MisuseError(
                 "a future's callback runs in the connection's thread and must not block: use "
                 "`submit_...`"
@@ -143,9 +143,9 @@ class Loop(ClientLoop):
             # the I/O thread time to run afterward.
             return answer.result(GRACE_MS / 1000)
         except BaseException as error:
-            late = not answer.done() and isinstance(error, TimeoutError)
-            self.abandon(answer)  # even if the response has just arrived
-            if late:
+            is_overdue = not answer.done() and isinstance(error, TimeoutError)
+            self.abandon_call(answer)  # even if the response has just arrived
+            if is_overdue:
                 raise WorldError(
                     "the connection's thread is not responding", definite=False
                 ) from None
@@ -164,20 +164,20 @@ class Loop(ClientLoop):
         if threading.current_thread() is not self._thread:
             self._thread.join((timeout_ms + GRACE_MS) / 1000)
 
-    def _died(self) -> BaseException | None:
+    def _failure_cause(self) -> BaseException | None:
         return self._cause
 
-    def _withdraw(self, number: int) -> None:
+    def _request_cancel(self, call_id: int) -> None:
         if os.getpid() == self._process:
-            super()._withdraw(number)
+            super()._request_cancel(call_id)
 
-    def _live(self, started: threading.Event) -> None:
+    def _run_thread(self, started: threading.Event) -> None:
         make_wire, self._make_wire = self._make_wire, None
         assert make_wire is not None
         try:
             wire: Any = make_wire()
             addresses = self.config.directories
-            self.begin(
+            self.attach_wire(
                 cast(Any, LeaderWire(wire, addresses, clock_ms)) if len(addresses) > 1 else wire
             )
         except BaseException as error:  # noqa: BLE001  # re-raised by the constructor
@@ -187,8 +187,8 @@ class Loop(ClientLoop):
         del make_wire
         started.set()
         try:
-            while self.turn() is None:
-                if self.has_told:
+            while self.run_once() is None:
+                if self.has_replied:
                     # Release the GIL, so that the callers that were just answered run immediately.
                     time.sleep(0)
         except WireClosed:
@@ -196,7 +196,7 @@ class Loop(ClientLoop):
         except BaseException as error:  # noqa: BLE001  # raised to all waiting and future callers
             self._cause = error
         finally:
-            self.end()
+            self.shut_down()
 
 
 _loops: Final[weakref.WeakSet[Loop]] = weakref.WeakSet()
@@ -209,7 +209,7 @@ def _after_fork_in_child() -> None:
     """
     for loop in _loops:
         wire: Any = loop._wire
-        wire.shared = NOTHING
+        wire.shared = NO_SHARED_MEMORY
         wire.device = None
 
 

@@ -13,9 +13,9 @@ from functools import partial
 from mmap import mmap
 from typing import TypeVar, cast
 
-from pinfold.backends.checksums import checksums
-from pinfold.backends.tiers.slab import Entry, Slab
-from pinfold.client.buffers import Buffer, Target
+from pinfold.backends.checksums import compute_checksums
+from pinfold.backends.tiers.slab import Slab, SlabEntry
+from pinfold.client.buffers import Buffer, ReadTarget
 from pinfold.client.calls import Request
 from pinfold.client.loop import Loop
 from pinfold.core.answers import Route
@@ -23,15 +23,15 @@ from pinfold.core.client import routes
 from pinfold.core.client.calls import GetGroup, GotGroup
 from pinfold.core.client.get import needs_pin
 from pinfold.core.ids import Peer, Tier
-from pinfold.transport.buffers import SPOT_BYTES_MIN, SPOTS, land
+from pinfold.transport.buffers import BUFFER_POOL, POOLED_BYTES_MIN, copy_blocks
 
 T = TypeVar("T")
-Seen = list[list[memoryview]]
+BlockPieces = list[list[memoryview]]
 """The pieces of each block, as views of the node's memory."""
-Take = Callable[[Seen], tuple[Buffer, ...] | None]
+BlockReader = Callable[[BlockPieces], tuple[Buffer, ...] | None]
 
 
-class Nearby:
+class LocalReader:
     """Reads groups from shared memory or from an in-process HBM tier. Thread-safe."""
 
     def __init__(self, loop: Loop) -> None:
@@ -46,34 +46,34 @@ class Nearby:
             return None
         if (
             request.target is not None
-            and (got := self._from_device(request.op, request.target)) is not None
+            and (got := self._read_from_device(request.op, request.target)) is not None
         ):
             return cast(T, got)
-        found = self._read(request.op, partial(_copied, request.target))
-        if found is not None and request.target is not None:
-            request.target.finish()
+        result = self._read_shared_memory(request.op, partial(_copy_blocks, request.target))
+        if result is not None and request.target is not None:
+            request.target.flush_staging()
             if request.target.is_staged:
-                found[0].data = ()
-        return cast(T | None, found and found[0])
+                result[0].data = ()
+        return cast(T | None, result and result[0])
 
-    def _from_device(self, op: GetGroup, target: Target) -> GotGroup | None:
+    def _read_from_device(self, op: GetGroup, target: ReadTarget) -> GotGroup | None:
         """Read device to device, from an HBM tier in this process."""
         device = self._loop.device
         if device is None or not target.is_on_device or self._loop.config.calls_per_s:
             return None
-        held = device.tier.newest(op.group)
-        if held is None or not all(block.is_torch for block in target.blocks):
+        resident = device.tier.newest_instance(op.group)
+        if resident is None or not all(block.is_torch for block in target.blocks):
             return None
-        copy, spec = held.instance.copy, held.spec
-        if target.why_not(spec.sizes) or not routes.is_news(
+        copy, spec = resident.instance.copy, resident.spec
+        if target.describe_size_mismatch(spec.sizes) or not routes.is_copy_current(
             self._loop.machine.state, op.group, copy
         ):
             return None
         if not device.tier.read_into(
-            held, [block.parts for block in target.blocks], target.streams
+            resident, [block.parts for block in target.blocks], target.streams
         ):
             return None
-        self._loop.note_read(device.address, copy)
+        self._loop.record_local_read(device.address, copy)
         route = Route(
             op.group,
             copy,
@@ -81,11 +81,11 @@ class Nearby:
             device.address,
             Tier.HBM,
             0,
-            held.sealed,
+            resident.sealed_manifest,
             len(spec.sizes),
             spec.size_bytes,
         )
-        sums = tuple(cast(list[int], held.checksums))
+        sums = tuple(cast(list[int], resident.checksums))
         return GotGroup(
             op.group, route, tuple(range(len(sums))), spec.checksum, sums, Tier.HBM, None
         )
@@ -96,58 +96,66 @@ class Nearby:
 
         Return None if the group is not in shared memory.
         """
-        return self._read(op, _in_place)
+        return self._read_shared_memory(op, _view_blocks)
 
-    def _read(self, op: GetGroup, take: Take) -> tuple[GotGroup, Callable[[], bool]] | None:
-        shared = self._loop.shared
+    def _read_shared_memory(
+        self, op: GetGroup, read_blocks: BlockReader
+    ) -> tuple[GotGroup, Callable[[], bool]] | None:
+        shared = self._loop.shared_memory
         if not shared or needs_pin(op) or self._loop.config.calls_per_s:
             return None
-        if shared.seen is None:
-            shared.seen = _slabs(shared)
-        for address, slab in shared.seen:
+        if shared.reader_cache is None:
+            shared.reader_cache = _open_slabs(shared)
+        for address, slab in shared.reader_cache:
             if op.near in ("", slab.node):
-                entry = slab.find(op.group)
-                if entry is not None and routes.is_news(
+                entry = slab.find_entry(op.group)
+                if entry is not None and routes.is_copy_current(
                     self._loop.machine.state, op.group, entry.copy
                 ):
-                    got = _taken(slab, address, entry, op, take)
+                    got = _read_entry(slab, address, entry, op, read_blocks)
                     if got is not None:
-                        self._loop.note_read(address, entry.copy)
-                        return got, partial(slab.holds, entry)
+                        self._loop.record_local_read(address, entry.copy)
+                        return got, partial(slab.is_still_valid, entry)
         return None
 
 
-def _slabs(shared: Mapping[str, mmap]) -> tuple[tuple[Peer, Slab], ...]:
-    found = []
+def _open_slabs(shared: Mapping[str, mmap]) -> tuple[tuple[Peer, Slab], ...]:
+    slabs = []
     for address, memory in shared.items():
         try:
-            found.append((Peer(address), Slab(memory)))
+            slabs.append((Peer(address), Slab(memory)))
         except ValueError:  # another version's layout: read through the transport
             continue
-    return tuple(found)
+    return tuple(slabs)
 
 
-def _copied(target: Target | None, seen: Seen) -> tuple[Buffer, ...] | None:
+def _copy_blocks(target: ReadTarget | None, blocks: BlockPieces) -> tuple[Buffer, ...] | None:
     if target is None:
-        return tuple(map(_copy, seen))
-    return None if target.why_not([sum(map(len, pieces)) for pieces in seen]) else target.land(seen)
+        return tuple(map(_copy_block, blocks))
+    return (
+        None
+        if target.describe_size_mismatch([sum(map(len, pieces)) for pieces in blocks])
+        else target.copy_blocks(blocks)
+    )
 
 
-def _copy(pieces: list[memoryview]) -> Buffer:
+def _copy_block(pieces: list[memoryview]) -> Buffer:
     size = sum(map(len, pieces))
-    if size < SPOT_BYTES_MIN:
+    if size < POOLED_BYTES_MIN:
         return b"".join(pieces)
-    spot = SPOTS.take(size)
-    land(pieces, spot)
-    return spot.toreadonly()
+    buffer = BUFFER_POOL.acquire(size)
+    copy_blocks(pieces, buffer)
+    return buffer.toreadonly()
 
 
-def _in_place(seen: Seen) -> tuple[Buffer, ...]:
+def _view_blocks(blocks: BlockPieces) -> tuple[Buffer, ...]:
     """Return the blocks as views. Only a block that is not contiguous is copied."""
-    return tuple([pieces[0] if len(pieces) == 1 else b"".join(pieces) for pieces in seen])
+    return tuple([pieces[0] if len(pieces) == 1 else b"".join(pieces) for pieces in blocks])
 
 
-def _taken(slab: Slab, address: Peer, entry: Entry, op: GetGroup, take: Take) -> GotGroup | None:
+def _read_entry(
+    slab: Slab, address: Peer, entry: SlabEntry, op: GetGroup, read_blocks: BlockReader
+) -> GotGroup | None:
     """Read and verify the requested blocks of a slab entry.
 
     Return None if the memory was reclaimed during the read or a checksum does not match. The read
@@ -157,13 +165,19 @@ def _taken(slab: Slab, address: Peer, entry: Entry, op: GetGroup, take: Take) ->
     blocks = op.blocks or tuple(range(count))
     if min(blocks) < 0 or max(blocks) >= count:
         return None
-    room = slab.room
-    data = take([[room[start:end] for start, end in entry.blocks[block]] for block in blocks])
-    known = tuple([entry.checksums[block] for block in blocks])
-    if data is None or checksums(entry.checksum, data) != known or not slab.holds(entry):
+    memory = slab.data
+    data = read_blocks(
+        [[memory[start:end] for start, end in entry.blocks[block]] for block in blocks]
+    )
+    expected = tuple([entry.checksums[block] for block in blocks])
+    if (
+        data is None
+        or compute_checksums(entry.checksum, data) != expected
+        or not slab.is_still_valid(entry)
+    ):
         return None
     size = sum([end - start for pieces in entry.blocks for start, end in pieces])
     route = Route(
         op.group, entry.copy, slab.node, address, Tier.DRAM, 0, entry.manifest, count, size
     )
-    return GotGroup(op.group, route, blocks, entry.checksum, known, Tier.DRAM, None, data)
+    return GotGroup(op.group, route, blocks, entry.checksum, expected, Tier.DRAM, None, data)

@@ -18,52 +18,52 @@ from pinfold.client.buffers import is_tensor
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def on_callers_streams(method: F) -> F:
+def bind_caller_streams(method: F) -> F:
     """Bind a coroutine function to the caller's CUDA streams if its arguments contain tensors."""
 
-    def call(*args: Any, **options: Any) -> Any:
-        found: list[Any] = []
+    def capture_streams(*args: Any, **options: Any) -> Any:
+        tensors: list[Any] = []
         if "torch" in sys.modules:
             args, options = (
-                _collect(args, found),
-                {name: _collect(value, found) for name, value in options.items()},
+                _collect_tensors(args, tensors),
+                {name: _collect_tensors(value, tensors) for name, value in options.items()},
             )
-        if not found:
+        if not tensors:
             return method(*args, **options)
-        from pinfold.backends.tensors import CALLER, Streams
+        from pinfold.backends.tensors import CALLER_STREAMS, Streams
 
-        streams = Streams(found)
+        streams = Streams(tensors)
 
-        async def bound() -> Any:
-            token = CALLER.set(streams)
+        async def run_on_streams() -> Any:
+            token = CALLER_STREAMS.set(streams)
             try:
                 return await method(*args, **options)
             finally:
-                CALLER.reset(token)
+                CALLER_STREAMS.reset(token)
 
-        return bound()
+        return run_on_streams()
 
     if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(call)
+        inspect.markcoroutinefunction(capture_streams)
     else:
         # Python 3.11 has no marker. `inspect` reads this flag, which does not change how the
         # function runs.
-        call.__code__ = call.__code__.replace(
-            co_flags=call.__code__.co_flags | inspect.CO_COROUTINE
+        capture_streams.__code__ = capture_streams.__code__.replace(
+            co_flags=capture_streams.__code__.co_flags | inspect.CO_COROUTINE
         )
-    return cast(F, wraps(method)(call))
+    return cast(F, wraps(method)(capture_streams))
 
 
-def _collect(value: Any, found: list[Any]) -> Any:
+def _collect_tensors(value: Any, tensors: list[Any]) -> Any:
     """Add the tensors in `value` to `tensors`. Return `value` with iterators replaced by lists."""
     if is_tensor(value):
-        found.append(value)
+        tensors.append(value)
     elif (
         isinstance(value, Iterable)
         and not isinstance(value, str | bytes | bytearray | array)
         and not hasattr(value, "shape")
     ):
-        items = [_collect(item, found) for item in value]
+        items = [_collect_tensors(item, tensors) for item in value]
         if not isinstance(value, Sequence) or any(
             new is not old for new, old in zip(items, value, strict=True)
         ):

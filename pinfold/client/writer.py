@@ -9,15 +9,15 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from pinfold.client import calls
-from pinfold.client.device import LocalDevice, payload
-from pinfold.core import answers as a
+from pinfold.client.device import LocalDevice, prepare_payload
+from pinfold.core import answers
 from pinfold.core.client.calls import AskNode, Do, Done, Op, PutDone, PutGroup, WriteBlocks
-from pinfold.core.client.holds import holds_in
+from pinfold.core.client.holds import granted_holds
 from pinfold.core.commands import Spec, Unpin
 from pinfold.core.requests import AbortWrite
-from pinfold.loops.client import Answer, CallFailed, ConnectionEnded
+from pinfold.loops.client import CallFailed, CallFuture, ConnectionEnded
 
-WINDOW: Final = 64
+WRITE_WINDOW: Final = 64
 """Maximum blocks in flight. Beyond this, `write` waits for the oldest block."""
 CANCEL_S: Final = 5.0
 """Time allowed for canceling the writes in flight."""
@@ -41,21 +41,21 @@ class Writer:
         self,
         spec: Spec,
         begun: Any,
-        submit: Callable[[Op], Answer],
-        wait: Callable[[Answer], Any],
+        submit: Callable[[Op], CallFuture],
+        wait: Callable[[CallFuture], Any],
         *,
         keep_pin: bool,
         device: LocalDevice | None = None,
     ) -> None:
         self._device = device
         self.spec = spec
-        self._begun: a.Created | a.Joined | a.Exists = begun
+        self._begun: answers.Created | answers.Joined | answers.Exists = begun
         self._submit = submit
         self._wait = wait
         self._keep_pin = keep_pin
-        self._sums: dict[int, int] = {}
-        self._under_way: list[Answer] = []
-        self._over = False
+        self._checksums: dict[int, int] = {}
+        self._in_flight: list[CallFuture] = []
+        self._is_finished = False
 
     @property
     def created(self) -> bool:
@@ -63,63 +63,66 @@ class Writer:
 
         False if another client has written it or is writing it.
         """
-        return isinstance(self._begun, a.Created)
+        return isinstance(self._begun, answers.Created)
 
     def write(self, index: int, block: Any) -> None:
         """Send one block.
 
         Do not modify it until `seal` returns. Raises the error of an earlier block that failed.
         """
-        self._send(index, block)
-        while len(self._under_way) > WINDOW:
-            self._wait(self._under_way.pop(0))
+        self._send_block(index, block)
+        while len(self._in_flight) > WRITE_WINDOW:
+            self._wait(self._in_flight.pop(0))
 
-    def _send(self, index: int, block: Any) -> None:
-        (data,), (checksum,) = payload(
+    def _send_block(self, index: int, block: Any) -> None:
+        (data,), (checksum,) = prepare_payload(
             self._device, [block], self.spec.key.layout, self.spec.checksum
         )
         if not 0 <= index < len(self.spec.sizes) or len(data) != self.spec.sizes[index]:
             raise ValueError(f"the group has no block {index} of {len(data)} bytes")
-        self._sums[index] = checksum
-        if isinstance(self._begun, a.Created):
-            op = WriteBlocks(self._begun, (index,), (self._sums[index],), (data,))
-            self._under_way.append(self._submit(op))
+        self._checksums[index] = checksum
+        if isinstance(self._begun, answers.Created):
+            op = WriteBlocks(self._begun, (index,), (self._checksums[index],), (data,))
+            self._in_flight.append(self._submit(op))
 
     def seal(self) -> PutDone:
         """Finish the write and wait until the group is readable.
 
         Raises ValueError if blocks are missing.
         """
-        op = self._sealing()
-        while self._under_way:
-            self._wait(self._under_way.pop(0))
-        self._over = True
+        op = self._make_seal_op()
+        while self._in_flight:
+            self._wait(self._in_flight.pop(0))
+        self._is_finished = True
         done: Done = self._wait(self._submit(op))
         result: PutDone = done.value
         return result
 
-    def _sealing(self) -> PutGroup:
-        missing = [index for index in range(len(self.spec.sizes)) if index not in self._sums]
+    def _make_seal_op(self) -> PutGroup:
+        missing = [index for index in range(len(self.spec.sizes)) if index not in self._checksums]
         if missing:
             raise ValueError(f"{len(missing)} blocks were not written, the first is {missing[0]}")
-        sums = tuple([self._sums[index] for index in range(len(self.spec.sizes))])
+        sums = tuple([self._checksums[index] for index in range(len(self.spec.sizes))])
         return PutGroup(self.spec, sums, keep_pin=self._keep_pin, begun=self._begun)
 
     def abort(self) -> None:
         """Cancel the blocks in flight and abort the write. Does nothing after `seal`."""
-        if self._over:
+        if self._is_finished:
             return
-        self._over = True
-        for answer in self._under_way:
+        self._is_finished = True
+        for answer in self._in_flight:
             answer.cancel()
-        futures.wait(self._under_way, CANCEL_S)
+        futures.wait(self._in_flight, CANCEL_S)
         with suppress(CallFailed, ConnectionEnded):  # the write then ends at its deadline
-            for hold in holds_in(self._begun):
+            for hold in granted_holds(self._begun):
                 self._submit(Do(Unpin(hold)))
-            if isinstance(self._begun, a.Created):
+            if isinstance(self._begun, answers.Created):
                 self._wait(
                     self._submit(
-                        AskNode(self._begun.address, AbortWrite(calls.NOBODY, "", self._begun.copy))
+                        AskNode(
+                            self._begun.address,
+                            AbortWrite(calls.CLIENT_PLACEHOLDER, "", self._begun.copy),
+                        )
                     )
                 )
 

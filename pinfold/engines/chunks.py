@@ -20,13 +20,13 @@ from time import monotonic, monotonic_ns
 from typing import Any, Final, TypeVar
 
 from pinfold.client import connect
-from pinfold.client.calls import id_of
+from pinfold.client.calls import to_group_id
 from pinfold.core.answers import Refused, Route
 from pinfold.core.commands import Evict
 from pinfold.core.ids import GroupId, Key, Tier, group_id
 from pinfold.core.selection import MODEL_LABEL
 from pinfold.loops.client import CallFailed
-from pinfold.settings.cells import entries_of, names_cells
+from pinfold.settings.cells import is_cell_list, split_endpoints
 from pinfold.settings.units import parse_duration_ms, parse_size_bytes
 
 T = TypeVar("T")
@@ -81,7 +81,7 @@ class Chunks:
     ) -> None:
         if str(tier).upper() not in Tier.__members__:
             raise ValueError(f'pinfold: the option tier must be "dram" or "ssd", not {tier!r}')
-        if not cell and names_cells(entries_of(endpoint)):
+        if not cell and is_cell_list(split_endpoints(endpoint)):
             raise ValueError(
                 "pinfold: with a cell list as the endpoint, the option cell must name this "
                 "engine's home cell"
@@ -91,15 +91,15 @@ class Chunks:
         self._health = Health(endpoint, log)
         self._tier = Tier[tier.upper()]
         self._keep_bytes = parse_size_bytes(keep)
-        self._met: dict[str, float] = {}
+        self._warmed_up_at: dict[str, float] = {}
         """When each node's connection was last warmed up, by address."""
         self._cache = connect(endpoint, timeout_ms=parse_duration_ms(timeout), home=str(cell))
         self._threads = ThreadPoolExecutor(threads, "pinfold")
         self._lock = Lock()  # guards the attributes below
         self._parents: OrderedDict[GroupId, GroupId] = OrderedDict()
-        self._kept: dict[str, int] = {}
+        self._pinned_bytes: dict[str, int] = {}
         """The bytes pinned for each active request."""
-        self._over: set[str] = set()
+        self._unreleased: set[str] = set()
         """Finished requests whose pins may not have been released yet."""
         self._counts: Counter[str] = Counter()
         self._spent_us: Counter[str] = Counter()
@@ -111,7 +111,7 @@ class Chunks:
     def begin(self, request: str) -> None:
         """Register a request, so that `find` pins its chunks until `end`."""
         with self._lock:
-            self._kept.setdefault(request, 0)
+            self._pinned_bytes.setdefault(request, 0)
 
     def find(
         self, groups: Sequence[Key], size_bytes: int, request: str = "", *, chain: bool = True
@@ -125,18 +125,20 @@ class Chunks:
         if the caller reports the chain through `use` instead.
         """
         with self._lock:
-            holds = (
-                request in self._kept and sum(self._kept.values()) + size_bytes <= self._keep_bytes
+            should_pin = (
+                request in self._pinned_bytes
+                and sum(self._pinned_bytes.values()) + size_bytes <= self._keep_bytes
             )
-            if holds:
+            if should_pin:
                 # Count at least one byte, so that `end` releases chunks of unknown size.
-                self._kept[request] += size_bytes or 1
-        with self._timed("lookup"):
-            found = self._look_up(groups, request if holds else "", chain=chain)
+                self._pinned_bytes[request] += size_bytes or 1
+        with self._measure_time("lookup"):
+            found = self._locate_chunks(groups, request if should_pin else "", chain=chain)
         with self._lock:
-            if holds and request in self._kept:  # missing chunks do not count against the pin limit
-                self._kept[request] -= size_bytes * found.count(False) // max(1, len(found))
-        self._count("hit" if there else "miss" for there in found)
+            # Missing chunks do not count against the pin limit.
+            if should_pin and request in self._pinned_bytes:
+                self._pinned_bytes[request] -= size_bytes * found.count(False) // max(1, len(found))
+        self._count_outcomes("hit" if is_cached else "miss" for is_cached in found)
         return found
 
     def use(self, chain: Sequence[Key]) -> list[bool]:
@@ -144,11 +146,11 @@ class Chunks:
 
         The chain includes the chunks that the engine has in its own cache.
         """
-        return self._look_up(chain, "", chain=True)
+        return self._locate_chunks(chain, "", chain=True)
 
     def link(self, chain: Sequence[Key | GroupId]) -> None:
         """Remember the order of a chain for `store`. Does no I/O."""
-        pairs = list(pairwise(map(id_of, chain)))
+        pairs = list(pairwise(map(to_group_id, chain)))
         with self._lock:
             for parent, child in pairs:
                 self._parents[child] = parent
@@ -156,9 +158,9 @@ class Chunks:
             while len(self._parents) > PARENTS_MAX:
                 self._parents.popitem(last=False)
 
-    def _look_up(self, groups: Sequence[Key], request: str, *, chain: bool) -> list[bool]:
+    def _locate_chunks(self, groups: Sequence[Key], request: str, *, chain: bool) -> list[bool]:
         """Return which chunks are readable, and pin them if a `request` is given."""
-        ids = list(map(id_of, groups))
+        ids = list(map(to_group_id, groups))
         if chain:
             self.link(ids)
         try:
@@ -166,14 +168,14 @@ class Chunks:
                 ids, request=request, new_request=chain, timeout_ms=LOOKUP_MS
             )
         except CallFailed as failed:
-            self._count([reason(failed)])
+            self._count_outcomes([reason(failed)])
             self._health.note([failed])
             return [False] * len(groups)
         finally:
-            if request and request not in self._kept:
-                self.submit(self._let_go, request)  # the request ended during the lookup
+            if request and request not in self._pinned_bytes:
+                self.submit(self._release_pins, request)  # the request ended during the lookup
         self._health.note(routes)
-        self._meet(filter(None, routes))
+        self._warm_up_connections(filter(None, routes))
         return [route is not None for route in routes]
 
     def peek(self, groups: Sequence[GroupId]) -> list[bool] | None:
@@ -192,66 +194,72 @@ class Chunks:
             return None
         return [group in found for group in groups]
 
-    def _meet(self, routes: Iterable[Route]) -> None:
+    def _warm_up_connections(self, routes: Iterable[Route]) -> None:
         """Connect in advance to the nodes from which chunks will be loaded.
 
         A node on this host passes its shared memory during the handshake, which takes longer than
         the first load from that memory.
         """
         now = monotonic()
-        self._met = {address: at for address, at in self._met.items() if now - at < MEET_S}
-        for address in {route.address for route in routes if route.address} - self._met.keys():
-            self._met[address] = now
+        self._warmed_up_at = {
+            address: warmed_at
+            for address, warmed_at in self._warmed_up_at.items()
+            if now - warmed_at < MEET_S
+        }
+        for address in {
+            route.address for route in routes if route.address
+        } - self._warmed_up_at.keys():
+            self._warmed_up_at[address] = now
             # Ignore the result: an unreachable node needs no warm-up.
             self.submit(self._cache.stat, address)
 
     def end(self, request: str) -> None:
         """Finish a request, and release its pins in the background."""
         with self._lock:
-            held = self._kept.pop(request, 0)
-        if held:
-            self.submit(self._let_go, request)
+            pinned_bytes = self._pinned_bytes.pop(request, 0)
+        if pinned_bytes:
+            self.submit(self._release_pins, request)
 
-    def _let_go(self, request: str) -> None:
+    def _release_pins(self, request: str) -> None:
         """Release a finished request's pins. A failed release is retried when the next request
         ends.
         """
         with self._lock:
-            self._over.add(request)
-            over = sorted(self._over)
-        for each in over:
+            self._unreleased.add(request)
+            unreleased = sorted(self._unreleased)
+        for finished in unreleased:
             try:
-                self._cache.release_request(each)
+                self._cache.release_request(finished)
             except CallFailed as failed:
-                self._count([reason(failed)])
+                self._count_outcomes([reason(failed)])
                 return
             with self._lock:
-                self._over.discard(each)
+                self._unreleased.discard(finished)
 
     def store(self, chunks: Iterable[tuple[Key, Sequence[Any]]]) -> list[bool]:
         """Store chunks, and return which are in the cache now.
 
         The buffers must not change during the call.
         """
-        with self._timed("store"):
+        with self._measure_time("store"):
             groups = [(key, split(key, buffers)) for key, buffers in chunks]
             parents = [self._parents.get(group_id(key)) for key, _ in groups]
-            done = self._cache.put_many(
+            results = self._cache.put_many(
                 groups, parents=parents, tier=self._tier, request=self._label
             )
-        self._health.note(done)
+        self._health.note(results)
         outcomes = [
             reason(each)
             if isinstance(each, CallFailed)
             else "stored"
             if each.created
             else "existed"
-            for each in done
+            for each in results
         ]
         # The same tokens computed in another batch differ in their low-order bits, so the existing
         # chunk is equally valid.
         outcomes = ["existed" if outcome == "ManifestMismatch" else outcome for outcome in outcomes]
-        self._count(outcomes)
+        self._count_outcomes(outcomes)
         return [outcome in ("stored", "existed") for outcome in outcomes]
 
     def store_missing(self, chunks: Sequence[tuple[Key, Sequence[Any]]]) -> list[bool]:
@@ -261,7 +269,7 @@ class Chunks:
         chunks.
         """
         present = self.peek([group_id(key) for key, _ in chunks]) or [False] * len(chunks)
-        self._count(["existed"] * sum(present))
+        self._count_outcomes(["existed"] * sum(present))
         stored = iter(
             self.store([chunk for chunk, found in zip(chunks, present, strict=True) if not found])
         )
@@ -272,12 +280,17 @@ class Chunks:
 
         No buffer is written after this method returns.
         """
-        with self._timed("load"):
-            done = self._cache.get_into_many(
-                [(key, split(key, to) if isinstance(to, list) else to) for key, to in chunks]
+        with self._measure_time("load"):
+            results = self._cache.get_into_many(
+                [
+                    (key, split(key, target) if isinstance(target, list) else target)
+                    for key, target in chunks
+                ]
             )
-        self._count(reason(each) if isinstance(each, CallFailed) else "loaded" for each in done)
-        return [not isinstance(each, CallFailed) for each in done]
+        self._count_outcomes(
+            reason(each) if isinstance(each, CallFailed) else "loaded" for each in results
+        )
+        return [not isinstance(each, CallFailed) for each in results]
 
     def evict(self, groups: Sequence[GroupId]) -> list[bool]:
         """Evict chunks, and return which are gone. Pinned chunks stay."""
@@ -285,17 +298,17 @@ class Chunks:
         for first in range(0, len(groups), EVICT_AT_ONCE):
             bodies = [Evict(group) for group in groups[first : first + EVICT_AT_ONCE]]
             try:
-                answers = self._cache.batch(bodies)
+                responses = self._cache.batch(bodies)
             except CallFailed as failed:
-                self._count([reason(failed)])
+                self._count_outcomes([reason(failed)])
                 return gone + [False] * (len(groups) - first)
             gone += [
-                not isinstance(answer, Refused) or answer.refusal.reason in GONE
-                for answer in answers
+                not isinstance(response, Refused) or response.refusal.reason in GONE
+                for response in responses
             ]
         return gone
 
-    def _count(self, outcomes: Iterable[str]) -> None:
+    def _count_outcomes(self, outcomes: Iterable[str]) -> None:
         with self._lock:
             self._counts.update(outcomes)
 
@@ -306,11 +319,11 @@ class Chunks:
         return counts
 
     @contextmanager
-    def _timed(self, work: str) -> Iterator[None]:
-        begun = monotonic_ns()
+    def _measure_time(self, operation: str) -> Iterator[None]:
+        started_ns = monotonic_ns()
         yield
         with self._lock:
-            self._spent_us[work] += (monotonic_ns() - begun) // 1_000
+            self._spent_us[operation] += (monotonic_ns() - started_ns) // 1_000
 
     def take_times_us(self) -> Counter[str]:
         """Return and reset the total time spent in lookups, stores and loads."""
@@ -336,7 +349,7 @@ class Health:
     def __init__(self, endpoint: str | list[str], log: logging.Logger) -> None:
         self._endpoint, self._log = endpoint, log
         self._lock = Lock()
-        self._down = False
+        self._is_down = False
         self._quiet_until: dict[str, float] = {}
 
     def note(self, results: Sequence[object]) -> None:
@@ -346,17 +359,17 @@ class Health:
             not isinstance(each, CallFailed) or reason(each) not in NO_RESPONSE for each in results
         )
         with self._lock:
-            if responded and self._down:
-                self._down = False
+            if responded and self._is_down:
+                self._is_down = False
                 self._log.info("pinfold: the cluster at %s is reachable again", self._endpoint)
-            elif results and not responded and not self._down:
-                self._down = self._warn(
+            elif results and not responded and not self._is_down:
+                self._is_down = self._warn_rate_limited(
                     "outage", f"is unreachable; prompts are recomputed ({results[0]})"
                 )
             for kind in failures.keys() & MISCONFIGURED:
-                self._warn(kind, f"refuses chunks: {failures[kind]}")
+                self._warn_rate_limited(kind, f"refuses chunks: {failures[kind]}")
 
-    def _warn(self, kind: str, message: str) -> bool:
+    def _warn_rate_limited(self, kind: str, message: str) -> bool:
         """Log a warning, unless one of this kind was logged recently. Return whether it was
         logged.
         """
@@ -395,14 +408,14 @@ def memory_at(address: int, size_bytes: int) -> memoryview:
 
     The memory must outlive the view.
     """
-    view: memoryview = _view(address, size_bytes, _PyBUF_WRITE)
+    view: memoryview = _view_from_memory(address, size_bytes, _PyBUF_WRITE)
     return view
 
 
 _PyBUF_WRITE: Final = 0x200
-_view = ctypes.pythonapi.PyMemoryView_FromMemory
-_view.argtypes = (ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)
-_view.restype = ctypes.py_object
+_view_from_memory = ctypes.pythonapi.PyMemoryView_FromMemory
+_view_from_memory.argtypes = (ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int)
+_view_from_memory.restype = ctypes.py_object
 
 
 def reason(failed: CallFailed) -> str:

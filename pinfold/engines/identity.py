@@ -103,16 +103,22 @@ class Identity:
         if revision and revision_file:
             raise ValueError("pinfold: set either revision or revision_file, not both")
         self._model, self._digest, self._file, self._log = model, digest(parts), revision_file, log
-        self._last_read = self._read_file()
-        named, written_ns = self._last_read
-        log.info("pinfold: identity parts: %s", json.dumps(parts, sort_keys=True, default=_plain))
+        self._last_read = self._read_revision_file()
+        file_revision, written_ns = self._last_read
+        log.info(
+            "pinfold: identity parts: %s", json.dumps(parts, sort_keys=True, default=_to_json_value)
+        )
         if dummy:
             self.make_private("the weights are random (load format dummy)")
         elif 0 < loaded_ns < written_ns:
             self.make_private(f"{revision_file} changed while the engine was starting")
         else:
             try:
-                self._set(Weights(model, revision or named) if revision or named else find())
+                self._set_name(
+                    Weights(model, revision or file_revision)
+                    if revision or file_revision
+                    else find()
+                )
             except Unidentified as error:
                 self.make_private(f"cannot identify the weights: {error}; set the option revision")
 
@@ -122,9 +128,9 @@ class Identity:
         Use the name in the revision file if the file was written since it was last read. Otherwise,
         make the identity private.
         """
-        before, self._last_read = self._last_read, self._read_file()
+        before, self._last_read = self._last_read, self._read_revision_file()
         if self._last_read[0] and self._last_read != before:
-            self._set(Weights(self._model, self._last_read[0]))
+            self._set_name(Weights(self._model, self._last_read[0]))
         else:
             remedy = (
                 f"write it to {self._file} before each reset"
@@ -136,13 +142,13 @@ class Identity:
     def make_private(self, reason: str) -> None:
         """Switch to a unique name, so that no other engine shares this engine's chunks."""
         self._log.warning("pinfold: not sharing KV with other engines: %s", reason)
-        self._set(Weights(self._model, f"private-{uuid4().hex}"))
+        self._set_name(Weights(self._model, f"private-{uuid4().hex}"))
 
-    def _set(self, weights: Weights) -> None:
+    def _set_name(self, weights: Weights) -> None:
         self.name = weights.model, f"{weights.revision}#{self._digest}"
         self._log.info("pinfold: identity: model=%s revision=%s", *self.name)
 
-    def _read_file(self) -> tuple[str, int]:
+    def _read_revision_file(self) -> tuple[str, int]:
         if self._file:
             try:
                 with Path(self._file).open(encoding="utf-8") as file:
@@ -170,12 +176,12 @@ def find_weights(
             raise Unidentified(
                 f"{model!r} is neither a local path nor a hub model with a known commit"
             )
-        files = _files(path)
+        files = _list_checkpoint_files(path)
         snapshot = SNAPSHOT.fullmatch(str(path))
         if snapshot and all(file.is_symlink() for file in files.values()):
             return Weights(snapshot[1].replace("--", "/"), snapshot[2])
         links = [each for each in (*path.parents, path, *files.values()) if each.is_symlink()]
-        stamps = _stamps(files)
+        stamps = _stat_files(files)
         changed_ns = max(
             path.stat().st_ctime_ns,
             *[link.lstat().st_ctime_ns for link in links],
@@ -184,9 +190,9 @@ def find_weights(
         if 0 < loaded_ns < changed_ns:
             raise Unidentified(f"{model} changed after the engine started")
         fingerprint = (
-            _cached_fingerprint if time.time_ns() - changed_ns > SETTLED_NS else _fingerprint
+            _hash_files_cached if time.time_ns() - changed_ns > SETTLED_NS else _hash_files
         )(stamps)
-        if _stamps(files) != stamps:
+        if _stat_files(files) != stamps:
             raise Unidentified(f"{model} changed while it was being read")
     except (OSError, ValueError, RuntimeError) as error:
         raise Unidentified(f"cannot read {model}: {error}") from error
@@ -198,11 +204,11 @@ def cached_commit(
 ) -> str | None:
     """Return a repository's commit in the local Hugging Face cache, or None. Uses no network."""
     with suppress(ImportError, ValueError):  # ValueError: a path, not a repository name
-        found = import_module("huggingface_hub").try_to_load_from_cache(
+        cached_path = import_module("huggingface_hub").try_to_load_from_cache(
             model, file, cache_dir=cache_dir, revision=revision
         )
-        if isinstance(found, str):
-            return Path(found).parent.name
+        if isinstance(cached_path, str):
+            return Path(cached_path).parent.name
     return None
 
 
@@ -212,7 +218,7 @@ but not the ctime.
 """
 
 
-def _files(path: Path) -> dict[str, Path]:
+def _list_checkpoint_files(path: Path) -> dict[str, Path]:
     if path.is_file():
         if re.search(r"\d+-of-\d+", path.name):
             raise Unidentified(f"{path} is one of several shards")
@@ -231,27 +237,30 @@ def _files(path: Path) -> dict[str, Path]:
     return {name: path / name for name in sorted(names)}
 
 
-def _stamps(files: Mapping[str, Path]) -> Stamps:
+def _stat_files(files: Mapping[str, Path]) -> Stamps:
     stats = {name: file.stat() for name, file in files.items()}
     return tuple(
-        (name, files[name], s.st_ino, s.st_size, s.st_mtime_ns, s.st_ctime_ns)
-        for name, s in stats.items()
+        (name, files[name], stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns)
+        for name, stat in stats.items()
     )
 
 
-def _fingerprint(stamps: Stamps) -> str:
-    def of_file(path: Path) -> str:
+def _hash_files(stamps: Stamps) -> str:
+    def hash_file(path: Path) -> str:
         with path.open("rb") as file:
             return file_digest(file, "sha256").hexdigest()
 
     with ThreadPoolExecutor(8) as threads:
         return digest(
-            [[each[0] for each in stamps], list(threads.map(of_file, [each[1] for each in stamps]))]
+            [
+                [each[0] for each in stamps],
+                list(threads.map(hash_file, [each[1] for each in stamps])),
+            ]
         )
 
 
 @lru_cache(1_024)
-def _cached_fingerprint(stamps: Stamps) -> str:
+def _hash_files_cached(stamps: Stamps) -> str:
     entry = Path(
         os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache",
         "pinfold",
@@ -261,7 +270,7 @@ def _cached_fingerprint(stamps: Stamps) -> str:
     with suppress(OSError, UnicodeError):
         if re.fullmatch("[0-9a-f]{32}", cached := entry.read_text(encoding="ascii")):
             return cached
-    fingerprint = _fingerprint(stamps)
+    fingerprint = _hash_files(stamps)
     with suppress(OSError):  # the cache is optional: a read-only home folder only costs time
         entry.parent.mkdir(parents=True, exist_ok=True)
         entry.write_text(fingerprint, encoding="ascii")
@@ -271,7 +280,7 @@ def _cached_fingerprint(stamps: Stamps) -> str:
 def config_fields(config: Any) -> Any:
     """Return a transformers configuration as plain data, without the fields about its origin."""
     origin = "_name_or_path", "_commit_hash", "transformers_version"
-    text = json.dumps(config.to_dict(), default=_plain)
+    text = json.dumps(config.to_dict(), default=_to_json_value)
     return json.loads(
         text,
         object_hook=lambda fields: {
@@ -290,10 +299,12 @@ def settings_of(source: Any, *names: str) -> dict[str, Any]:
 
 def digest(value: Any) -> str:
     """Return a 128-bit hash of JSON-like data that is the same in every process."""
-    return sha256(json.dumps(value, sort_keys=True, default=_plain).encode()).hexdigest()[:32]
+    return sha256(json.dumps(value, sort_keys=True, default=_to_json_value).encode()).hexdigest()[
+        :32
+    ]
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     if isinstance(value, set | frozenset):
         return sorted(map(str, value))
     return value.to_dict() if hasattr(value, "to_dict") else str(value)

@@ -38,7 +38,7 @@ class Inventory:
         self._unpolled: list[Any] = []
         self._lock = RLock()  # also held during the callbacks, to keep them in order
         self._closed = Event()
-        self._thread = Thread(target=self._run, name="pinfold-inventory", daemon=True)
+        self._thread = Thread(target=self._poll_until_closed, name="pinfold-inventory", daemon=True)
         self._thread.start()
 
     def __len__(self) -> int:
@@ -96,7 +96,7 @@ class Inventory:
                 }
             )
 
-    def _run(self) -> None:
+    def _poll_until_closed(self) -> None:
         while not self._closed.wait(POLL_S):
             self.poll()
 

@@ -60,22 +60,22 @@ class LiveWeights:
             for each in tensors.values()
         ):
             raise Unidentified("the weights are offloaded, sharded or quantized")
-        stamps = {name: _stamp(tensor) for name, tensor in tensors.items()}
-        known = self._hashes
+        stamps = {name: _make_change_stamp(tensor) for name, tensor in tensors.items()}
+        hashes = self._hashes
         if changed := {
-            stamp: tensors[name] for name, stamp in stamps.items() if stamp not in known
+            stamp: tensors[name] for name, stamp in stamps.items() if stamp not in hashes
         }:
             for stream in Streams(changed.values()).by_device.values():
                 stream.synchronize()
             with ThreadPoolExecutor(4) as threads:
-                known = known | dict(
-                    zip(changed, threads.map(_hash, changed.values()), strict=True)
+                hashes = hashes | dict(
+                    zip(changed, threads.map(_hash_tensor, changed.values()), strict=True)
                 )
-        self._hashes = {stamp: known[stamp] for stamp in stamps.values()}
-        return digest([modules, {name: known[stamp] for name, stamp in stamps.items()}])
+        self._hashes = {stamp: hashes[stamp] for stamp in stamps.values()}
+        return digest([modules, {name: hashes[stamp] for name, stamp in stamps.items()}])
 
 
-def _stamp(tensor: Any) -> tuple[Any, ...]:
+def _make_change_stamp(tensor: Any) -> tuple[Any, ...]:
     sample = tensor.detach().reshape(-1)[:: tensor.numel() // SAMPLES | 1]
     version = 0 if tensor.is_inference() else tensor._version
     return (
@@ -88,7 +88,7 @@ def _stamp(tensor: Any) -> tuple[Any, ...]:
     )
 
 
-def _hash(tensor: Any) -> str:
-    found = sha256(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
-    found.update(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy())
-    return found.hexdigest()
+def _hash_tensor(tensor: Any) -> str:
+    hasher = sha256(f"{tensor.dtype} {tuple(tensor.shape)}".encode())
+    hasher.update(tensor.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy())
+    return hasher.hexdigest()

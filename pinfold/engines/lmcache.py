@@ -52,21 +52,23 @@ class Jobs:
     def __init__(self, submit: Callable[..., Future[Any]], numbers: Iterator[int]) -> None:
         self.event = create_event_notifier()
         self.results: dict[int, Any] = {}
-        self._submit, self._numbers = submit, numbers
+        self._submit, self._job_ids = submit, numbers
 
-    def begin(self, failed: Any, work: Callable[..., Any], *given: Any) -> int:
+    def begin(self, failed: Any, work: Callable[..., Any], *args: Any) -> int:
         """Start a job and return its ID. `failed` is the result if `work` raises or is
         cancelled.
         """
-        number = next(self._numbers)
-        self._submit(work, *given).add_done_callback(partial(self._end, number, failed))
-        return number
+        job_id = next(self._job_ids)
+        self._submit(work, *args).add_done_callback(partial(self._on_job_done, job_id, failed))
+        return job_id
 
-    def _end(self, number: int, failed: Any, ended: Future[Any]) -> None:
-        error = None if ended.cancelled() else ended.exception()
+    def _on_job_done(self, job_id: int, failure_result: Any, future: Future[Any]) -> None:
+        error = None if future.cancelled() else future.exception()
         if error is not None:
             log.error("pinfold: a job failed", exc_info=error)
-        self.results[number] = failed if ended.cancelled() or error is not None else ended.result()
+        self.results[job_id] = (
+            failure_result if future.cancelled() or error is not None else future.result()
+        )
         self.event.notify()
 
 
@@ -101,24 +103,24 @@ class PinfoldL2Adapter(L2AdapterInterface):
         )
         self._chunks = Chunks(**options, log=log)
         # Lookups have their own thread, so that they do not queue behind transfers.
-        self._lookups = ThreadPoolExecutor(1, "pinfold-lookup")
-        self._numbers = count()
-        self._stores = Jobs(self._chunks.submit, self._numbers)
-        self._finds = Jobs(self._lookups.submit, self._numbers)
-        self._loads = Jobs(self._chunks.submit, self._numbers)
+        self._lookup_executor = ThreadPoolExecutor(1, "pinfold-lookup")
+        self._job_ids = count()
+        self._store_jobs = Jobs(self._chunks.submit, self._job_ids)
+        self._lookup_jobs = Jobs(self._lookup_executor.submit, self._job_ids)
+        self._load_jobs = Jobs(self._chunks.submit, self._job_ids)
         self._counts: Counter[str] = Counter()
         self._lock = Lock()  # guards the two attributes below
-        self._locks: dict[Any, list[str]] = {}
+        self._lookups_by_chunk: dict[Any, list[str]] = {}
         """For each locked chunk, the lookups that locked it. LMCache only counts an object's locks,
         but pinfold's pins belong to a lookup.
         """
-        self._left: dict[str, int] = {}
+        self._remaining_locks: dict[str, int] = {}
         """The remaining locks of each lookup. At zero, the lookup's pins are released."""
-        self._known = Inventory(
+        self._inventory = Inventory(
             self._chunks, KNOWN_MAX, self._notify_keys_stored, self._notify_keys_deleted
         )
 
-    def _key(self, chunk: Any, shapes: Sequence[Any], dtypes: Sequence[Any]) -> Key:
+    def _make_key(self, chunk: Any, shapes: Sequence[Any], dtypes: Sequence[Any]) -> Key:
         """Return a chunk's cache key, which includes its layout.
 
         LMCache's own key omits the layout, so a server with another data type would misread the
@@ -138,105 +140,114 @@ class PinfoldL2Adapter(L2AdapterInterface):
             blocks,
         )
 
-    def _places(self, chunks: list[Any], objects: list[Any]) -> list[tuple[Key, list[memoryview]]]:
+    def _make_keys_and_buffers(
+        self, chunks: list[Any], objects: list[Any]
+    ) -> list[tuple[Key, list[memoryview]]]:
         """Return each chunk's cache key, and a view of LMCache's memory for the chunk."""
         layouts = [
             ([], []) if self._layout else (each.get_shapes(), each.get_dtypes()) for each in objects
         ]
-        keys = [self._key(chunk, *layout) for chunk, layout in zip(chunks, layouts, strict=True)]
+        keys = [
+            self._make_key(chunk, *layout) for chunk, layout in zip(chunks, layouts, strict=True)
+        ]
         return [
             (key, [memory_at(each.data_ptr, each.get_size())])
             for key, each in zip(keys, objects, strict=True)
         ]
 
     def submit_store_task(self, keys: list[Any], objects: list[Any]) -> int:
-        return self._stores.begin(L2StoreResult(False, 0), self._store, keys, objects)
+        return self._store_jobs.begin(L2StoreResult(False, 0), self._store_chunks, keys, objects)
 
-    def _store(self, chunks: list[Any], objects: list[Any]) -> L2StoreResult:
-        places = self._places(chunks, objects)
-        there = self._chunks.store(places)
-        results = zip(chunks, places, there, strict=True)
+    def _store_chunks(self, chunks: list[Any], objects: list[Any]) -> L2StoreResult:
+        buffers = self._make_keys_and_buffers(chunks, objects)
+        is_stored = self._chunks.store(buffers)
+        results = zip(chunks, buffers, is_stored, strict=True)
         stored = {
             chunk: Entry(group_id(key), len(memory)) for chunk, (key, [memory]), ok in results if ok
         }
-        return L2StoreResult(all(there), self._known.add(stored))
+        return L2StoreResult(all(is_stored), self._inventory.add(stored))
 
     def pop_completed_store_tasks(self) -> dict[int, L2StoreResult]:
-        return {number: self._stores.results.pop(number) for number in list(self._stores.results)}
+        return {
+            job_id: self._store_jobs.results.pop(job_id)
+            for job_id in list(self._store_jobs.results)
+        }
 
     def submit_lookup_and_lock_task(
         self, keys: list[Any], group_layout_descs: dict[int, Any]
     ) -> int:
-        return self._finds.begin(Bitmap(len(keys)), self._find, keys, group_layout_descs)
+        return self._lookup_jobs.begin(
+            Bitmap(len(keys)), self._look_up_and_lock, keys, group_layout_descs
+        )
 
-    def _find(self, chunks: list[Any], layouts: dict[int, Any]) -> Bitmap:
-        request = str(next(self._numbers))
-        wanted = [layouts[chunk.object_group_id] for chunk in chunks]
-        size_bytes = sum(get_size_bytes(layout.shapes, layout.dtypes) for layout in wanted)
+    def _look_up_and_lock(self, chunks: list[Any], layouts: dict[int, Any]) -> Bitmap:
+        request = str(next(self._job_ids))
+        chunk_layouts = [layouts[chunk.object_group_id] for chunk in chunks]
+        size_bytes = sum(get_size_bytes(layout.shapes, layout.dtypes) for layout in chunk_layouts)
         keys = [
-            self._key(chunk, layout.shapes, layout.dtypes)
-            for chunk, layout in zip(chunks, wanted, strict=True)
+            self._make_key(chunk, layout.shapes, layout.dtypes)
+            for chunk, layout in zip(chunks, chunk_layouts, strict=True)
         ]
         self._chunks.begin(request)
-        there = self._chunks.find(
+        found = self._chunks.find(
             keys, size_bytes, request, chain=len({chunk.object_group_id for chunk in chunks}) == 1
         )
-        if any(there):
+        if any(found):
             with self._lock:
-                self._left[request] = sum(there)
-                for chunk, is_there in zip(chunks, there, strict=True):
-                    if is_there:
-                        self._locks.setdefault(chunk, []).append(request)
+                self._remaining_locks[request] = sum(found)
+                for chunk, is_found in zip(chunks, found, strict=True):
+                    if is_found:
+                        self._lookups_by_chunk.setdefault(chunk, []).append(request)
         else:
             self._chunks.end(request)
-        return bitmap(there)
+        return bitmap(found)
 
     def query_lookup_and_lock_result(self, task_id: int) -> Bitmap | None:
-        return self._finds.results.pop(task_id, None)
+        return self._lookup_jobs.results.pop(task_id, None)
 
     def submit_unlock(self, keys: list[Any]) -> None:
-        over = []
+        finished = []
         with self._lock:
             for chunk in keys:
-                if chunk not in self._locks:
+                if chunk not in self._lookups_by_chunk:
                     continue
-                request = self._locks[chunk].pop()
-                if not self._locks[chunk]:
-                    del self._locks[chunk]
-                self._left[request] -= 1
-                if not self._left[request]:
-                    del self._left[request]
-                    over.append(request)
-        for request in over:
+                request = self._lookups_by_chunk[chunk].pop()
+                if not self._lookups_by_chunk[chunk]:
+                    del self._lookups_by_chunk[chunk]
+                self._remaining_locks[request] -= 1
+                if not self._remaining_locks[request]:
+                    del self._remaining_locks[request]
+                    finished.append(request)
+        for request in finished:
             self._chunks.end(request)
 
     def submit_load_task(self, keys: list[Any], objects: list[Any]) -> int:
-        return self._loads.begin(Bitmap(len(keys)), self._load, keys, objects)
+        return self._load_jobs.begin(Bitmap(len(keys)), self._load_chunks, keys, objects)
 
-    def _load(self, chunks: list[Any], objects: list[Any]) -> Bitmap:
-        places = self._places(chunks, objects)
+    def _load_chunks(self, chunks: list[Any], objects: list[Any]) -> Bitmap:
+        buffers = self._make_keys_and_buffers(chunks, objects)
         # A serialized chunk may be smaller than its buffer, so pass one buffer as the capacity
         # instead of a list of exact-size buffers.
-        there = self._chunks.load(
-            [(key, memory[0] if self._layout else memory) for key, memory in places]
+        loaded = self._chunks.load(
+            [(key, memory[0] if self._layout else memory) for key, memory in buffers]
         )
-        if any(there):
+        if any(loaded):
             self._notify_keys_accessed(
-                [chunk for chunk, is_there in zip(chunks, there, strict=True) if is_there]
+                [chunk for chunk, is_loaded in zip(chunks, loaded, strict=True) if is_loaded]
             )
-        return bitmap(there)
+        return bitmap(loaded)
 
     def query_load_result(self, task_id: int) -> Bitmap | None:
-        return self._loads.results.pop(task_id, None)
+        return self._load_jobs.results.pop(task_id, None)
 
     def get_store_event_fd(self) -> int:
-        return int(self._stores.event.fileno())
+        return int(self._store_jobs.event.fileno())
 
     def get_lookup_and_lock_event_fd(self) -> int:
-        return int(self._finds.event.fileno())
+        return int(self._lookup_jobs.event.fileno())
 
     def get_load_event_fd(self) -> int:
-        return int(self._loads.event.fileno())
+        return int(self._load_jobs.event.fileno())
 
     def get_memory_tags(self) -> MemoryTags:
         return MemoryTags(MemorySegment.STORAGE, MemoryResidency.REMOTE)
@@ -246,12 +257,12 @@ class PinfoldL2Adapter(L2AdapterInterface):
 
         Locked chunks, and chunks that only other servers stored, are not evicted.
         """
-        known = self._known.select(keys)
-        gone = self._chunks.evict([entry.group for entry in known.values()])
-        self._known.remove(
+        tracked = self._inventory.select(keys)
+        gone = self._chunks.evict([entry.group for entry in tracked.values()])
+        self._inventory.remove(
             {
                 chunk: entry
-                for (chunk, entry), is_gone in zip(known.items(), gone, strict=True)
+                for (chunk, entry), is_gone in zip(tracked.items(), gone, strict=True)
                 if is_gone
             }
         )
@@ -266,17 +277,17 @@ class PinfoldL2Adapter(L2AdapterInterface):
 
     def close(self) -> None:
         """Wait for transfers in flight. LMCache's memory is not accessed afterwards."""
-        self._lookups.shutdown(wait=True, cancel_futures=True)
-        self._known.close()
+        self._lookup_executor.shutdown(wait=True, cancel_futures=True)
+        self._inventory.close()
         self._chunks.close()
-        for jobs in (self._stores, self._finds, self._loads):
+        for jobs in (self._store_jobs, self._lookup_jobs, self._load_jobs):
             jobs.event.close()
 
 
-def bitmap(there: list[bool]) -> Bitmap:
+def bitmap(flags: list[bool]) -> Bitmap:
     """Convert a list of booleans to an LMCache bitmap."""
-    bits = Bitmap(len(there))
-    for place, is_there in enumerate(there):
-        if is_there:
-            bits.set(place)
+    bits = Bitmap(len(flags))
+    for index, is_set in enumerate(flags):
+        if is_set:
+            bits.set(index)
     return bits

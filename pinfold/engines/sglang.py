@@ -53,18 +53,18 @@ class PinfoldStorage(HiCacheStorage):
             name: value for name, value in storage_config.extra_config.items() if name not in THEIRS
         }
         self._tenant = options.pop("tenant", "default")
-        self._names = {
+        self._identity_options = {
             name: options.pop(name, "") for name in ("model", "revision", "revision_file")
         }
         self._config = storage_config
         served = (
             runtime_context.get_serving().served_model_name
-            if _in_server()
+            if _is_in_server()
             else storage_config.model_name
         )
-        self._label = self._names["model"] or served or ""
+        self._label = self._identity_options["model"] or served or ""
         self._chunks = Chunks(**options, label=self._label, log=log)
-        self._parts = 1
+        self._buffers_per_page = 1
         self._pools: dict[str, tuple[str, int]] = {}
         """For each extra pool: the suffix of its page names, and the number of blocks per page."""
 
@@ -78,7 +78,7 @@ class PinfoldStorage(HiCacheStorage):
             if direct
             else [pool.get_dummy_flat_data_page().nbytes]
         )
-        self._parts, self._blocks = len(sizes), block_count(*sizes)
+        self._buffers_per_page, self._blocks_per_page = len(sizes), block_count(*sizes)
         heads = (
             ()
             if getattr(config, "is_rank_replicated", config.is_mla_model)
@@ -94,8 +94,8 @@ class PinfoldStorage(HiCacheStorage):
             "dcp_rank",
             "dcp_size",
         )
-        layout = {"parallel": ranks, "pool": _pool_parts(pool), "interface_v1": direct}
-        self.identity = _identity(layout, self._label, **self._names)
+        layout = {"parallel": ranks, "pool": _pool_identity_parts(pool), "interface_v1": direct}
+        self.identity = _build_identity(layout, self._label, **self._identity_options)
 
     def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: str) -> None:
         """Register an extra pool of a hybrid model.
@@ -115,7 +115,7 @@ class PinfoldStorage(HiCacheStorage):
                 if type(host_pool).__name__.startswith("MLA")
                 else (self._config.tp_rank, self._config.tp_size)
             )
-            layout = digest([_pool_parts(host_pool), rank])
+            layout = digest([_pool_identity_parts(host_pool), rank])
             self._pools[name] = (
                 f".{name}.{layout}",
                 block_count(host_pool.get_dummy_flat_data_page().nbytes),
@@ -128,16 +128,16 @@ class PinfoldStorage(HiCacheStorage):
         """
         self.identity.reset()
 
-    def _key(self, page: str, pool: str = "kv") -> Key:
-        suffix, blocks = ("", self._blocks) if pool == "kv" else self._pools[str(pool)]
+    def _make_key(self, page: str, pool: str = "kv") -> Key:
+        suffix, blocks = ("", self._blocks_per_page) if pool == "kv" else self._pools[str(pool)]
         return Key(self._tenant, *self.identity.name, Layout(), page + suffix, blocks)
 
     def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
         """Return the number of leading pages that are cached."""
-        if prefix := _prefix(extra_info):
-            self._chunks.use(list(map(self._key, prefix + keys)))
-        there = self._chunks.find(list(map(self._key, keys)), 0, chain=not prefix)
-        return [*there, False].index(False)
+        if prefix := _get_prefix_keys(extra_info):
+            self._chunks.use(list(map(self._make_key, prefix + keys)))
+        found = self._chunks.find(list(map(self._make_key, keys)), 0, chain=not prefix)
+        return [*found, False].index(False)
 
     def exists(self, key: str) -> bool:
         return self.batch_exists([key]) == 1
@@ -153,7 +153,7 @@ class PinfoldStorage(HiCacheStorage):
         hits, lengths = {"kv": pages}, list(range(1, pages + 1))
         for transfer in pool_transfers or ():
             found = self._chunks.find(
-                [self._key(key, transfer.name) for key in keys[:pages]], 0, chain=False
+                [self._make_key(key, transfer.name) for key in keys[:pages]], 0, chain=False
             )
             needed = (
                 max(1, len(transfer.keys or ()))
@@ -171,12 +171,14 @@ class PinfoldStorage(HiCacheStorage):
         )
 
     def batch_set_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
-        return {transfer.name: self._transfer(transfer, store=True) for transfer in transfers}
+        return {transfer.name: self._transfer_pages(transfer, store=True) for transfer in transfers}
 
     def batch_get_v2(self, transfers: list[Any], extra_info: Any = None) -> dict[str, list[bool]]:
-        return {transfer.name: self._transfer(transfer, store=False) for transfer in transfers}
+        return {
+            transfer.name: self._transfer_pages(transfer, store=False) for transfer in transfers
+        }
 
-    def _transfer(self, transfer: Any, *, store: bool) -> list[bool]:
+    def _transfer_pages(self, transfer: Any, *, store: bool) -> list[bool]:
         pool, keys, indices = (
             self.registered_pools[transfer.name],
             transfer.keys or [],
@@ -192,7 +194,7 @@ class PinfoldStorage(HiCacheStorage):
             for start in starts
         ]
         chunks = [
-            (self._key(key, transfer.name), [flat(page)])
+            (self._make_key(key, transfer.name), [flat(page)])
             for key, page in zip(keys, pages, strict=True)
         ]
         if store:
@@ -202,27 +204,32 @@ class PinfoldStorage(HiCacheStorage):
             pool.set_from_flat_data_page(start, page)
         return loaded
 
-    def _pages(self, keys: list[str], host_indices: Any) -> list[tuple[Key, list[memoryview]]]:
+    def _make_keys_and_buffers(
+        self, keys: list[str], host_indices: Any
+    ) -> list[tuple[Key, list[memoryview]]]:
         """Return each page's cache key and its memory in the host pool, for zero-copy transfers."""
         memory = [
             memory_at(*part)
             for part in zip(*self.mem_pool_host.get_page_buffer_meta(host_indices), strict=True)
         ]
         return [
-            (self._key(key), memory[at * self._parts : (at + 1) * self._parts])
-            for at, key in enumerate(keys)
+            (
+                self._make_key(key),
+                memory[index * self._buffers_per_page : (index + 1) * self._buffers_per_page],
+            )
+            for index, key in enumerate(keys)
         ]
 
     def batch_set_v1(
         self, keys: list[str], host_indices: Any, extra_info: Any = None
     ) -> list[bool]:
-        self._chunks.link(list(map(self._key, _prefix(extra_info)[-1:] + keys)))
-        return self._chunks.store(self._pages(keys, host_indices))
+        self._chunks.link(list(map(self._make_key, _get_prefix_keys(extra_info)[-1:] + keys)))
+        return self._chunks.store(self._make_keys_and_buffers(keys, host_indices))
 
     def batch_get_v1(
         self, keys: list[str], host_indices: Any, extra_info: Any = None
     ) -> list[bool]:
-        return self._chunks.load(self._pages(keys, host_indices))
+        return self._chunks.load(self._make_keys_and_buffers(keys, host_indices))
 
     def batch_set(
         self,
@@ -231,26 +238,26 @@ class PinfoldStorage(HiCacheStorage):
         target_locations: Any = None,
         target_sizes: Any = None,
     ) -> bool:
-        self._chunks.link(list(map(self._key, keys)))
+        self._chunks.link(list(map(self._make_key, keys)))
         pages = [page.contiguous() for page in values]
         return all(
             self._chunks.store(
-                [(self._key(key), [flat(page)]) for key, page in zip(keys, pages, strict=True)]
+                [(self._make_key(key), [flat(page)]) for key, page in zip(keys, pages, strict=True)]
             )
         )
 
     def batch_get(
         self, keys: list[str], target_locations: Any = None, target_sizes: Any = None
     ) -> list[Any]:
-        there = self._chunks.load(
+        loaded = self._chunks.load(
             [
-                (self._key(key), [flat(page)])
+                (self._make_key(key), [flat(page)])
                 for key, page in zip(keys, target_locations, strict=True)
             ]
         )
         return [
-            page if is_there else None
-            for page, is_there in zip(target_locations, there, strict=True)
+            page if is_loaded else None
+            for page, is_loaded in zip(target_locations, loaded, strict=True)
         ]
 
     def set(
@@ -266,7 +273,7 @@ class PinfoldStorage(HiCacheStorage):
         self._chunks.close()
 
 
-def _prefix(extra_info: Any) -> list[str]:
+def _get_prefix_keys(extra_info: Any) -> list[str]:
     """Return the keys of the pages that precede those of a call.
 
     SGLang passes them only with `hicache_storage_pass_prefix_keys`.
@@ -274,7 +281,7 @@ def _prefix(extra_info: Any) -> list[str]:
     return list(getattr(extra_info, "prefix_keys", None) or ())
 
 
-def _pool_parts(pool: Any) -> dict[str, Any]:
+def _pool_identity_parts(pool: Any) -> dict[str, Any]:
     names = (
         "dtype",
         "temporal_dtype",
@@ -288,7 +295,7 @@ def _pool_parts(pool: Any) -> dict[str, Any]:
     return {"type": type(pool).__name__} | settings_of(pool, *names)
 
 
-def _in_server() -> bool:
+def _is_in_server() -> bool:
     """Return whether this is an SGLang server, and not library use without server arguments."""
     try:
         runtime_context.get_model()
@@ -297,10 +304,10 @@ def _in_server() -> bool:
     return True
 
 
-def _identity(
+def _build_identity(
     layout: dict[str, Any], alias: str, *, model: str, revision: str, revision_file: str
 ) -> Identity:
-    if not _in_server():
+    if not _is_in_server():
         return Identity(
             alias,
             layout,
@@ -309,9 +316,13 @@ def _identity(
             revision_file=revision_file,
             log=log,
         )
-    args, draft, started_ns = runtime_context.get_model(), runtime_context.get_spec(), _started_ns()
+    args, draft, started_ns = (
+        runtime_context.get_model(),
+        runtime_context.get_spec(),
+        _process_start_ns(),
+    )
 
-    def weights(
+    def identify_weights(
         path: str, version: str | None, load_format: str, file: str = "config.json"
     ) -> Weights:
         commit = cached_commit(path, version, args.download_dir, file)
@@ -346,17 +357,17 @@ def _identity(
     try:
         if draft.speculative_draft_model_path not in (None, args.model_path):
             source = draft.speculative_draft_model_path, draft.speculative_draft_model_revision
-            parts["draft"]["weights"] = weights(
+            parts["draft"]["weights"] = identify_weights(
                 *source, draft.speculative_draft_load_format or args.load_format
             )
         if args.quantization_param_path:
-            parts["kv_scales"] = weights(args.quantization_param_path, None, "auto")
+            parts["kv_scales"] = identify_weights(args.quantization_param_path, None, "auto")
         # Page hashes contain the LoRA adapter's ID. The ID is random for adapters loaded at run
         # time, but depends only on name and path for those given at startup, so identify their
         # weights.
         adapters = runtime_context.get_lora().lora_paths or ()
         parts["lora"] = {
-            each.lora_name: weights(each.lora_path, None, "auto", "adapter_config.json")
+            each.lora_name: identify_weights(each.lora_path, None, "auto", "adapter_config.json")
             for each in adapters
         }
     except Unidentified as error:
@@ -373,7 +384,7 @@ def _identity(
     identity = Identity(
         model or args.model_path.rstrip("/"),
         parts,
-        lambda: weights(args.model_path, args.revision, args.load_format),
+        lambda: identify_weights(args.model_path, args.revision, args.load_format),
         revision=revision,
         revision_file=revision_file,
         loaded_ns=started_ns,
@@ -388,7 +399,7 @@ def _identity(
     return identity
 
 
-def _started_ns() -> int:
+def _process_start_ns() -> int:
     """Return this process's wall-clock start time, which precedes its loading of any weights."""
     ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
     return (

@@ -60,14 +60,14 @@ NOT_CAUSAL: Final = re.compile(
     r'(true|"all")'
 )
 """Configurations in which a token's KV depends on later tokens or on the prompt's length."""
-_library: Any = transformers  # untyped, because transformers exports its names lazily
+_transformers: Any = transformers  # untyped, because transformers exports its names lazily
 
 
 class _Uncacheable(Exception):
     """This call must run without the cache. The message gives the reason."""
 
 
-class _Model(NamedTuple):
+class _ModelState(NamedTuple):
     """The identity and KV format of the model in one state of its weights and configuration.
 
     `layers` has an empty (K, V) pair per layer, which gives shapes, dtypes and devices.
@@ -78,7 +78,7 @@ class _Model(NamedTuple):
     layers: list[tuple[Any, Any]]
 
 
-def _empty(like: Any, shape: tuple[int, ...]) -> Any:
+def _allocate_tensor(like: Any, shape: tuple[int, ...]) -> Any:
     """Allocate a tensor as `like.new_empty(shape)` does, on huge pages where possible.
 
     Faulting in small pages costs more than filling them.
@@ -114,13 +114,18 @@ class PrefixCache:
         if type(chunk_tokens) is not int or chunk_tokens < 1:
             raise ValueError(f"chunk_tokens must be a positive integer, got {chunk_tokens!r}")
         check_names(tenant=tenant)
-        self.model, self._cache, self._chunk, self._tenant = model, cache, chunk_tokens, tenant
+        self.model, self._cache, self._chunk_tokens, self._tenant = (
+            model,
+            cache,
+            chunk_tokens,
+            tenant,
+        )
         self.cached_tokens = 0
         """Prompt tokens that the latest `generate` call loaded from the cache."""
         self._warned: set[str] = set()
-        self._known: _Model | None = None
+        self._model_state: _ModelState | None = None
         base = model.get_base_model() if hasattr(model, "get_base_model") else model
-        self._argument = (
+        self._cache_argument = (
             "cache" if "cache" in inspect.signature(base.forward).parameters else "past_key_values"
         )
         self.refresh()
@@ -128,7 +133,7 @@ class PrefixCache:
     @property
     def identity(self) -> Identity | None:
         """The identity under which the model was last cached, if any."""
-        return None if self._known is None else self._known.identity
+        return None if self._model_state is None else self._model_state.identity
 
     def refresh(self) -> None:
         """Hash all weights again.
@@ -138,9 +143,9 @@ class PrefixCache:
         """
         self._weights = LiveWeights(self.model)
         try:
-            self._identify()
+            self._identify_model()
         except (_Uncacheable, Unidentified) as reason:
-            self._warn(f"running uncached: {reason}")
+            self._warn_once(f"running uncached: {reason}")
 
     def generate(self, inputs: Any = None, generation_config: Any = None, **options: Any) -> Any:
         """Generate with the cache, with the same arguments and result as `model.generate`.
@@ -149,46 +154,48 @@ class PrefixCache:
         failures count as misses.
         """
         self.cached_tokens = 0
-        given = {"inputs": inputs, "generation_config": generation_config}
-        arguments = options | {name: value for name, value in given.items() if value is not None}
+        positional = {"inputs": inputs, "generation_config": generation_config}
+        arguments = options | {
+            name: value for name, value in positional.items() if value is not None
+        }
         try:
-            known = self._identify()
-            tokens = self._prompt(
+            model_state = self._identify_model()
+            tokens = self._get_cacheable_tokens(
                 options.get("input_ids") if inputs is None else inputs, generation_config, options
             )
         except (_Uncacheable, Unidentified) as reason:
-            self._warn(f"running uncached: {reason}")
-            known, tokens = None, []
-        if known is None or len(tokens) < self._chunk:
+            self._warn_once(f"running uncached: {reason}")
+            model_state, tokens = None, []
+        if model_state is None or len(tokens) < self._chunk_tokens:
             return self.model.generate(**arguments)
         chain = chain_keys(
             tokens,
-            known.identity,
+            model_state.identity,
             Layout(),
-            len(known.layers),
-            chunk_tokens=self._chunk,
+            len(model_state.layers),
+            chunk_tokens=self._chunk_tokens,
             tenant=self._tenant,
         )
-        past = _library.DynamicCache(config=self.model.config)
+        past = _transformers.DynamicCache(config=self.model.config)
         try:
-            stored = self._load(chain, len(tokens), known, past)
+            stored = self._load_prefix(chain, len(tokens), model_state, past)
         except PinfoldError as error:
-            self._failed(error)
+            self._warn_cache_failure(error)
             stored = len(chain)  # skip the store, which would wait for the same outage
         arguments.pop("past_key_values", None)
-        output = self.model.generate(**arguments | {self._argument: past})
+        output = self.model.generate(**arguments | {self._cache_argument: past})
         if stored < len(chain):
-            self._store(chain, stored, past)
+            self._store_suffix(chain, stored, past)
         return output
 
-    def _identify(self) -> _Model:
+    def _identify_model(self) -> _ModelState:
         model, config = self.model, self.model.config
         fields, device = config_fields(config), model.device.type
         adapters = getattr(model, "peft_config", {})
         if config.is_encoder_decoder or config.get_text_config(decoder=True) is not config:
             raise _Uncacheable("only decoder-only text models are supported")
-        if found := NOT_CAUSAL.search(json.dumps(fields)):
-            raise _Uncacheable(f"with {found[0]}, KV depends on the rest of the prompt")
+        if match := NOT_CAUSAL.search(json.dumps(fields)):
+            raise _Uncacheable(f"with {match[0]}, KV depends on the rest of the prompt")
         if any(
             each.is_prompt_learning or getattr(each, "alora_invocation_tokens", None)
             for each in adapters.values()
@@ -198,7 +205,7 @@ class PrefixCache:
             raise _Uncacheable("quantized models are not supported")
         weights = Weights(LOCAL, self._weights.fingerprint())
         parts = {
-            "engine": f"transformers {_library.__version__}",
+            "engine": f"transformers {_transformers.__version__}",
             "config": fields,
             "attention": config._attn_implementation,
             "autocast": torch.is_autocast_enabled(device) and torch.get_autocast_dtype(device),
@@ -208,14 +215,14 @@ class PrefixCache:
                 for name, each in adapters.items()
             },
         }
-        state, known = digest([weights, parts, model.device]), self._known
-        if known is None or known.state != state:
-            known = self._known = _Model(
-                state, Identity(LOCAL, parts, lambda: weights, log=LOG), self._probe()
+        state, model_state = digest([weights, parts, model.device]), self._model_state
+        if model_state is None or model_state.state != state:
+            model_state = self._model_state = _ModelState(
+                state, Identity(LOCAL, parts, lambda: weights, log=LOG), self._probe_kv_shapes()
             )
-        return known
+        return model_state
 
-    def _probe(self) -> list[tuple[Any, Any]]:
+    def _probe_kv_shapes(self) -> list[tuple[Any, Any]]:
         """Run one token to find the KV shapes, which the configuration does not reliably give."""
         unsupported = _Uncacheable("only models with full attention in every layer are supported")
         if (
@@ -223,8 +230,8 @@ class PrefixCache:
             or not self.model._supports_default_dynamic_cache()
         ):
             raise unsupported
-        past = _library.DynamicCache(config=self.model.config)
-        if any(type(layer) is not _library.DynamicLayer for layer in past.layers):
+        past = _transformers.DynamicCache(config=self.model.config)
+        if any(type(layer) is not _transformers.DynamicLayer for layer in past.layers):
             raise unsupported
         with torch.no_grad():
             token = torch.zeros((1, 1), dtype=torch.long, device=self.model.device)
@@ -232,7 +239,7 @@ class PrefixCache:
                 input_ids=token,
                 attention_mask=torch.ones_like(token),
                 use_cache=True,
-                **{self._argument: past},
+                **{self._cache_argument: past},
             )
         if not past.layers or any(
             layer.get_seq_length() != 1 or layer.keys.ndim != 4 for layer in past.layers
@@ -240,11 +247,15 @@ class PrefixCache:
             raise unsupported
         return [(layer.keys[:, :, :0], layer.values[:, :, :0]) for layer in past.layers]
 
-    def _prompt(self, ids: Any, generation_config: Any, options: dict[str, Any]) -> list[int]:
+    def _get_cacheable_tokens(
+        self, ids: Any, generation_config: Any, options: dict[str, Any]
+    ) -> list[int]:
         """Return the prompt's tokens. Raises `_Uncacheable` unless they alone determine its KV."""
-        config, rest = self.model._prepare_generation_config(generation_config, **options)
+        config, model_kwargs = self.model._prepare_generation_config(generation_config, **options)
         unknown = [
-            name for name, value in rest.items() if value is not None and name not in HARMLESS
+            name
+            for name, value in model_kwargs.items()
+            if value is not None and name not in HARMLESS
         ]
         unknown += [
             name
@@ -263,10 +274,10 @@ class PrefixCache:
         if not isinstance(ids, torch.Tensor) or ids.ndim != 2 or len(ids) != 1:
             raise _Uncacheable("only one prompt per call is supported")
         tokens: list[int] = ids[0].tolist()
-        mask, ends = options.get("attention_mask"), config.eos_token_id
+        mask, eos_ids = options.get("attention_mask"), config.eos_token_id
         if mask is None:  # generate() then masks the padding token, unless it also ends sequences
             is_padded = config.pad_token_id in tokens and config.pad_token_id not in (
-                ends if isinstance(ends, list) else [ends]
+                eos_ids if isinstance(eos_ids, list) else [eos_ids]
             )
         else:
             is_padded = mask.shape != ids.shape or not (mask == 1).all()
@@ -274,39 +285,51 @@ class PrefixCache:
             raise _Uncacheable("padded prompts are not supported")
         return tokens
 
-    def _load(self, chain: list[Key], prompt_tokens: int, known: _Model, past: Any) -> int:
+    def _load_prefix(
+        self, chain: list[Key], prompt_tokens: int, model_state: _ModelState, past: Any
+    ) -> int:
         """Fill `past` with the cached prefix, and return its length in chunks."""
         count = self._cache.find_prefix(chain)
         if not count:
             return 0
-        layers, buffers = self._allocate(known, count * self._chunk)
+        layers, buffers = self._allocate_kv(model_state, count * self._chunk_tokens)
         count = len(self._cache.load_prefix(chain[:count], buffers))
         # Leave at least the last prompt token to compute, because it yields the first logits.
-        self.cached_tokens = length = min(count * self._chunk, prompt_tokens - 1)
-        for layer, empty, (keys, values) in zip(past.layers, known.layers, layers, strict=True):
+        self.cached_tokens = length = min(count * self._chunk_tokens, prompt_tokens - 1)
+        for layer, empty, (keys, values) in zip(
+            past.layers, model_state.layers, layers, strict=True
+        ):
             layer.update(*empty)  # initializes the layer; passing the data would copy it
             layer.keys, layer.values = keys[:, :, :length], values[:, :, :length]
         return count
 
-    def _allocate(self, known: _Model, length: int) -> tuple[Any, Any]:
+    def _allocate_kv(self, model_state: _ModelState, length: int) -> tuple[Any, Any]:
         """Allocate the KV tensors, and return them by layer and as views by chunk.
 
         Uniform layers share a tensor, so that loading a chunk takes one copy.
         """
         if (
-            len({(each.shape, each.dtype, each.device) for pair in known.layers for each in pair})
+            len(
+                {
+                    (each.shape, each.dtype, each.device)
+                    for pair in model_state.layers
+                    for each in pair
+                }
+            )
             == 1
         ):
-            first = known.layers[0][0]
-            whole = _empty(first, (len(known.layers), 2, *first.shape[:2], length, first.shape[3]))
-            return whole, whole.view(torch.uint8).split(self._chunk, dim=-2)
+            first = model_state.layers[0][0]
+            combined = _allocate_tensor(
+                first, (len(model_state.layers), 2, *first.shape[:2], length, first.shape[3])
+            )
+            return combined, combined.view(torch.uint8).split(self._chunk_tokens, dim=-2)
         layers = [
             [each.new_empty((*each.shape[:2], length, each.shape[3])) for each in pair]
-            for pair in known.layers
+            for pair in model_state.layers
         ]
-        return layers, self._chunks(layers)
+        return layers, self._split_into_chunks(layers)
 
-    def _store(self, chain: list[Key], start: int, past: Any) -> None:
+    def _store_suffix(self, chain: list[Key], start: int, past: Any) -> None:
         layers = [[layer.keys.contiguous(), layer.values.contiguous()] for layer in past.layers]
         local = self._cache._loop.device
         tier = (
@@ -316,29 +339,32 @@ class PrefixCache:
         )
         try:
             for result in self._cache.store_chain(
-                chain, self._chunks(layers)[start : len(chain)], start=start, tier=tier
+                chain, self._split_into_chunks(layers)[start : len(chain)], start=start, tier=tier
             ):
                 # ManifestMismatch only means that another writer stored the chunk first.
                 if isinstance(result, CallFailed) and result.refusal.reason != "ManifestMismatch":
                     raise result
         except PinfoldError as error:
-            self._failed(error)
+            self._warn_cache_failure(error)
 
-    def _chunks(self, layers: list[list[Any]]) -> list[Any]:
+    def _split_into_chunks(self, layers: list[list[Any]]) -> list[Any]:
         """Return, for each chunk, one (K, V) pair of views per layer.
 
         The views are of bytes, because K and V can differ in dtype.
         """
         split = [
-            zip(*[each.view(torch.uint8).split(self._chunk, dim=2) for each in pair], strict=True)
+            zip(
+                *[each.view(torch.uint8).split(self._chunk_tokens, dim=2) for each in pair],
+                strict=True,
+            )
             for pair in layers
         ]
         return list(zip(*split, strict=True))
 
-    def _failed(self, error: PinfoldError) -> None:
-        self._warn(f"a cache call failed, generation continues: {error}", kind="failure")
+    def _warn_cache_failure(self, error: PinfoldError) -> None:
+        self._warn_once(f"a cache call failed, generation continues: {error}", kind="failure")
 
-    def _warn(self, message: str, kind: str = "") -> None:
+    def _warn_once(self, message: str, kind: str = "") -> None:
         if (kind or message) not in self._warned:
             self._warned.add(kind or message)
             LOG.warning("pinfold: %s", message)

@@ -3,6 +3,6 @@
 Each loop steps its state machine with the received events, commits, and then sends.
 """
 
-from pinfold.loops.host import TURN_MS_MAX, Host
+from pinfold.loops.host import POLL_MS_MAX, Host
 
-__all__ = ["TURN_MS_MAX", "Host"]
+__all__ = ["POLL_MS_MAX", "Host"]

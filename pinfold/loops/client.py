@@ -41,8 +41,8 @@ from pinfold.core.client.calls import (
     PutDone,
     SendApart,
 )
-from pinfold.core.client.holds import holds_in
-from pinfold.core.client.sequencing import gives_back
+from pinfold.core.client.holds import granted_holds
+from pinfold.core.client.sequencing import is_release_command
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.commands import Command, Unpin, Unref
 from pinfold.core.driver import Driver
@@ -51,28 +51,29 @@ from pinfold.core.events import ClientMessage, PeerReturned, PeerUnreachable, Ti
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, HoldId, Peer
 from pinfold.core.requests import HaveRead, Write
-from pinfold.loops.future import Answer as Answer
 from pinfold.loops.future import CallFailed as CallFailed
+from pinfold.loops.future import CallFuture as CallFuture
 from pinfold.loops.future import ConnectionEnded as ConnectionEnded
-from pinfold.loops.host import TURN_MS_MAX
-from pinfold.loops.traces import Span, Tracer, with_trace, without_trace
-from pinfold.loops.windows import LongBatch, Windows, is_long
+from pinfold.loops.future import explain_step
+from pinfold.loops.host import POLL_MS_MAX
+from pinfold.loops.traces import Span, Tracer, attach_trace, strip_trace
+from pinfold.loops.windows import BatchWindows, LongBatch, is_long_batch
 from pinfold.transport.base import MisuseError, Problem, UnknownKey, WrongStore, WrongVersion
 
 PROBLEMS_MAX: Final = 64
 
-READS_MS: Final = 500
+READ_REPORT_MS: Final = 500
 """Interval at which shared-memory reads are reported to the node that holds the copies."""
 
-READS_MAX: Final = 4_096
+REPORTED_COPIES_MAX: Final = 4_096
 """Maximum distinct copies in one such report to a node. Reads of further copies are not counted."""
 
-MESSAGES: Final = frozenset(
+CLIENT_MESSAGE_TYPES: Final = frozenset(
     kind for union in get_args(ClientMessage | PeerReturned) for kind in get_args(union) or (union,)
 )
 """Message types that a client accepts. Any other message from a server is ignored."""
 
-OF_NODE: Final = MESSAGES - frozenset(get_args(DirectoryAnswer))
+NODE_RESPONSE_TYPES: Final = CLIENT_MESSAGE_TYPES - frozenset(get_args(DirectoryAnswer))
 """Message types accepted from peers other than a directory.
 
 Directory responses are excluded, because the client relies on them to verify data.
@@ -108,37 +109,37 @@ class ClientLoop:
         self.problems: deque[Problem] = deque(maxlen=PROBLEMS_MAX)
         self._clock_ms = clock_ms
         self._lock = threading.Lock()  # guards the inbox, futures, flags and read counts below
-        self._is_up = False  # the loop will check the inbox before it blocks
+        self._is_awake = False  # the loop will check the inbox before it blocks
         self._inbox: deque[Call | CancelCall | SendApart | LongBatch] = deque()
-        self._futures: dict[int, Answer] = {}
-        self._number = 0
+        self._futures: dict[int, CallFuture] = {}
+        self._last_call_id = 0
         self._closed = False
         self._stop_ms: int | None = None
         self._ended = False
         self.tracer: Tracer | None = None
         self._spans: dict[Any, Span] = {}
         """The spans of the traced calls, by call ID."""
-        self._reads: dict[Peer, dict[CopyId, int]] = {}
-        self._reads_ms = 0
-        self._windows = Windows()
-        self._lender: Any = None
+        self._read_counts: dict[Peer, dict[CopyId, int]] = {}
+        self._report_reads_ms = 0
+        self._windows = BatchWindows()
+        self._zero_copy_wire: Any = None
         """The transport if it can send directly from the caller's buffers, otherwise None."""
-        self._loans: dict[Any, list[tuple[str, str]]] = {}
+        self._borrowed_writes: dict[Any, list[tuple[str, str]]] = {}
         """The node and token of each write whose buffers the transport may still read, by call."""
-        self._turned_away: set[str] = set()
+        self._rejected_by: set[str] = set()
         """Directories that have rejected this client since the last message from any server."""
-        self._mismatches: dict[str, str] = {}
+        self._version_mismatches: dict[str, str] = {}
         """Version mismatch details by server, kept until that server sends a valid message."""
-        self.has_told = False
+        self.has_replied = False
         """Whether the last loop iteration completed a caller's future."""
         self._cause: BaseException | None = None
         self._wire: LoopWire
         self.driver: Driver
 
-    def begin(self, wire: LoopWire, drive: Callable[..., Driver] = Driver) -> None:
+    def attach_wire(self, wire: LoopWire, make_driver: Callable[..., Driver] = Driver) -> None:
         self._wire = wire
-        self._lender = wire if hasattr(wire, "lend") else None
-        self.driver = drive(self.machine, wire=self, replies=self)
+        self._zero_copy_wire = wire if hasattr(wire, "lend") else None
+        self.driver = make_driver(self.machine, wire=self, replies=self)
 
     def submit(
         self,
@@ -147,7 +148,7 @@ class ClientLoop:
         *,
         closing: bool = False,
         finish: Callable[[Done], Any] | None = None,
-    ) -> Answer:
+    ) -> CallFuture:
         """Queue a call, and return a future that yields its `Done` or raises `CallFailed`.
 
         With `closing`, the call is accepted even while the connection closes. Raise ConnectionEnded
@@ -161,74 +162,76 @@ class ClientLoop:
         timeout_ms: int = 0,
         *,
         closing: bool = False,
-    ) -> list[Answer]:
+    ) -> list[CallFuture]:
         """Queue several calls together (see `submit`), so that they can share requests."""
         if not isinstance(timeout_ms, int):
             raise TypeError(
                 f"timeout_ms must be an integer number of milliseconds, got {timeout_ms!r}"
             )
-        answers, batch = [], None
-        if timeout_ms >= 0 and is_long([op for op, _ in ops]):
+        new_futures, batch = [], None
+        if timeout_ms >= 0 and is_long_batch([op for op, _ in ops]):
             batch = LongBatch(
                 OrderedDict(), self._clock_ms() + (timeout_ms or self.config.timeout_ms)
             )
         with self._lock:
-            self._check(closing)
+            self._check_open(closing)
             for op, finish in ops:
-                self._number = number = self._number + 1
-                answer = Answer(partial(self._withdraw, number), finish)
-                answers.append(answer)
-                back = isinstance(op, CloseSessionOp) or (
-                    isinstance(op, Do) and gives_back(op.body)
+                self._last_call_id = call_id = self._last_call_id + 1
+                future = CallFuture(partial(self._request_cancel, call_id), finish)
+                new_futures.append(future)
+                is_release = isinstance(op, CloseSessionOp) or (
+                    isinstance(op, Do) and is_release_command(op.body)
                 )
-                if len(self._inbox) >= self.config.calls_max and not back:
-                    answer.settle()
-                    answer.set_exception(
+                if len(self._inbox) >= self.config.calls_max and not is_release:
+                    future.mark_ended()
+                    future.set_exception(
                         CallFailed(Failed(Refusal("Overloaded", check="calls_max"), definite=True))
                     )
                 else:
-                    self._futures[number] = answer
-                    span = None if self.tracer is None else self.tracer.begin(type(op).__name__)
+                    self._futures[call_id] = future
+                    span = (
+                        None if self.tracer is None else self.tracer.start_span(type(op).__name__)
+                    )
                     if span is not None:
-                        self._spans[number] = span
+                        self._spans[call_id] = span
                     if batch is None:
-                        self._inbox.append(Call(number, op, timeout_ms))
+                        self._inbox.append(Call(call_id, op, timeout_ms))
                     else:
-                        batch.waiting[number] = op
+                        batch.waiting[call_id] = op
             if batch is not None:
                 self._inbox.append(batch)
-            is_up = self._is_up
-        if not is_up:
+            is_awake = self._is_awake
+        if not is_awake:
             try:
                 self._wire.wake()
             except BaseException:  # after Ctrl-C, the caller never gets the futures
-                for answer in answers:
-                    self.abandon(answer)
+                for future in new_futures:
+                    self.abandon_call(future)
                 raise
-        return answers
+        return new_futures
 
-    def abandon(self, answer: Answer) -> None:
+    def abandon_call(self, future: CallFuture) -> None:
         """Cancel a call whose result is no longer wanted, or release its holds if it has ended."""
-        if not answer.cancel():
-            done = answer.untaken()
+        if not future.cancel():
+            done = future.take_unclaimed_result()
             if done is not None:
-                self.give_back(done)
+                self.release_holds(done)
 
-    def give_back(self, done: Done) -> None:
+    def release_holds(self, done: Done) -> None:
         """Release the holds in a call's result, in the background."""
-        for op in releases(done.value):
+        for op in make_release_ops(done.value):
             with suppress(ConnectionEnded):
                 self.submit(op, closing=True)
 
-    def note_read(self, node: Peer, copy: CopyId) -> None:
+    def record_local_read(self, node: Peer, copy: CopyId) -> None:
         """Count a shared-memory read of a copy, to be reported to its node later."""
         with self._lock:
-            is_first = not self._reads
-            reads = self._reads.setdefault(node, {})
-            if copy in reads or len(reads) < READS_MAX:
+            is_first = not self._read_counts
+            reads = self._read_counts.setdefault(node, {})
+            if copy in reads or len(reads) < REPORTED_COPIES_MAX:
                 reads[copy] = reads.get(copy, 0) + 1
             if is_first:
-                self._reads_ms = self._clock_ms() + READS_MS
+                self._report_reads_ms = self._clock_ms() + READ_REPORT_MS
         if is_first:
             self._wire.wake()
 
@@ -239,83 +242,89 @@ class ClientLoop:
         calls do nothing.
         """
         with self._lock:
-            first, self._closed = not self._closed, True
-        if first:
+            is_first, self._closed = not self._closed, True
+        if is_first:
             if end_session:
                 with suppress(ConnectionEnded):
                     self.submit(CloseSessionOp(), max(1, timeout_ms), closing=True)
             self._stop_ms = self._clock_ms() + timeout_ms
             self._wire.wake()
 
-    def _check(self, closing: bool) -> None:
+    def _check_open(self, closing: bool) -> None:
         if self._cause is not None:
             raise ConnectionEnded(f"the connection has failed: {self._cause}") from self._cause
         if self._ended or (self._closed and not closing):
             raise ConnectionEnded("the connection is closed")
 
-    def _withdraw(self, number: int) -> None:
+    def _request_cancel(self, call_id: int) -> None:
         with self._lock:
-            self._inbox.append(CancelCall(number))
+            self._inbox.append(CancelCall(call_id))
         self._wire.wake()
 
     @property
-    def due_ms(self) -> int | None:
+    def next_wakeup_ms(self) -> int | None:
         """When the loop must run even without input, or None if nothing is scheduled."""
-        wanted = [
+        deadlines = [
             at
-            for at in (self.driver.alarm, self._stop_ms, self._reads_ms if self._reads else None)
+            for at in (
+                self.driver.alarm,
+                self._stop_ms,
+                self._report_reads_ms if self._read_counts else None,
+            )
             if at is not None
         ]
         return (
-            0 if self._inbox or self._windows.is_due or self._over() else min(wanted, default=None)
+            0
+            if self._inbox or self._windows.needs_refill or self._should_exit()
+            else min(deadlines, default=None)
         )
 
-    def turn(self) -> int | None:
+    def run_once(self) -> int | None:
         """Run one loop iteration. Return 0 if the loop has stopped, otherwise None."""
-        self.has_told = False
+        self.has_replied = False
         driver, clock_ms = self.driver, self._clock_ms
-        self._take_inbox()
-        if self._reads and self._reads_ms <= clock_ms():
-            self._tell_reads()
+        self._drain_inbox()
+        if self._read_counts and self._report_reads_ms <= clock_ms():
+            self._report_local_reads()
         driver.flush()
         with self._lock:
-            self._is_up, due = False, self.due_ms
-        got = self._wire.poll(
-            TURN_MS_MAX if due is None else max(0, min(due - clock_ms(), TURN_MS_MAX))
+            self._is_awake, due = False, self.next_wakeup_ms
+        received = self._wire.poll(
+            POLL_MS_MAX if due is None else max(0, min(due - clock_ms(), POLL_MS_MAX))
         )
-        self._is_up = True
-        for source, message in got:
-            self._mismatches.pop(source, None)
-            if type(message) in (MESSAGES if source in self.config.directories else OF_NODE):
-                driver.handle(
-                    message if self.tracer is None else without_trace(message), clock_ms()
-                )
+        self._is_awake = True
+        for source, message in received:
+            self._version_mismatches.pop(source, None)
+            if type(message) in (
+                CLIENT_MESSAGE_TYPES if source in self.config.directories else NODE_RESPONSE_TYPES
+            ):
+                driver.handle(message if self.tracer is None else strip_trace(message), clock_ms())
         for unreachable in self._wire.unreachable():
             driver.handle(unreachable, clock_ms())
         if driver.alarm is not None and driver.alarm <= clock_ms():
             driver.handle(Tick(), clock_ms())
         driver.flush()
-        if got:
-            self._turned_away.clear()
+        if received:
+            self._rejected_by.clear()
         for problem in self._wire.take_problems():
             self.problems.append(problem)
             if problem.kind == WrongVersion.__name__:
-                self._mismatches[problem.peer] = (
+                self._version_mismatches[problem.peer] = (
                     f"{problem.kind} at {problem.peer}: {problem.detail}"
                 )
             if problem.kind == WrongStore.__name__:
-                self._follow(problem.peer)
-            refusal = self._never(problem)
+                self._switch_cluster(problem.peer)
+            refusal = self._find_permanent_refusal(problem)
             if refusal is not None and problem.peer in self.config.directories:
-                self._turned_away.add(problem.peer)
-                if len(self._turned_away) == len(self.config.directories):
-                    self._tell_turned_away(refusal)
-        if not self._over():
+                self._rejected_by.add(problem.peer)
+                if len(self._rejected_by) == len(self.config.directories):
+                    self._fail_pending_calls(refusal)
+        if not self._should_exit():
             return None
-        self._tell_reads()  # report the final reads too
+        self._report_local_reads()  # report the final reads too
         return 0
 
-    def _take_inbox(self) -> None:
+    def _drain_inbox(self) -> None:
         with self._lock:
             events, self._inbox = self._inbox, deque()
         calls: list[Call] = []
@@ -324,13 +333,13 @@ class ClientLoop:
                 calls.append(event)
             elif isinstance(event, LongBatch):
                 self._windows.batches.append(event)
-            elif isinstance(event, CancelCall) and self._windows.cancel(event.call):
+            elif isinstance(event, CancelCall) and self._windows.cancel_waiting(event.call):
                 self.reply(event.call, Failed(Refusal("Cancelled"), definite=True))
             else:
-                self._begin(calls)
+                self._start_calls(calls)
                 self.driver.handle(event, self._clock_ms())
         if self._windows.batches:
-            started, expired = self._windows.take(self._clock_ms())
+            started, expired = self._windows.take_ready_calls(self._clock_ms())
             calls += started
             for call in expired:
                 self.reply(
@@ -340,9 +349,9 @@ class ClientLoop:
                         True,
                     ),
                 )
-        self._begin(calls)
+        self._start_calls(calls)
 
-    def _follow(self, peer: str) -> None:
+    def _switch_cluster(self, peer: str) -> None:
         """Switch to a replacement cluster, unless another directory address may still work."""
         directories, failing = self.config.directories, self.machine.state.breakers
         leave = getattr(self._wire, "leave_cluster", None)
@@ -353,11 +362,11 @@ class ClientLoop:
             and leave()
         ):
             with self._lock:
-                self._reads.clear()
+                self._read_counts.clear()
             self.driver.handle(ClusterReplaced(), self._clock_ms())
             self.driver.flush()
 
-    def _never(self, problem: Problem) -> Refusal | None:
+    def _find_permanent_refusal(self, problem: Problem) -> Refusal | None:
         """Return the refusal for a problem that retries cannot fix, otherwise None.
 
         A version mismatch qualifies only before the first contact. If the directory was replaced
@@ -369,27 +378,27 @@ class ClientLoop:
             return Refusal("Unreachable", problem.detail, check="version")
         return None
 
-    def _tell_turned_away(self, refusal: Refusal) -> None:
+    def _fail_pending_calls(self, refusal: Refusal) -> None:
         """Fail all pending calls early, because every directory has rejected this client."""
-        self._turned_away.clear()
+        self._rejected_by.clear()
         with self._lock:
             futures, self._futures = self._futures, {}
             self._inbox.extend(map(CancelCall, futures))
-        self._reclaim(*futures)
+        self._reclaim_buffers(*futures)
         failed = Failed(refusal, definite=not self.machine.state.term)
-        for answer in futures.values():
-            if answer.settle():
-                answer.set_exception(CallFailed(failed))
+        for future in futures.values():
+            if future.mark_ended():
+                future.set_exception(CallFailed(failed))
             else:
-                answer.unwanted()
+                future.confirm_cancel()
 
-    def _tell_reads(self) -> None:
+    def _report_local_reads(self) -> None:
         with self._lock:
-            told, self._reads = self._reads, {}
-        for node, reads in told.items():
+            counts, self._read_counts = self._read_counts, {}
+        for node, reads in counts.items():
             self._wire.send(node, HaveRead(self.config.client, tuple(reads.items())))
 
-    def _begin(self, calls: list[Call]) -> None:
+    def _start_calls(self, calls: list[Call]) -> None:
         """Start the collected calls in one state machine step, and clear the list."""
         if calls:
             self.driver.handle(
@@ -397,7 +406,7 @@ class ClientLoop:
             )
             calls.clear()
 
-    def _over(self) -> bool:
+    def _should_exit(self) -> bool:
         if self._stop_ms is None:
             return False
         state = self.machine.state
@@ -411,15 +420,15 @@ class ClientLoop:
         )
         return not busy or self._clock_ms() >= self._stop_ms
 
-    def end(self) -> None:
+    def shut_down(self) -> None:
         """Fail all pending futures with `ConnectionEnded`, and close the transport."""
         with self._lock:
             self._closed = self._ended = True
             futures, self._futures = self._futures, {}
-        self._reclaim(*futures)
-        for answer in futures.values():
-            answer.settle()
-            answer.set_exception(
+        self._reclaim_buffers(*futures)
+        for future in futures.values():
+            future.mark_ended()
+            future.set_exception(
                 ConnectionEnded(
                     f"the connection has ended: {self._cause or 'closed'}", definite=False
                 )
@@ -432,36 +441,36 @@ class ClientLoop:
         An unserializable value fails only the call that supplied it, and the loop continues.
         """
         try:
-            traced = self._traced(message) if self._spans else message
-            if type(message) is not Write or self._lender is None:
+            traced = self._attach_trace(message) if self._spans else message
+            if type(message) is not Write or self._zero_copy_wire is None:
                 self._wire.send(target, traced)
             elif (
                 exchange := self.machine.state.exchanges.get(message.token)
             ) and exchange.owner in self._futures:
-                self._lender.lend(target, traced)
-                self._loans.setdefault(exchange.owner, []).append((target, traced.token))
+                self._zero_copy_wire.lend(target, traced)
+                self._borrowed_writes.setdefault(exchange.owner, []).append((target, traced.token))
         except MisuseError as error:
             state = self.machine.state
-            number = state.numbers.get(message.sequence) if isinstance(message, Command) else None
-            if number is not None:
-                self._inbox.append(SendApart(number.sequence))
-                if len(number.items) > 1:
+            pending = state.numbers.get(message.sequence) if isinstance(message, Command) else None
+            if pending is not None:
+                self._inbox.append(SendApart(pending.sequence))
+                if len(pending.items) > 1:
                     return
-            for call in self._callers(message):
-                self._reclaim(call)
-                answer = self._futures.pop(call, None)
-                if answer is not None:
-                    answer.settle()
-                    answer.set_exception(error)
+            for call in self._find_waiting_calls(message):
+                self._reclaim_buffers(call)
+                future = self._futures.pop(call, None)
+                if future is not None:
+                    future.mark_ended()
+                    future.set_exception(error)
                     self._inbox.append(CancelCall(call))
 
-    def _reclaim(self, *calls: Any) -> None:
+    def _reclaim_buffers(self, *calls: Any) -> None:
         """Stop the transport from reading the buffers of calls that are about to end (LENT-1)."""
         for call in calls:
-            for target, token in self._loans.pop(call, ()):
-                self._lender.reclaim(target, token)
+            for target, token in self._borrowed_writes.pop(call, ()):
+                self._zero_copy_wire.reclaim(target, token)
 
-    def _callers(self, message: Any) -> list[Any]:
+    def _find_waiting_calls(self, message: Any) -> list[Any]:
         """Return the calls that wait for the response to a query or command."""
         state = self.machine.state
         if isinstance(message, Command) and message.sequence in state.numbers:
@@ -469,36 +478,44 @@ class ClientLoop:
         exchange = state.exchanges.get(getattr(message, "token", ""))
         return [] if exchange is None else [exchange.owner, *[call for call, _ in exchange.sharers]]
 
-    def _traced(self, message: Any) -> Any:
+    def _attach_trace(self, message: Any) -> Any:
         """Return a query or command with the trace of the first traced call that waits for it."""
         span = next(
-            (self._spans[call] for call in self._callers(message) if call in self._spans), None
+            (
+                self._spans[call]
+                for call in self._find_waiting_calls(message)
+                if call in self._spans
+            ),
+            None,
         )
-        return message if span is None else with_trace(message, span.trace)
+        return message if span is None else attach_trace(message, span.trace)
 
     def reply(self, target: Any, message: Done | Failed) -> None:
         """Complete a call's future. If the caller has canceled, release the result's holds."""
-        self._reclaim(target)
-        self._windows.ended(target)
+        self._reclaim_buffers(target)
+        self._windows.on_call_ended(target)
         span = self._spans.pop(target, None)
         if span is not None:
             span.end(message.refusal.reason if isinstance(message, Failed) else "")
-        answer = self._futures.pop(target, None)
-        if answer is None:
+        future = self._futures.pop(target, None)
+        if future is None:
             return
-        self.has_told = True
-        if not answer.settle():
+        self.has_replied = True
+        if not future.mark_ended():
             if isinstance(message, Done):
-                self.give_back(message)
-            answer.unwanted()
+                self.release_holds(message)
+            future.confirm_cancel()
         elif isinstance(message, Done):
-            answer.set_result(message)
+            future.set_result(message)
         else:
-            answer.set_exception(CallFailed(self._explained(message)))
+            future.set_exception(CallFailed(self._explain_failure(message)))
 
-    def _explained(self, failed: Failed) -> Failed:
-        """Add any recorded version mismatch to a failure that looks like an outage."""
-        if not self._mismatches or failed.refusal.reason not in (
+    def _explain_failure(self, failed: Failed) -> Failed:
+        """Say what a timed-out call waited for, or that the outage is a version mismatch."""
+        if failed.refusal.reason == "DeadlineReached":
+            detail = explain_step(failed.refusal.detail)
+            failed = evolve(failed, refusal=evolve(failed.refusal, detail=detail))
+        if not self._version_mismatches or failed.refusal.reason not in (
             "DeadlineReached",
             "BreakerOpen",
             "Unreachable",
@@ -508,12 +525,12 @@ class ClientLoop:
         return evolve(
             failed,
             refusal=evolve(
-                failed.refusal, detail="; ".join(self._mismatches.values()), check="version"
+                failed.refusal, detail="; ".join(self._version_mismatches.values()), check="version"
             ),
         )
 
 
-def releases(value: Any) -> list[Do]:
+def make_release_ops(value: Any) -> list[Do]:
     """Return the operations that release the holds in a call's result.
 
     A write that was started is not aborted here. It ends at its deadline.
@@ -521,8 +538,8 @@ def releases(value: Any) -> list[Do]:
     if isinstance(value, GotGroup | PutDone):
         return [] if value.hold is None else [Do(Unpin(value.hold))]
     if isinstance(value, BatchAnswer):
-        return [op for item in value.items for op in releases(item)]
+        return [op for item in value.items for op in make_release_ops(item)]
     if isinstance(value, Created | Exists | Pinned | PrefixPinned | Referred):
-        held: list[HoldId] = holds_in(value)
+        held: list[HoldId] = granted_holds(value)
         return [Do(Unref(hold) if isinstance(value, Referred) else Unpin(hold)) for hold in held]
     return []

@@ -28,9 +28,9 @@ from attrs import evolve, frozen
 
 from pinfold.backends.base import MetadataStore, StoreError, StoreFenced, StoreFull
 from pinfold.core import answers, commands, events, reports
-from pinfold.core.client.sequencing import gives_back
+from pinfold.core.client.sequencing import is_release_command
 from pinfold.core.directory import Directory
-from pinfold.core.directory.context import OF_OTHERS
+from pinfold.core.directory.context import CROSS_TENANT_COUNTER
 from pinfold.core.directory.policy.tenants import count_throttled
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.driver import Driver, TermEnded
@@ -38,15 +38,15 @@ from pinfold.core.effects import META, NODES, Ready, Reply
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import Peer
 from pinfold.core.limits import limits_of
-from pinfold.loops.host import TURN_MS_MAX, Host
-from pinfold.loops.logs import Log, fields_of
-from pinfold.loops.roles import FORBIDDEN, REPORTS, Roles
-from pinfold.loops.sender import Speaker
-from pinfold.loops.stats import DirectoryFigures, may_see, named
-from pinfold.loops.throttle import Throttle, request_cost, tenant_named
+from pinfold.loops.host import POLL_MS_MAX, Host
+from pinfold.loops.logs import Log, extract_log_fields
+from pinfold.loops.roles import FORBIDDEN, NODE_MESSAGES, Roles
+from pinfold.loops.sender import SafeSender
+from pinfold.loops.stats import DirectoryStats, can_see_counter, merge_counters
+from pinfold.loops.throttle import Throttle, compute_request_cost, infer_tenant
 from pinfold.transport.base import PolledWire
 
-TAKES: Final = frozenset(get_args(events.DirectoryEvent))
+DIRECTORY_EVENT_TYPES: Final = frozenset(get_args(events.DirectoryEvent))
 """Message types that a directory accepts. Any other is a peer's error and must not be fatal."""
 
 RENEWALS: Final = (reports.Heartbeat, commands.KeepAlive)
@@ -60,21 +60,21 @@ STEP_MS_MAX: Final = 100
 One input can hold hundreds of commands, and a lease renewal that arrives meanwhile must wait.
 """
 
-HOLD_MS: Final = 100
+THROTTLE_WAIT_MS: Final = 100
 """How long a throttled request is queued at the directory before it is refused."""
 
 RESTART_PAUSE_MS: Final = 100
 """Pause before the first restart after a failed commit. It doubles with each further one."""
 
 UNSTORED_PAUSE_MS: Final = 1_000
-UNSTORED_SHARE: Final = 10
+UNSTORED_PAUSE_FACTOR: Final = 10
 """How long new groups are refused after a definitely failed commit.
 
 The pause lasts at least `UNSTORED_PAUSE_MS`, and at least this multiple of the time that reloading
 the state took.
 """
 
-LASTING_MS: Final = 60_000
+STABLE_TERM_MS: Final = 60_000
 """A term that lasts this long resets the count of consecutive restarts."""
 
 
@@ -91,7 +91,7 @@ class Limits:
 
 
 @frozen
-class Identity:
+class ShardIdentity:
     """The shard and cluster for which a new store is created.
 
     A `cluster` of "" starts a new cluster.
@@ -107,18 +107,18 @@ class Identity:
     """
 
 
-def is_reserved(message: Any) -> bool:
+def is_exempt_from_shedding(message: Any) -> bool:
     """Return whether a message is accepted even under overload (see Limits in protocol.md).
 
     Such messages only release or renew something: all node messages, releases and cancellations,
     and all session calls except `OpenSession`.
     """
     if isinstance(message, commands.Command):
-        return isinstance(message.body, commands.Cancel) or gives_back(message.body)
+        return isinstance(message.body, commands.Cancel) or is_release_command(message.body)
     return not isinstance(message, commands.Query | commands.OpenSession)
 
 
-def asks_for_room(message: Any) -> bool:
+def needs_store_space(message: Any) -> bool:
     """Return whether a message would permanently grow the metadata store."""
     body = message.body if isinstance(message, commands.Command) else None
     items = body.items if isinstance(body, commands.Batch) else (body,)
@@ -140,83 +140,85 @@ class DirectoryLoop:
         open_store: Callable[[], MetadataStore],
         log: Log,
         *,
-        identity: Identity = Identity(),
+        identity: ShardIdentity = ShardIdentity(),
         limits: Limits = Limits(),
-        drive: Callable[..., Driver] = Driver,
+        make_driver: Callable[..., Driver] = Driver,
         roles: Roles | None = None,
     ) -> None:
         self.limits = limits
         self._roles = roles
         self.log = log
-        self.figures = DirectoryFigures()
-        self.more_figures: Callable[[], dict[str, int]] = dict
+        self.stats = DirectoryStats()
+        self.extra_counters: Callable[[], dict[str, int]] = dict
         self._config = config
         self._identity = identity
         self._host = host
         self._wire = wire
         self._open_store = open_store
-        self._drive = drive
+        self._make_driver = make_driver
         self._inbox: deque[tuple[Peer, Any, int]] = deque()
         """Received messages, as `(source, message, arrival time in microseconds)`."""
         self._renewals: list[tuple[Peer, Any, int]] = []
         self._throttle = Throttle(
-            HOLD_MS,
-            lambda own, message: request_cost(self.machine.state, own, message),
-            self._answer,
+            THROTTLE_WAIT_MS,
+            lambda limits, message: compute_request_cost(self.machine.state, limits, message),
+            self._refuse_request,
         )
-        self._failed = 0
+        self._failed_terms = 0
         """Consecutive terms that have ended in a commit with an unknown outcome."""
-        self._claimed = 0
+        self._claimed_term = 0
         """The last term that this process claimed, or 0 for none."""
-        self.begun = False
+        self.has_term = False
         """Whether the current term is persisted. Until then, state and time are frozen."""
-        self._trouble = ""
+        self._store_failure = ""
         """Why the metadata store rejects writes, or "" if it accepts them.
 
         From `_store_retry_ms` on, the next `Create` is let through to test the store.
         """
-        self._trouble_until = 0
-        self._tries_room = False
+        self._store_retry_ms = 0
+        self._is_probing_store = False
 
     def now(self) -> int:
         """Return the state machine's time in milliseconds."""
         return self._host.clock_us() // 1_000
 
-    def begin(self, store: MetadataStore, *, even_if_full: bool = False) -> None:
+    def start(self, store: MetadataStore, *, even_if_full: bool = False) -> None:
         """Start a term from the state in `store`.
 
         Raise TermEnded or StoreError if the term cannot be persisted. With `even_if_full`, a
         directory with a full store serves queries until the store has space.
         """
-        self.store, self._begun_ms = store, self.now()
+        self.store, self._term_started_ms = store, self.now()
         self._floor = self._identity.floor()
-        self._read_store()
+        self._load_state()
         try:
             self._claim_term()
         except (TermEnded, StoreFull) as error:
             if not (even_if_full and error.definite):
                 raise
-            self._note_trouble(str(store.failure or error))
+            self._on_commit_failed(str(store.failure or error))
 
-    def _read_store(self) -> None:
+    def _load_state(self) -> None:
         """Build a new state machine from the durable state.
 
         It serves only queries until its term is claimed.
         """
-        self.begun = False
-        store, own = self.store, self._identity
-        self._early_claim = None if self._claimed else self._claim_early()
+        self.has_term = False
+        store, identity = self.store, self._identity
+        self._early_claim = None if self._claimed_term else self._fence_predecessor()
         tables = store.load()
         state = (
             Directory.load(tables)
             if tables.get(META)
-            else Directory.blank(store.identity.store_id, own.shard, own.shards)
+            else Directory.blank(store.identity.store_id, identity.shard, identity.shards)
         )
         self.machine = Directory(self._config, state)
-        self.figures.begin(state.holds.values(), self._host.clock_us())
-        self.driver = self._drive(self.machine, store=store, wire=Speaker(self._wire, self.log))
+        self.stats.reset_for_term(state.holds.values(), self._host.clock_us())
+        self.driver = self._make_driver(
+            self.machine, store=store, wire=SafeSender(self._wire, self.log)
+        )
 
-    def _claim_early(self) -> int | StoreError:
+    def _fence_predecessor(self) -> int | StoreError:
         """Fence the previous directory before loading, so that none of its commits are missed.
 
         Return the claimed term, or the error that definitely prevented the claim.
@@ -228,23 +230,23 @@ class DirectoryLoop:
             if not error.definite:
                 raise
             return error
-        self._claimed = term
+        self._claimed_term = term
         return term
 
     def _claim_term(self) -> None:
         """Start the state machine's term. Its first messages are sent after the commit (DUR-1)."""
         if isinstance(self._early_claim, StoreError):
             raise self._early_claim
-        claimed = self._ask_store()
+        claimed = self._check_not_superseded()
         previous = claimed - 1 if self._early_claim else claimed
         now, state = self.now(), self.machine.state
         started = self.machine.start(now, previous, self._identity.cluster, self._floor)
         self.store.fence(state.meta.term)
-        self._claimed = state.meta.term
+        self._claimed_term = state.meta.term
         self.driver.hold(started)
         self.driver.flush()
-        self.begun = True
-        self._begun_ms = now
+        self.has_term = True
+        self._term_started_ms = now
         self.log = self.log.bind(term=state.meta.term)
         self.log.info(
             "term started",
@@ -253,7 +255,7 @@ class DirectoryLoop:
             sessions=len(state.sessions),
         )
 
-    def _ask_store(self) -> int:
+    def _check_not_superseded(self) -> int:
         """Return the store's term, or raise StoreFenced if another directory has a later one.
 
         That directory is then the leader, and this one's state may be stale. A commit would detect
@@ -261,14 +263,14 @@ class DirectoryLoop:
         store back from the leader.
         """
         claimed = self.store.term
-        if claimed > self._claimed > 0:
+        if claimed > self._claimed_term > 0:
             raise StoreFenced(
                 f"term {claimed} has claimed this store, superseding this directory's term "
-                f"{self._claimed}"
+                f"{self._claimed_term}"
             )
         return claimed
 
-    def turn(self) -> int | None:
+    def run_once(self) -> int | None:
         """Run one loop iteration, and return an exit code, or None to continue.
 
         The code is 0 after a stop request, 3 if commits keep failing, and 5 if the metadata store
@@ -276,187 +278,205 @@ class DirectoryLoop:
         the store cannot be reopened.
         """
         try:
-            if not self.begun and self.now() >= self._trouble_until:
-                self._go_back()
-            self._turn()
+            if not self.has_term and self.now() >= self._store_retry_ms:
+                self._reload_and_resume()
+            self._process_input()
         except (TermEnded, StoreError) as error:
             if isinstance(error, StoreFenced):
                 raise
             if isinstance(error, TermEnded) and error.definite:
-                self._note_trouble(str(self.store.failure or error))
+                self._on_commit_failed(str(self.store.failure or error))
                 return None
-            self._failed = 1 if self.now() - self._begun_ms > LASTING_MS else self._failed + 1
-            if self._failed > self.limits.restarts_max:
-                self.log.error("commits keep failing", reason=str(error), restarts=self._failed - 1)
+            self._failed_terms = (
+                1 if self.now() - self._term_started_ms > STABLE_TERM_MS else self._failed_terms + 1
+            )
+            if self._failed_terms > self.limits.restarts_max:
+                self.log.error(
+                    "commits keep failing", reason=str(error), restarts=self._failed_terms - 1
+                )
                 return 3
-            self._begin_again(error)
+            self._restart_term(error)
         if self.machine.state.halted:
             self.log.error("stopped after a fatal error", reason=self.machine.state.halted)
             return 5
-        if self._host.reason and not self._inbox:
-            self.log.info("stopping", reason=self._host.reason)
+        if self._host.stop_reason and not self._inbox:
+            self.log.info("stopping", reason=self._host.stop_reason)
             return 0
         return None
 
-    def _note_trouble(self, reason: str) -> None:
+    def _on_commit_failed(self, reason: str) -> None:
         """Suspend the term after a commit that definitely failed.
 
         The outputs that waited for the commit were never sent, so callers will retry.
         """
-        if not self._trouble:
+        if not self._store_failure:
             self.log.error(
                 "refusing new groups until the metadata store is writable", reason=reason
             )
-        self._count("commits_not_done")
-        self._trouble, self._trouble_until = reason, 0
-        self.begun = self._tries_room = False
+        self._count_event("commits_not_done")
+        self._store_failure, self._store_retry_ms = reason, 0
+        self.has_term = self._is_probing_store = False
 
-    def _go_back(self) -> None:
+    def _reload_and_resume(self) -> None:
         """Reload the stored state and start a new term, or serve only queries if that fails."""
-        began = self.now()
-        self._read_store()
+        started_ms = self.now()
+        self._load_state()
         try:
             self._claim_term()
             # If an earlier attempt failed, space has been freed since. Do not wait for a put to
             # test it.
-            self._tries_room = self._trouble_until > 0
+            self._is_probing_store = self._store_retry_ms > 0
         except (TermEnded, StoreError) as error:
             if isinstance(error, StoreFenced) or not error.definite:
                 raise
-            self.log.sparse(
+            self.log.warn_rate_limited(
                 "store",
                 "serving only queries until the metadata store is writable",
-                reason=self._trouble,
+                reason=self._store_failure,
             )
         now = self.now()
-        self._trouble_until = now + max(UNSTORED_PAUSE_MS, UNSTORED_SHARE * (now - began))
+        self._store_retry_ms = now + max(
+            UNSTORED_PAUSE_MS, UNSTORED_PAUSE_FACTOR * (now - started_ms)
+        )
 
-    def _begin_again(self, error: Exception) -> None:
+    def _restart_term(self, error: Exception) -> None:
         """Reopen the metadata store and start a new term in this process.
 
         Queued requests are dropped, so callers will retry them.
         """
-        self.log.warning("term ended", reason=str(error), restart=self._failed)
-        self._count("terms_ended")
+        self.log.warning("term ended", reason=str(error), restart=self._failed_terms)
+        self._count_event("terms_ended")
         self._inbox.clear()
         self.store.close()
-        self._host.pause(RESTART_PAUSE_MS << self._failed - 1)
+        self._host.pause(RESTART_PAUSE_MS << self._failed_terms - 1)
         try:
-            self.begin(self._open_store())
-        except (TermEnded, StoreError) as again:
-            if isinstance(again, StoreFenced) or self._failed >= self.limits.restarts_max:
+            self.start(self._open_store())
+        except (TermEnded, StoreError) as next_error:
+            if (
+                isinstance(next_error, StoreFenced)
+                or self._failed_terms >= self.limits.restarts_max
+            ):
                 raise
-            self._failed += 1
-            self._begin_again(again)
+            self._failed_terms += 1
+            self._restart_term(next_error)
 
     @property
-    def waiting(self) -> Iterator[tuple[Peer, Any]]:
+    def queued_messages(self) -> Iterator[tuple[Peer, Any]]:
         """The messages that have been received but not yet stepped, with their sources."""
         yield from (entry[:2] for entry in (*self._renewals, *self._inbox))
 
     @property
-    def due_ms(self) -> int | None:
+    def next_wakeup_ms(self) -> int | None:
         """When the loop must run even without input, or None if nothing is scheduled."""
         if self._inbox:
             return 0
-        alarms = self.driver.alarm if self.begun else self._trouble_until, self._throttle.due_ms
+        alarms = (
+            self.driver.alarm if self.has_term else self._store_retry_ms,
+            self._throttle.next_wakeup_ms,
+        )
         return (
             alarms[0]
             if alarms[1] is None
             else min([alarm for alarm in alarms if alarm is not None])
         )
 
-    def _turn(self) -> None:
+    def _process_input(self) -> None:
         wire = self._wire
         # During shutdown, finish the queued messages but read no new ones.
-        if not self._host.reason:
-            due = self.due_ms
-            self._read(TURN_MS_MAX if due is None else min(max(0, due - self.now()), TURN_MS_MAX))
+        if not self._host.stop_reason:
+            due = self.next_wakeup_ms
+            self._read_input(
+                POLL_MS_MAX if due is None else min(max(0, due - self.now()), POLL_MS_MAX)
+            )
         for peer in wire.unreachable():
             self.log.debug("peer unreachable", peer=peer.peer)
         for problem in wire.take_problems():
-            self._count(f"problem_{problem.kind}")
-            self.log.sparse(
+            self._count_event(f"problem_{problem.kind}")
+            self.log.warn_rate_limited(
                 problem.kind, "refused a message", peer=problem.peer, detail=problem.detail
             )
         now = self.now()
         renewals, self._renewals = self._renewals, []
         for source, message, _ in renewals:
-            self._take(source, message, now)
+            self._on_message(source, message, now)
         others: list[tuple[Peer, Any, int]] = []
         while (
             self._inbox and len(others) < self.limits.batch_max and self.now() - now <= STEP_MS_MAX
         ):
-            source, message, since = self._inbox.popleft()
-            others.append((source, message, since))
-            if not self.machine.state.tenants or self._is_within_rate(source, message, now):
-                self._take(source, message, now)
-        for source, message in self._throttle.released(now) if self._throttle.buckets else ():
-            self._take(source, message, now)
-        alarm = self.driver.alarm if self.begun else None
+            source, message, arrived_us = self._inbox.popleft()
+            others.append((source, message, arrived_us))
+            if not self.machine.state.tenants or self._apply_rate_limit(source, message, now):
+                self._on_message(source, message, now)
+        for source, message in self._throttle.release_ready(now) if self._throttle.buckets else ():
+            self._on_message(source, message, now)
+        alarm = self.driver.alarm if self.has_term else None
         if alarm is not None and alarm <= now:
-            self._note(events.Tick(), self.driver.handle(events.Tick(), now))
+            self._record_step(events.Tick(), self.driver.handle(events.Tick(), now))
         if self.driver.holding:
-            self._flush()
-            self.figures.said("renewal", renewals, self._host.clock_us())
-            self.figures.said("answer", others, self._host.clock_us())
+            self._commit_and_send()
+            self.stats.record_responses("renewal", renewals, self._host.clock_us())
+            self.stats.record_responses("answer", others, self._host.clock_us())
 
-    def _is_within_rate(self, source: Peer, message: Any, now: int) -> bool:
+    def _apply_rate_limit(self, source: Peer, message: Any, now: int) -> bool:
         """Return True if the message may be stepped now, or False if the throttle has taken it.
 
         Session calls, releases and empty lookups (health probes) always pass.
         """
         if (
-            is_reserved(message)
+            is_exempt_from_shedding(message)
             or type(message) is commands.OpenSession
             or getattr(message, "groups", None) == ()
         ):
             return True
         state, throttle = self.machine.state, self._throttle
-        tenant = (self._roles and self._roles.tenant_of(source)) or tenant_named(state, message)
+        tenant = (self._roles and self._roles.tenant_of(source)) or infer_tenant(state, message)
         limits = limits_of(state.tenants, tenant)
-        passes = not (tenant and limits.requests_per_s) or throttle.admits(
+        passes = not (tenant and limits.requests_per_s) or throttle.try_admit(
             tenant, limits, source, message, now
         )
         count_throttled(state, tenant, throttle.delayed.pop(tenant, 0))
         throttle.spent.clear()
         return passes
 
-    def _flush(self) -> None:
+    def _commit_and_send(self) -> None:
         """Commit all pending steps together, send their outputs, and record the latency."""
-        begun_us = self._host.clock_us()
-        self._ask_store()
+        started_us = self._host.clock_us()
+        self._check_not_superseded()
         self.driver.flush()
-        self.figures.took("commit", self._host.clock_us() - begun_us)
-        if self._trouble and self._tries_room:
-            self._trouble = ""
+        self.stats.record_latency("commit", self._host.clock_us() - started_us)
+        if self._store_failure and self._is_probing_store:
+            self._store_failure = ""
             self.log.info("accepting new groups again")
-        self._tries_room = False
+        self._is_probing_store = False
 
-    def _read(self, wait_ms: int) -> None:
+    def _read_input(self, wait_ms: int) -> None:
         """Move received messages into the queues, up to their limit.
 
         Further input stays in the sockets, which applies backpressure to the senders.
         """
         wire, host = self._wire, self._host
-        room = 2 * self.limits.inbox_max
-        found = wire.poll(wait_ms, host.fds)
-        host.look(wire.ready_fds)
+        queue_limit = 2 * self.limits.inbox_max
+        received = wire.poll(wait_ms, host.fds)
+        host.on_readable(wire.ready_fds)
         until_ms = self.now() + READ_MS_MAX
-        while found:
-            come_us = host.clock_us()
-            for source, message in found:
+        while received:
+            arrived_us = host.clock_us()
+            for source, message in received:
                 (self._renewals if isinstance(message, RENEWALS) else self._inbox).append(
-                    (source, message, come_us)
+                    (source, message, arrived_us)
                 )
-            if len(self._inbox) >= room or len(self._renewals) >= room or self.now() >= until_ms:
+            if (
+                len(self._inbox) >= queue_limit
+                or len(self._renewals) >= queue_limit
+                or self.now() >= until_ms
+            ):
                 break
-            found = wire.poll(0, host.fds)
-            host.look(wire.ready_fds)
+            received = wire.poll(0, host.fds)
+            host.on_readable(wire.ready_fds)
         if len(self._inbox) > self.limits.inbox_max:
-            self._shed()
+            self._shed_load()
 
-    def _shed(self) -> None:
+    def _shed_load(self) -> None:
         """Refuse the requests beyond `inbox_max` with `Overloaded`.
 
         Their sequence numbers are not consumed. The refusals can be sent immediately, because no
@@ -466,15 +486,15 @@ class DirectoryLoop:
         overloaded = Refusal(
             "Overloaded", check="inbox_max", retry_after_ms=self._config.retry_after_ms
         )
-        for source, message, come_us in self._inbox:
-            if len(kept) < self.limits.inbox_max or is_reserved(message):
-                kept.append((source, message, come_us))
+        for source, message, arrived_us in self._inbox:
+            if len(kept) < self.limits.inbox_max or is_exempt_from_shedding(message):
+                kept.append((source, message, arrived_us))
             elif getattr(message, "client", source) == source:
-                self._wire.send(source, self._refused(message, overloaded))
-                self._count("shed")
+                self._wire.send(source, self._make_refusal_response(message, overloaded))
+                self._count_event("shed")
         self._inbox = kept
 
-    def _refused(self, message: Any, refusal: Refusal) -> answers.DirectoryAnswer:
+    def _make_refusal_response(self, message: Any, refusal: Refusal) -> answers.DirectoryAnswer:
         meta = self.machine.state.meta
         refused = answers.Refused(refusal, meta.revision)
         if isinstance(message, commands.Command):
@@ -483,63 +503,71 @@ class DirectoryLoop:
             )
         return answers.Told(meta.shard, meta.term, meta.revision, message.token, refused)
 
-    def _take(self, source: Peer, message: Any, now: int) -> None:
-        self._count("inputs")
-        if type(message) not in TAKES:
-            self._drop(source, message, "not a directory message")
+    def _on_message(self, source: Peer, message: Any, now: int) -> None:
+        self._count_event("inputs")
+        if type(message) not in DIRECTORY_EVENT_TYPES:
+            self._drop_message(source, message, "not a directory message")
         elif getattr(message, "client", source) != source:
-            self._drop(source, message, "sent on behalf of another client")
-        elif isinstance(message, REPORTS) and not self._is_its_own(source, message):
-            self._drop(source, message, "sent on behalf of another node")
+            self._drop_message(source, message, "sent on behalf of another client")
+        elif isinstance(message, NODE_MESSAGES) and not self._is_from_node_address(source, message):
+            self._drop_message(source, message, "sent on behalf of another node")
         elif (
-            heard := message if self._roles is None else self._roles.at_directory(source, message)
+            event := message
+            if self._roles is None
+            else self._roles.authorize_at_directory(source, message)
         ) is None:
-            self._drop(source, message, "not permitted for the key's role")
-            if not isinstance(message, REPORTS):
-                self._answer(source, message, FORBIDDEN)
-        elif self._trouble and self._is_withheld(message, now):
-            self._withhold(source, message)
+            self._drop_message(source, message, "not permitted for the key's role")
+            if not isinstance(message, NODE_MESSAGES):
+                self._refuse_request(source, message, FORBIDDEN)
+        elif self._store_failure and self._is_blocked_by_store(message, now):
+            self._refuse_unstored(source, message)
         elif isinstance(message, commands.Status):
-            self.driver.hold(self._with_counters(self.driver.machine.step(heard, now)))
+            self.driver.hold(self._add_status_counters(self.driver.machine.step(event, now)))
         else:
             counters = self.machine.state.counters
-            before = counters.get(OF_OTHERS)
-            self._note(message, self.driver.handle(heard, now))
-            if counters.get(OF_OTHERS) != before:
-                self.log.sparse(
-                    OF_OTHERS,
+            before = counters.get(CROSS_TENANT_COUNTER)
+            self._record_step(message, self.driver.handle(event, now))
+            if counters.get(CROSS_TENANT_COUNTER) != before:
+                self.log.warn_rate_limited(
+                    CROSS_TENANT_COUNTER,
                     "denied access to another tenant's group; reported it as unknown",
                     peer=source,
                 )
 
-    def _is_withheld(self, message: Any, now: int) -> bool:
+    def _is_blocked_by_store(self, message: Any, now: int) -> bool:
         """Return whether a failing metadata store prevents stepping this message."""
-        if not self.begun:
+        if not self.has_term:
             return not isinstance(message, commands.Query)
-        if not asks_for_room(message):
+        if not needs_store_space(message):
             return False
-        self._tries_room = now >= self._trouble_until
-        return not self._tries_room
+        self._is_probing_store = now >= self._store_retry_ms
+        return not self._is_probing_store
 
-    def _withhold(self, source: Peer, message: Any) -> None:
+    def _refuse_unstored(self, source: Peer, message: Any) -> None:
         """Refuse a client's request with `NotStored`, without consuming its sequence number.
 
         Node messages and renewals get no response, because their senders repeat them.
         """
-        self._count("withheld")
+        self._count_event("withheld")
         if isinstance(message, commands.Command | commands.OpenSession):
             refusal = Refusal(
-                "NotStored", self._trouble, check="store_has_room", retry_after_ms=UNSTORED_PAUSE_MS
+                "NotStored",
+                self._store_failure,
+                check="store_has_room",
+                retry_after_ms=UNSTORED_PAUSE_MS,
             )
-            self._answer(source, message, refusal)
+            self._refuse_request(source, message, refusal)
 
-    def _answer(self, source: Peer, message: Any, refusal: Refusal) -> None:
+    def _refuse_request(self, source: Peer, message: Any, refusal: Refusal) -> None:
         """Refuse a request in the loop, without stepping the state machine."""
         self.driver.hold(
-            Ready(reply=(Reply(source, self._refused(message, refusal)),), alarm=self.driver.alarm)
+            Ready(
+                reply=(Reply(source, self._make_refusal_response(message, refusal)),),
+                alarm=self.driver.alarm,
+            )
         )
 
-    def _is_its_own(self, source: Peer, message: Any) -> bool:
+    def _is_from_node_address(self, source: Peer, message: Any) -> bool:
         """Return whether a node's message comes from the node's own address.
 
         The source must match any address in the message. If the message claims the registered
@@ -554,50 +582,70 @@ class DirectoryLoop:
             or node.address == source
         )
 
-    def _drop(self, source: Peer, message: Any, why: str) -> None:
-        self._count("dropped")
-        self.log.sparse(type(message).__name__, "dropped a message", why=why, peer=source)
+    def _drop_message(self, source: Peer, message: Any, reason: str) -> None:
+        self._count_event("dropped")
+        self.log.warn_rate_limited(
+            type(message).__name__, "dropped a message", why=reason, peer=source
+        )
 
-    def _with_counters(self, ready: Ready) -> Ready:
+    def _add_status_counters(self, ready: Ready) -> Ready:
         """Add the process's and the transport's counters to a status response.
 
         The state machine's own state is not modified.
         """
         replies = []
         for reply in ready.reply:
-            told = reply.message
-            if isinstance(told, answers.Told) and isinstance(told.answer, answers.StatusReport):
-                whose = "" if self._roles is None else self._roles.sessions_of(reply.target)
-                holders = self.figures.holders(self.machine.state, self._host.clock_us(), whose)
-                flat = {name: value for name, value in self.flat().items() if may_see(name, whose)}
+            response = reply.message
+            if isinstance(response, answers.Told) and isinstance(
+                response.answer, answers.StatusReport
+            ):
+                session_prefix = (
+                    "" if self._roles is None else self._roles.session_prefix_of(reply.target)
+                )
+                holders = self.stats.find_oldest_holders(
+                    self.machine.state, self._host.clock_us(), session_prefix
+                )
+                visible = {
+                    name: value
+                    for name, value in self.collect_counters().items()
+                    if can_see_counter(name, session_prefix)
+                }
                 report = evolve(
-                    told.answer,
-                    counters=tuple(sorted(flat.items())),
-                    trouble=self._trouble,
+                    response.answer,
+                    counters=tuple(sorted(visible.items())),
+                    trouble=self._store_failure,
                     holders=holders,
                 )
-                told = evolve(told, answer=evolve(report, medium=self.store.identity.medium))
-            replies.append(Reply(reply.target, told))
+                response = evolve(
+                    response, answer=evolve(report, medium=self.store.identity.medium)
+                )
+            replies.append(Reply(reply.target, response))
         return evolve(ready, reply=tuple(replies))
 
-    def _count(self, name: str) -> None:
-        self.figures.count(name)
+    def _count_event(self, name: str) -> None:
+        self.stats.count_event(name)
 
-    def why_not_ready(self) -> str:
+    def unready_reason(self) -> str:
         """Return why the directory cannot commit now, or "" if it can."""
-        return self._trouble or ("" if self.begun else "no term has started")
+        return self._store_failure or ("" if self.has_term else "no term has started")
 
-    def flat(self) -> dict[str, int]:
+    def collect_counters(self) -> dict[str, int]:
         """Return all counters and gauges of the state machine, the loop and the transport."""
-        own = self.figures.all(self.machine.state, self._config, self._host.clock_us())
-        own |= {"waiting": len(self._inbox), "ready": int(not self.why_not_ready())}
-        return self.machine.state.counters | named(own, self._wire.counters) | self.more_figures()
+        counters = self.stats.collect_values(
+            self.machine.state, self._config, self._host.clock_us()
+        )
+        counters |= {"waiting": len(self._inbox), "ready": int(not self.unready_reason())}
+        return (
+            self.machine.state.counters
+            | merge_counters(counters, self._wire.counters)
+            | self.extra_counters()
+        )
 
-    def _note(self, event: Any, ready: Ready) -> None:
-        self.figures.hear(event, ready, self._host.clock_us())
+    def _record_step(self, event: Any, ready: Ready) -> None:
+        self.stats.observe_step(event, ready, self._host.clock_us())
         for table, _, record in ready.persist:
             if table == NODES and record is not None:
-                said = (
+                log_event = (
                     "node lease expired"
                     if not record.alive
                     else "node draining"
@@ -605,9 +653,11 @@ class DirectoryLoop:
                     else "node registered"
                 )
                 self.log.info(
-                    said, node=record.name, incarnation=record.incarnation, peer=record.address
+                    log_event, node=record.name, incarnation=record.incarnation, peer=record.address
                 )
-        if self.log.enabled("debug") and not isinstance(event, events.Tick):
-            self.log.debug("received", **fields_of(event))
+        if self.log.is_enabled("debug") and not isinstance(event, events.Tick):
+            self.log.debug("received", **extract_log_fields(event))
             for reply in ready.reply:
-                self.log.debug("responded", **(fields_of(reply.message) | {"peer": reply.target}))
+                self.log.debug(
+                    "responded", **(extract_log_fields(reply.message) | {"peer": reply.target})
+                )

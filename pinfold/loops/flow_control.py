@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING, Any, Final
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NO_COPY, CopyId, Peer, Tier
 from pinfold.core.node import Node
-from pinfold.core.node.guards import why_unwritable
-from pinfold.core.node.io import bad_blocks
-from pinfold.core.node.state import Kind
+from pinfold.core.node.guards import write_refusal
+from pinfold.core.node.io import has_invalid_blocks
+from pinfold.core.node.state import OpKind
 from pinfold.core.requests import QUEUED, NodeRefused, Read, Write
-from pinfold.loops.isolation import ONLINE, Isolation, delay_ms
+from pinfold.loops.isolation import ONLINE, TenantIsolation, scheduling_delay_ms
 from pinfold.transport.base import MIB
-from pinfold.transport.buffers import Spots
+from pinfold.transport.buffers import BufferPool
 from pinfold.transport.envelope import VERSION
 from pinfold.transport.runs import Destination
 
@@ -29,14 +29,14 @@ if TYPE_CHECKING:
     from pinfold.backends.tiers.dram import DramTier
     from pinfold.transport.server import ServerWire
 
-WRITE_BYTES: Final = 32 * MIB
-READ_BYTES: Final = 64 * MIB
+WRITE_BUFFER_BYTES: Final = 32 * MIB
+READ_BUFFER_BYTES: Final = 64 * MIB
 """Limits on buffered write and read payloads outside the tiers. One request may exceed each."""
-CLIENT_BYTES: Final = 8 * MIB
+CLIENT_BUFFER_BYTES: Final = 8 * MIB
 """The most read buffer space that one client may use."""
 QUEUE_MAX: Final = 4_096
 """Maximum queued reads per client."""
-PATIENCE_MS: Final = {"copy_known": 50, "has_space": 500}
+SLOT_WAIT_MS: Final = {"copy_known": 50, "has_space": 500}
 """How long a write waits for its DRAM slots before it uses a buffer and an extra copy.
 
 The key is the failed check: the write has overtaken its reservation, or waits for a demotion.
@@ -49,16 +49,16 @@ The responses of the client with the most unsent bytes are dropped.
 """
 
 
-class _Buffered(tuple[Any, ...]):
+class _BufferedPayload(tuple[Any, ...]):
     """A payload that returns its size to the buffer budget when it is freed, in any thread."""
 
-    returned: Callable[[int], None]
+    on_release: Callable[[int], None]
 
     def __del__(self) -> None:
-        self.returned(sum(map(len, self)))
+        self.on_release(sum(map(len, self)))
 
 
-class Intake:
+class FlowControl:
     """Chooses the buffers for a node's incoming writes, and admits its queued reads.
 
     It runs in the thread that steps `machine`, so the state cannot change between a check and a
@@ -69,23 +69,23 @@ class Intake:
         self._machine = machine
         self._wire = wire
         self._dram = dram
-        self._spots = Spots(WRITE_BYTES // 2)
-        self._buffered = 0
-        self._returned: deque[int] = deque()
+        self._buffer_pool = BufferPool(WRITE_BUFFER_BYTES // 2)
+        self._buffered_bytes = 0
+        self._released_sizes: deque[int] = deque()
         self._reads: dict[Peer, dict[str, Read]] = {}
-        self._notice_ms = self._moved_ms = self._held = 0
-        self.has_worked = False
+        self._notice_ms = self._last_progress_ms = self._held_bytes = 0
+        self.has_io_progress = False
         """Whether any storage I/O has completed since the last progress notices."""
-        self.isolation: Isolation | None = None
+        self.isolation: TenantIsolation | None = None
         self.has_paused_bulk = False
         self._bulk_bytes = 0
         self._waiting_since: dict[Peer, int] = {}
-        wire.sink = self._destination
+        wire.sink = self._choose_destination
 
-    def begin_turn(self) -> None:
+    def begin_iteration(self) -> None:
         self._bulk_bytes, self.has_paused_bulk = 0, False
 
-    def _destination(
+    def _choose_destination(
         self, source: Peer, write: Write, sizes: Sequence[int], waited_ms: int
     ) -> Destination | None:
         """Choose a write's destination, or return None to make the write wait.
@@ -94,132 +94,149 @@ class Intake:
         """
         if not (
             self.isolation
-            and self.isolation.table
-            and self.isolation.limits(write).priority == "low"
+            and self.isolation.tenant_limits
+            and self.isolation.limits_for_request(write).priority == "low"
         ):
-            return self._place(source, write, sizes, waited_ms)
+            return self._allocate_destination(source, write, sizes, waited_ms)
         self.has_paused_bulk = self._bulk_bytes >= self._machine.config.fetch_bytes
-        destination = None if self.has_paused_bulk else self._place(source, write, sizes, waited_ms)
+        destination = (
+            None
+            if self.has_paused_bulk
+            else self._allocate_destination(source, write, sizes, waited_ms)
+        )
         self._bulk_bytes += sum(sizes) if destination else 0
         return destination
 
-    def _place(
+    def _allocate_destination(
         self, source: Peer, write: Write, sizes: Sequence[int], waited_ms: int
     ) -> Destination | None:
         """Return a write's reserved DRAM slots or a temporary buffer, or None to make it wait."""
         copies = self._machine.state.copies
         copy = copies.get(write.copy)
-        reason, check = why_unwritable(copy, source)
+        reason, check = write_refusal(copy, source)
         if copy is not None and not reason and self._dram is not None:
             instance, spec = copy.places[0].instance, copy.spec
-            fits = not bad_blocks(write.blocks, len(spec.sizes)) and [
+            fits = not has_invalid_blocks(write.blocks, len(spec.sizes)) and [
                 spec.sizes[block] for block in write.blocks
             ] == list(sizes)
             if instance.tier is Tier.DRAM and fits:
 
-                def is_reserved() -> bool:
-                    now = copies.get(write.copy)
+                def is_still_reserved() -> bool:
+                    current = copies.get(write.copy)
                     return (
-                        now is not None
-                        and not why_unwritable(now, source)[0]
-                        and now.places[0].instance == instance
+                        current is not None
+                        and not write_refusal(current, source)[0]
+                        and current.places[0].instance == instance
                     )
 
-                return Destination(*self._dram.expose(instance, spec, write.blocks), is_reserved)
-        if waited_ms < PATIENCE_MS.get(check, 0):
+                return Destination(
+                    *self._dram.expose(instance, spec, write.blocks), is_still_reserved
+                )
+        if waited_ms < SLOT_WAIT_MS.get(check, 0):
             return None
-        while self._returned:
-            self._buffered -= self._returned.popleft()
-        if self._buffered >= WRITE_BYTES:
+        while self._released_sizes:
+            self._buffered_bytes -= self._released_sizes.popleft()
+        if self._buffered_bytes >= WRITE_BUFFER_BYTES:
             return None
-        buffer = self._spots.take(sum(sizes))
-        self._buffered += len(buffer)
-        data = _Buffered(
+        buffer = self._buffer_pool.acquire(sum(sizes))
+        self._buffered_bytes += len(buffer)
+        data = _BufferedPayload(
             [buffer[start:end] for start, end in pairwise(accumulate(sizes, initial=0))]
         )
-        data.returned = self._returned.append
+        data.on_release = self._released_sizes.append
         return Destination([buffer], data)
 
     @property
-    def waiting(self) -> int:
+    def queued_reads(self) -> int:
         return sum(map(len, self._reads.values()))
 
-    def queue(self, source: Peer, read: Read) -> None:
+    def enqueue_read(self, source: Peer, read: Read) -> None:
         """Queue a read. A retry replaces the original request."""
         reads = self._reads.setdefault(source, {})
         if len(reads) < QUEUE_MAX:
             reads[read.token] = read
         else:
-            self._refuse(source, read.token, "reads_max")
+            self._send_overloaded(source, read.token, "reads_max")
 
-    def admitted(self, now_ms: int) -> Iterator[tuple[Peer, Read]]:
+    def admit_reads(self, now_ms: int) -> Iterator[tuple[Peer, Read]]:
         """Yield the queued reads that may start now, serving clients round-robin."""
         if not self._reads:
             return
-        loads = [work for work in self._machine.state.works.values() if work.kind is Kind.LOAD]
-        running = {(work.client, work.token) for work in loads}
-        unsent = self._wire.unsent()
+        loads = [
+            operation
+            for operation in self._machine.state.ops.values()
+            if operation.kind is OpKind.LOAD
+        ]
+        running = {(operation.client, operation.token) for operation in loads}
+        unsent = self._wire.unsent_bytes()
         held = Counter(unsent)
-        for work in loads:
-            held[work.client] += self._size(work.copy, work.loaded)
-        total, free = held.total(), self._machine.config.reads_max - len(loads)
-        if total != self._held or total < READ_BYTES or loads:
-            self._held, self._moved_ms = total, now_ms
-        elif now_ms - self._moved_ms >= STALL_MS:
+        for operation in loads:
+            held[operation.client] += self._sum_block_bytes(operation.copy, operation.loaded)
+        total, free_reads = held.total(), self._machine.config.reads_max - len(loads)
+        if total != self._held_bytes or total < READ_BUFFER_BYTES or loads:
+            self._held_bytes, self._last_progress_ms = total, now_ms
+        elif now_ms - self._last_progress_ms >= STALL_MS:
             stalled = max(unsent, key=unsent.__getitem__)
             if self._reads.keys() != {stalled}:
-                self._wire.shed(stalled)
+                self._wire.drop_responses(stalled)
                 self._reads.pop(Peer(stalled), None)
-        for client in self._in_order(now_ms):
-            if total >= READ_BYTES or free <= 0:
+        for client in self._order_clients(now_ms):
+            if total >= READ_BUFFER_BYTES or free_reads <= 0:
                 break
             reads = self._reads.pop(client)
             self._waiting_since.pop(client, None)
-            while reads and free > 0 and total < READ_BYTES and held[client] < CLIENT_BYTES:
+            while (
+                reads
+                and free_reads > 0
+                and total < READ_BUFFER_BYTES
+                and held[client] < CLIENT_BUFFER_BYTES
+            ):
                 read = reads.pop(next(iter(reads)))
                 if (client, read.token) not in running:
-                    size = self._size(read.copy, read.blocks)
+                    size = self._sum_block_bytes(read.copy, read.blocks)
                     held[client] += size
-                    total, free = total + size, free - 1
+                    total, free_reads = total + size, free_reads - 1
                     yield client, read
             if reads:
                 self._reads[client] = reads
-        self._wire.reports_sending = bool(self._reads)
+        self._wire.wakes_on_send = bool(self._reads)
 
-    def _in_order(self, now_ms: int) -> list[Peer]:
+    def _order_clients(self, now_ms: int) -> list[Peer]:
         """Return the waiting clients, ordered by the deadline of their next read."""
-        if not (self.isolation and self.isolation.table):
+        if not (self.isolation and self.isolation.tenant_limits):
             return list(self._reads)
         since = self._waiting_since = {
             client: self._waiting_since.get(client, now_ms) for client in self._reads
         }
         limits = {
-            client: self.isolation.limits(next(iter(reads.values())))
+            client: self.isolation.limits_for_request(next(iter(reads.values())))
             for client, reads in self._reads.items()
         }
-        return sorted(since, key=lambda client: since[client] + delay_ms(ONLINE, limits[client]))
+        return sorted(
+            since, key=lambda client: since[client] + scheduling_delay_ms(ONLINE, limits[client])
+        )
 
-    def _size(self, copy_id: CopyId, blocks: Sequence[int]) -> int:
+    def _sum_block_bytes(self, copy_id: CopyId, blocks: Sequence[int]) -> int:
         copy = self._machine.state.copies.get(copy_id)
         sizes = () if copy is None else copy.spec.sizes
         return sum([sizes[block] for block in blocks if 0 <= block < len(sizes)])
 
-    def reassure(self, now_ms: int) -> None:
+    def send_progress_notices(self, now_ms: int) -> None:
         """Notify waiting clients that their requests are queued, while storage I/O progresses.
 
         The clients would otherwise consider the node dead.
         """
-        if now_ms < self._notice_ms or not self.has_worked:
+        if now_ms < self._notice_ms or not self.has_io_progress:
             return
-        self._notice_ms, self.has_worked = now_ms + NOTICE_MS, False
+        self._notice_ms, self.has_io_progress = now_ms + NOTICE_MS, False
         tokens = {
             client: next(iter(reads)) for client, reads in self._reads.items()
-        } | self._wire.receiving()
+        } | self._wire.incoming_writes()
         for client, token in tokens.items():
-            if self._wire.version_of(client) == VERSION:
-                self._refuse(client, token, QUEUED)
+            if self._wire.protocol_version_of(client) == VERSION:
+                self._send_overloaded(client, token, QUEUED)
 
-    def _refuse(self, client: Peer, token: str, check: str) -> None:
+    def _send_overloaded(self, client: Peer, token: str, check: str) -> None:
         self._wire.send(
             client,
             NodeRefused(

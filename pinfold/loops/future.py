@@ -5,10 +5,39 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
-from typing import Any
+from typing import Any, Final
 
 from pinfold.core.client.calls import Done, Failed
 from pinfold.core.errors import RefusalError, WorldError, exit_code
+
+WAIT_DESCRIPTIONS: Final = {
+    "start": "earlier transfers to the node to finish",
+    "seek": "the directory to locate the group",
+    "pin": "the directory to pin the group",
+    "bring": "the group to be loaded from its shared store",
+    "read": "the node to send the data",
+    "create": "the directory to reserve space for the group",
+    "write": "the node to acknowledge the data",
+    "end": "the node to verify the written data",
+    "join": "another write of the same group to finish",
+    "await": "the directory to report that the group is ready to read",
+    "await copies": "earlier puts to finish creating their replicas",
+    "replicate": "the group's replicas to be created",
+    "pause": "a retry after a failed attempt",
+    "do": "the directory to confirm the command",
+    "ask": "a response to the query",
+    "close": "the directory to close the session",
+}
+"""What a call waits for in each step of the client state machine."""
+
+
+def explain_step(detail: str) -> str:
+    """Replace the name of a step in a refusal's detail with what the call was waiting for."""
+    head, found, tail = detail.partition(" in step ")
+    step, separator, rest = tail.partition(";")
+    if not found or step not in WAIT_DESCRIPTIONS:
+        return detail
+    return f"{head} while waiting for {WAIT_DESCRIPTIONS[step]}{separator}{rest}"
 
 
 class CallFailed(RefusalError):
@@ -31,57 +60,57 @@ class ConnectionEnded(WorldError):
     exit_code = 4
 
 
-class Answer(Future[Any]):
+class CallFuture(Future[Any]):
     """The future of a client call, whose result is the `Done` or the value of `finish(done)`.
 
     `finish` runs once, in the first thread that calls `result`.
     """
 
     def __init__(
-        self, withdraw: Callable[[], None], finish: Callable[[Done], Any] | None = None
+        self, request_cancel: Callable[[], None], finish: Callable[[Done], Any] | None = None
     ) -> None:
         super().__init__()
-        self._withdraw = withdraw
+        self._request_cancel = request_cancel
         self._finish = finish
-        self._guard = threading.Lock()  # guards the next three attributes
-        self._is_settled = False
-        self._is_unwanted = False
-        self._made: tuple[Any, BaseException | None] | None = None
+        self._lock = threading.Lock()  # guards the next three attributes
+        self._has_ended = False
+        self._cancel_requested = False
+        self._outcome: tuple[Any, BaseException | None] | None = None
 
     def cancel(self) -> bool:
         """Request cancellation of the call. Return False if it has already ended.
 
         Otherwise the call ends soon. Wait for that before reusing its buffers.
         """
-        with self._guard:
-            if self._is_settled:
+        with self._lock:
+            if self._has_ended:
                 return False
-            self._is_unwanted = True
-        self._withdraw()
+            self._cancel_requested = True
+        self._request_cancel()
         return True
 
-    def settle(self) -> bool:
+    def mark_ended(self) -> bool:
         """Mark the call as ended and no longer cancelable. Return whether its result is wanted."""
-        with self._guard:
-            self._is_settled = True
-            return not self._is_unwanted
+        with self._lock:
+            self._has_ended = True
+            return not self._cancel_requested
 
-    def unwanted(self) -> None:
+    def confirm_cancel(self) -> None:
         """Complete the cancellation that `cancel` requested."""
         super().cancel()
         self.set_running_or_notify_cancel()
 
-    def untaken(self) -> Done | None:
+    def take_unclaimed_result(self) -> Done | None:
         """Take the call's result, so that no caller can get it any more.
 
         Return None if the call failed or was canceled, or if the result was already taken.
         """
         if self.cancelled() or self.exception() is not None:
             return None
-        with self._guard:
-            if self._made is not None:
+        with self._lock:
+            if self._outcome is not None:
                 return None
-            self._made = None, CancelledError()
+            self._outcome = None, CancelledError()
             done: Done = super().result()
             return done
 
@@ -89,12 +118,12 @@ class Answer(Future[Any]):
         done = super().result(timeout)
         if self._finish is None:
             return done
-        with self._guard:
-            if self._made is None:
+        with self._lock:
+            if self._outcome is None:
                 try:
-                    self._made = self._finish(done), None
+                    self._outcome = self._finish(done), None
                 except BaseException as error:  # noqa: BLE001  # re-raised below, on every call
-                    self._made = None, error
-        if self._made[1] is not None:
-            raise self._made[1]
-        return self._made[0]
+                    self._outcome = None, error
+        if self._outcome[1] is not None:
+            raise self._outcome[1]
+        return self._outcome[0]

@@ -22,20 +22,20 @@ STALL_MS: Final = 2_000
 """Storage I/O or a fetch that waits this long is reported as a symptom."""
 HUNG_MS: Final = 10_000
 """A disk that completes no I/O for this long makes the node unready."""
-HOLD_MS: Final = 5_000
+SYMPTOM_LINGER_MS: Final = 5_000
 """How long a storage symptom is still reported after its cause was last seen.
 
 A slow disk or store looks healthy as soon as placement avoids it.
 """
 PROBE_MS: Final = 60_000
 """An unreachable node is probed for this long, then forgotten."""
-SLOW_MS, SLOW_BEATS = 250, 3
+SLOW_MS, SLOW_HEARTBEATS = 250, 3
 """`SLOW_HEARTBEATS` consecutive round trips of at least `SLOW_MS` are reported as a symptom."""
 DISK: Final = NodeName("")
-COMPLETIONS: Final = frozenset(get_args(events.Completion))
+COMPLETION_TYPES: Final = frozenset(get_args(events.Completion))
 
 
-class Health:
+class FailureDetector:
     """A failure detector that sits between a node's driver and its transport."""
 
     def __init__(self, machine: Node, wire: Wire, now: Callable[[], int]) -> None:
@@ -44,69 +44,77 @@ class Health:
         self._now = now
         self.demands: Callable[[int], tuple[tuple[str, int, int], ...]] = lambda _now: ()
         self._lease_ms = 0
-        self._renewed: dict[str, int] = {}  # time of the last lease renewal, by directory
+        self._renewed_ms: dict[str, int] = {}  # time of the last lease renewal, by directory
         # Send time of the oldest unanswered heartbeat, by directory.
-        self._beat: dict[str, int] = {}
-        self._round_trips: deque[int] = deque([0], SLOW_BEATS)
-        self._jobs: dict[int, tuple[NodeName, int]] = {}  # medium and start time, oldest first
+        self._heartbeat_sent_ms: dict[str, int] = {}
+        self._round_trips: deque[int] = deque([0], SLOW_HEARTBEATS)
+        # Medium and start time, oldest first.
+        self._operations: dict[int, tuple[NodeName, int]] = {}
         self._listings: dict[int, NodeName] = {}
-        self._progress: dict[NodeName, int] = {}
-        self._media: dict[NodeName, tuple[str, int]] = {}  # symptom text and last time seen
+        self._last_progress_ms: dict[NodeName, int] = {}
+        # Symptom text and last time seen.
+        self._storage_symptoms: dict[NodeName, tuple[str, int]] = {}
         # Send time of the oldest unanswered read, by node address.
-        self._awaited: dict[str, int] = {}
+        self._read_sent_ms: dict[str, int] = {}
 
     def send(self, target: str, message: Any) -> None:
         if type(message) is Heartbeat:
-            self._beat.setdefault(target, self._now())
-            symptoms = (*self._of_directory(target), *self._of_storage(), *self._of_peers())
+            self._heartbeat_sent_ms.setdefault(target, self._now())
+            symptoms = (
+                *self._detect_directory_symptoms(target),
+                *self._detect_storage_symptoms(),
+                *self._detect_peer_symptoms(),
+            )
             demands = self.demands(self._now())
             message = evolve(
                 message, symptoms=symptoms, listing=tuple(self._listings.values()), demands=demands
             )
         elif type(message) is requests.Read:
-            self._awaited.setdefault(target, self._now())
+            self._read_sent_ms.setdefault(target, self._now())
         self._wire.send(target, message)
 
-    def received(self, source: Peer, message: Any) -> None:
+    def on_message(self, source: Peer, message: Any) -> None:
         kind = type(message)
         if kind is requests.Blocks or kind is requests.NodeRefused:
-            self._awaited.pop(source, None)
+            self._read_sent_ms.pop(source, None)
         elif kind is orders.HeartbeatSeen or kind is orders.Registered:
-            now = self._renewed[source] = self._now()
+            now = self._renewed_ms[source] = self._now()
             self._lease_ms = getattr(message, "lease_ms", self._lease_ms)
-            if source in self._beat:
-                self._round_trips.append(now - self._beat.pop(source))
+            if source in self._heartbeat_sent_ms:
+                self._round_trips.append(now - self._heartbeat_sent_ms.pop(source))
 
-    def stepped(self, event: Any, ready: Ready, now: int) -> None:
-        for work in ready.transfer:
-            if isinstance(work, ListStore):
-                self._listings[work.job] = work.store
-            elif (medium := _medium(work)) is not None:
-                self._jobs[work.job] = medium, now
-        if type(event) in COMPLETIONS:
-            medium, _ = self._jobs.pop(event.job, (self._listings.pop(event.job, None), 0))
+    def observe_step(self, event: Any, ready: Ready, now: int) -> None:
+        for operation in ready.transfer:
+            if isinstance(operation, ListStore):
+                self._listings[operation.job] = operation.store
+            elif (medium := _storage_medium_of(operation)) is not None:
+                self._operations[operation.job] = medium, now
+        if type(event) in COMPLETION_TYPES:
+            medium, _ = self._operations.pop(event.job, (self._listings.pop(event.job, None), 0))
             if medium is not None:
-                self._progress[medium] = now
+                self._last_progress_ms[medium] = now
                 reason = event.reason if isinstance(event, events.WorkFailed) else None
                 # A full disk is a symptom only if it fails a request. Otherwise it is merely small.
                 if reason is Reason.NO_SPACE and (medium or ready.reply):
-                    self._media[medium] = "is full", now
+                    self._storage_symptoms[medium] = "is full", now
                 elif reason is Reason.FAILED and medium:
-                    self._media[medium] = "returns I/O errors", now
+                    self._storage_symptoms[medium] = "returns I/O errors", now
 
-    def why_not_ready(self) -> str:
+    def unready_reason(self) -> str:
         """Return why the node's lease or disk makes it unready, or "" if both are healthy."""
         now = self._now()
-        if any(now - renewed > self._lease_ms for renewed in self._renewed.values()):
+        if any(now - renewed > self._lease_ms for renewed in self._renewed_ms.values()):
             return "the directory has not renewed the lease"
-        since = max(self._oldest().get(DISK, now), self._progress.get(DISK, 0))
-        return "the disk is not responding" if now - since >= HUNG_MS else ""
+        since_ms = max(
+            self._find_oldest_starts().get(DISK, now), self._last_progress_ms.get(DISK, 0)
+        )
+        return "the disk is not responding" if now - since_ms >= HUNG_MS else ""
 
-    def _of_directory(self, directory: str) -> Iterator[Symptom]:
+    def _detect_directory_symptoms(self, directory: str) -> Iterator[Symptom]:
         now = self._now()
         if (
-            now - self._renewed.get(directory, now) > self._lease_ms
-            and now > self._beat[directory] + SLOW_MS
+            now - self._renewed_ms.get(directory, now) > self._lease_ms
+            and now > self._heartbeat_sent_ms[directory] + SLOW_MS
         ):
             yield Symptom(
                 Part.INBOUND,
@@ -120,53 +128,58 @@ class Health:
                 f"round trips to the directory take {min(self._round_trips)} ms or more",
             )
 
-    def _oldest(self) -> dict[NodeName, int]:
+    def _find_oldest_starts(self) -> dict[NodeName, int]:
         """Return the start time of the oldest storage operation on each disk or shared store.
 
         A disk operation that waits for a shared-store operation on the same copy is excluded.
         """
-        works, jobs = self._machine.state.works, self._jobs
+        storage_ops, started = self._machine.state.ops, self._operations
         blocked = {
             copy
-            for job, (store, _) in jobs.items()
-            if store and job in works
-            for copy, _ in works[job].touches
+            for job, (store, _) in started.items()
+            if store and job in storage_ops
+            for copy, _ in storage_ops[job].guarded
         }
         return dict(
             each
-            for job, each in reversed(jobs.items())
-            if each[0] or (job in works and works[job].copy not in blocked)
+            for job, each in reversed(started.items())
+            if each[0] or (job in storage_ops and storage_ops[job].copy not in blocked)
         )
 
-    def _of_storage(self) -> Iterator[Symptom]:
+    def _detect_storage_symptoms(self) -> Iterator[Symptom]:
         now = self._now()
         stalled = {
-            medium: now - since
-            for medium, since in self._oldest().items()
-            if now - since >= STALL_MS
+            medium: now - since_ms
+            for medium, since_ms in self._find_oldest_starts().items()
+            if now - since_ms >= STALL_MS
         }
         # A stalled disk also stalls copies from it to a shared store, so blame only the disk.
         for medium in [DISK] if DISK in stalled else stalled:
-            self._media[medium] = f"is slow or hung: I/O has waited {stalled[medium]} ms", now
-        for medium, (what, seen) in self._media.items():
-            if now - seen < HOLD_MS:
+            self._storage_symptoms[medium] = (
+                f"is slow or hung: I/O has waited {stalled[medium]} ms",
+                now,
+            )
+        for medium, (description, seen_ms) in self._storage_symptoms.items():
+            if now - seen_ms < SYMPTOM_LINGER_MS:
                 yield (
-                    Symptom(Part.STORE, medium, f"store {medium} {what}")
+                    Symptom(Part.STORE, medium, f"store {medium} {description}")
                     if medium
-                    else Symptom(Part.DISK, "", f"disk {what}")
+                    else Symptom(Part.DISK, "", f"disk {description}")
                 )
 
-    def _of_peers(self) -> Iterator[Symptom]:
+    def _detect_peer_symptoms(self) -> Iterator[Symptom]:
         """Yield a symptom for each unresponsive node, and probe that node with an empty read.
 
         The node's refusal of the probe clears the symptom.
         """
         now = self._now()
-        self._awaited = {
-            peer: since for peer, since in self._awaited.items() if now - since < PROBE_MS
+        self._read_sent_ms = {
+            peer: since_ms
+            for peer, since_ms in self._read_sent_ms.items()
+            if now - since_ms < PROBE_MS
         }
-        for peer, since in self._awaited.items():
-            if now - since >= STALL_MS:
+        for peer, since_ms in self._read_sent_ms.items():
+            if now - since_ms >= STALL_MS:
                 self._wire.send(
                     peer,
                     requests.Read(self._machine.config.address, "probe", NO_COPY, (), patient=True),
@@ -174,13 +187,13 @@ class Health:
                 yield Symptom(Part.PEER, peer, "")
 
 
-def _medium(work: Transfer) -> NodeName | None:
+def _storage_medium_of(operation: Transfer) -> NodeName | None:
     """Return the name of the shared store that an operation uses, `DISK`, or None for memory."""
-    assert not isinstance(work, ListStore)
+    assert not isinstance(operation, ListStore)
     source, target = (
-        (work.source, work.target)
-        if isinstance(work, CloneInstance)
-        else (work.instance, work.instance)
+        (operation.source, operation.target)
+        if isinstance(operation, CloneInstance)
+        else (operation.instance, operation.instance)
     )
     return (
         source.place or target.place or (DISK if Tier.SSD in (source.tier, target.tier) else None)

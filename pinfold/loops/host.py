@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-TURN_MS_MAX = 1_000
+POLL_MS_MAX = 1_000
 """Maximum time that a loop waits for input before it runs another iteration."""
 
 
@@ -23,7 +23,7 @@ class Host(Protocol):
     - `on_readable`: handle the readable descriptors, and update `stop_reason`.
     """
 
-    reason: str
+    stop_reason: str
 
     @property
     def fds(self) -> tuple[int, ...]: ...
@@ -32,4 +32,4 @@ class Host(Protocol):
 
     def pause(self, ms: int) -> None: ...
 
-    def look(self, ready: tuple[int, ...]) -> None: ...
+    def on_readable(self, ready: tuple[int, ...]) -> None: ...

@@ -22,52 +22,59 @@ from pinfold.core.requests import Read, Write
 from pinfold.loops.throttle import SECOND, Throttle
 
 ONLINE, PREFETCH, MIGRATION, WRITE = range(4)
-STEP_MS: Final = 50
-HOLD_MS: Final = 500
+DELAY_STEP_MS: Final = 50
+THROTTLE_WAIT_MS: Final = 500
 
 
-def delay_ms(traffic: int, limits: TenantLimits) -> int:
-    return STEP_MS * (traffic * len(PRIORITIES) + PRIORITIES.index(limits.priority or "normal"))
+def scheduling_delay_ms(traffic: int, limits: TenantLimits) -> int:
+    return DELAY_STEP_MS * (
+        traffic * len(PRIORITIES) + PRIORITIES.index(limits.priority or "normal")
+    )
 
 
-class Isolation:
+class TenantIsolation:
     """Enforces tenants' read limits and priorities at a node."""
 
     def __init__(self, machine: Node, refuse: Callable[[Peer, Any, Refusal], None]) -> None:
-        self.table: dict[str, TenantLimits] = {}
-        self.throttle = Throttle(HOLD_MS, self._cost, refuse)
+        self.tenant_limits: dict[str, TenantLimits] = {}
+        self.throttle = Throttle(THROTTLE_WAIT_MS, self._compute_read_cost, refuse)
         self.background: list[tuple[int, int, Peer, Read | Write]] = []
         self._machine = machine
         self._arrivals = count()
         self._reported_ms = 0
 
-    def update(self, seen: HeartbeatSeen) -> None:
-        self.table, self.throttle.shares = (
-            {limits.tenant: limits for limits in seen.limits},
-            dict(seen.shares),
+    def update_limits(self, response: HeartbeatSeen) -> None:
+        self.tenant_limits, self.throttle.shares = (
+            {limits.tenant: limits for limits in response.limits},
+            dict(response.shares),
         )
 
-    def demands(self, now: int) -> tuple[tuple[str, int, int], ...]:
+    def take_demands(self, now: int) -> tuple[tuple[str, int, int], ...]:
         """Return each tenant's demand and delayed-request count for a heartbeat, and reset them.
 
         A tenant that was throttled is reported as demanding its whole limit.
         """
         throttle, elapsed = self.throttle, max(1, now - self._reported_ms)
-        wanted = {tenant: min(WHOLE, spent // elapsed) for tenant, spent in throttle.spent.items()}
-        wanted |= dict.fromkeys(throttle.delayed, WHOLE)
-        found = tuple(
-            [(tenant, demand, throttle.delayed[tenant]) for tenant, demand in wanted.items()]
+        demand_by_tenant = {
+            tenant: min(WHOLE, spent // elapsed) for tenant, spent in throttle.spent.items()
+        }
+        demand_by_tenant |= dict.fromkeys(throttle.delayed, WHOLE)
+        demands = tuple(
+            [
+                (tenant, demand, throttle.delayed[tenant])
+                for tenant, demand in demand_by_tenant.items()
+            ]
         )
         throttle.spent.clear()
         throttle.delayed.clear()
         self._reported_ms = now
-        return found
+        return demands
 
-    def limits(self, request: Read | Write) -> TenantLimits:
-        copy = self._machine.state.copies.get(request.copy) if self.table else None
-        return UNLIMITED if copy is None else limits_of(self.table, copy.spec.key.tenant)
+    def limits_for_request(self, request: Read | Write) -> TenantLimits:
+        copy = self._machine.state.copies.get(request.copy) if self.tenant_limits else None
+        return UNLIMITED if copy is None else limits_of(self.tenant_limits, copy.spec.key.tenant)
 
-    def admits(self, source: Peer, read: Read, caller: str, now: int) -> bool:
+    def try_admit_read(self, source: Peer, read: Read, caller: str, now: int) -> bool:
         """Return True if a read may proceed, or False if the throttle has taken it.
 
         `caller` is the tenant of the sender's access key, or "" if it has none. Fetches by nodes
@@ -76,27 +83,27 @@ class Isolation:
         copy = self._machine.state.copies.get(read.copy)
         if copy is None or (caller != copy.spec.key.tenant if caller else read.patient):
             return True
-        limits = self.limits(read)
+        limits = self.limits_for_request(read)
         is_limited = limits.read_bytes_per_s or limits.requests_per_s
-        return not is_limited or self.throttle.admits(
+        return not is_limited or self.throttle.try_admit(
             copy.spec.key.tenant, limits, source, read, now
         )
 
-    def _cost(self, limits: TenantLimits, read: Read) -> int:
-        uses = (self._size(read), limits.read_bytes_per_s), (1, limits.requests_per_s)
+    def _compute_read_cost(self, limits: TenantLimits, read: Read) -> int:
+        uses = (self._sum_block_bytes(read), limits.read_bytes_per_s), (1, limits.requests_per_s)
         return max([amount * SECOND // rate for amount, rate in uses if rate])
 
-    def _size(self, request: Read | Write) -> int:
+    def _sum_block_bytes(self, request: Read | Write) -> int:
         copy = self._machine.state.copies.get(request.copy)
         sizes = () if copy is None else copy.spec.sizes
         return sum([sizes[block] for block in set(request.blocks) if 0 <= block < len(sizes)])
 
-    def defers(self, source: Peer, request: Read | Write, now: int) -> bool:
+    def try_defer(self, source: Peer, request: Read | Write, now: int) -> bool:
         """Queue a migration's read or a low-priority tenant's request, and return whether it did.
 
         `take_deferred` returns the queued requests.
         """
-        limits = self.limits(request)
+        limits = self.limits_for_request(request)
         traffic = WRITE if isinstance(request, Write) else MIGRATION if request.patient else ONLINE
         if (traffic != MIGRATION and limits.priority != "low") or len(
             self.background
@@ -104,40 +111,43 @@ class Isolation:
             return False
         heappush(
             self.background,
-            (now + delay_ms(traffic, limits), next(self._arrivals), source, request),
+            (now + scheduling_delay_ms(traffic, limits), next(self._arrivals), source, request),
         )
         return True
 
-    def deferred(self, now: int) -> Iterator[tuple[Peer, Read | Write]]:
+    def take_deferred(self, now: int) -> Iterator[tuple[Peer, Read | Write]]:
         """Yield the background requests for one loop iteration: one slice, plus all overdue ones.
 
         The slice of `fetch_bytes` bounds how long an online read waits behind background work.
         """
-        left = self._machine.config.fetch_bytes
-        while self.background and (left > 0 or self.background[0][0] <= now):
+        budget = self._machine.config.fetch_bytes
+        while self.background and (budget > 0 or self.background[0][0] <= now):
             _, _, source, request = heappop(self.background)
-            left -= self._size(request)
+            budget -= self._sum_block_bytes(request)
             yield source, request
 
-    def urgency(self, work: Transfer) -> tuple[int, bool]:
+    def prioritize_io(self, operation: Transfer) -> tuple[int, bool]:
         """Return a storage operation's scheduling delay, and whether it is bulk work.
 
         Bulk work also yields the disk to waiting reads.
         """
-        if isinstance(work, ReleaseInstance | ListStore):
-            return delay_ms(ONLINE, UNLIMITED), False
-        state, limits = self._machine.state, limits_of(self.table, work.spec.key.tenant)
-        if isinstance(work, LoadBlocks):
-            load = state.works[work.job]
-            traffic = ONLINE if load.client and not load.patient else MIGRATION
-        elif isinstance(work, CloneInstance):
+        if isinstance(operation, ReleaseInstance | ListStore):
+            return scheduling_delay_ms(ONLINE, UNLIMITED), False
+        state, limits = (
+            self._machine.state,
+            limits_of(self.tenant_limits, operation.spec.key.tenant),
+        )
+        if isinstance(operation, LoadBlocks):
+            load = state.ops[operation.job]
+            traffic = ONLINE if load.client and not load.low_priority else MIGRATION
+        elif isinstance(operation, CloneInstance):
             traffic = (
                 PREFETCH
-                if work.target.tier < work.source.tier
+                if operation.target.tier < operation.source.tier
                 else MIGRATION
-                if work.target.place
+                if operation.target.place
                 else WRITE
             )
         else:
-            traffic = MIGRATION if work.instance.copy in state.jobs else WRITE
-        return delay_ms(traffic, limits), traffic == WRITE and limits.priority == "low"
+            traffic = MIGRATION if operation.instance.copy in state.jobs else WRITE
+        return scheduling_delay_ms(traffic, limits), traffic == WRITE and limits.priority == "low"

@@ -13,7 +13,7 @@ from pinfold.core.ids import Peer
 from pinfold.core.reports import Heartbeat, Inventory, Register, Report
 from pinfold.transport.base import PolledWire
 
-DOUBT_MS: Final = 100
+LEADER_TIMEOUT_MS: Final = 100
 """If the leader has not responded for this long, requests are sent to every address."""
 
 
@@ -29,11 +29,16 @@ class LeaderWire:
         wire: PolledWire,
         addresses: Sequence[Peer],
         now_ms: Callable[[], int],
-        follows: Callable[[Peer], object] = str,
+        on_new_leader: Callable[[Peer], object] = str,
     ) -> None:
-        self._wire, self._addresses, self._now_ms, self._follows = wire, addresses, now_ms, follows
+        self._wire, self._addresses, self._now_ms, self._on_new_leader = (
+            wire,
+            addresses,
+            now_ms,
+            on_new_leader,
+        )
         self._leader, self._term = addresses[0], 0
-        self._doubt_ms: int | None = now_ms()
+        self._broadcast_from_ms: int | None = now_ms()
         self._down: set[Peer] = set()
         self._renewal: tuple[int, Heartbeat | Register] | None = None
         """When to repeat a node's last lease renewal, and that renewal.
@@ -54,36 +59,38 @@ class LeaderWire:
             return
         now = self._now_ms()
         if isinstance(message, Heartbeat | Register):
-            self._renewal = now + DOUBT_MS, message
-        if self._doubt_ms is None:
-            self._doubt_ms = now + DOUBT_MS
-        elif now >= self._doubt_ms:
+            self._renewal = now + LEADER_TIMEOUT_MS, message
+        if self._broadcast_from_ms is None:
+            self._broadcast_from_ms = now + LEADER_TIMEOUT_MS
+        elif now >= self._broadcast_from_ms:
             self._send_to_others(message)
 
     def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
-        if self._doubt_ms is not None and self._renewal is not None:
-            timeout_ms, (due_ms, renewal) = min(timeout_ms, DOUBT_MS), self._renewal
+        if self._broadcast_from_ms is not None and self._renewal is not None:
+            timeout_ms, (due_ms, renewal) = min(timeout_ms, LEADER_TIMEOUT_MS), self._renewal
             if self._now_ms() >= due_ms:
-                self._renewal = self._now_ms() + DOUBT_MS, renewal
+                self._renewal = self._now_ms() + LEADER_TIMEOUT_MS, renewal
                 self._send_to_others(renewal)
-        found: list[tuple[Peer, Any]] = []
+        received: list[tuple[Peer, Any]] = []
         for source, message in self._wire.poll(timeout_ms, fds):
-            found += (
-                self._hear(source, message) if source in self._addresses else [(source, message)]
+            received += (
+                self._on_directory_message(source, message)
+                if source in self._addresses
+                else [(source, message)]
             )
-        return found
+        return received
 
     def unreachable(self) -> list[PeerUnreachable]:
         """Return the unreachable peers, including the directory only if all its addresses are."""
-        found = self._wire.unreachable()
-        lost = {each.peer for each in found if each.peer in self._addresses}
+        events = self._wire.unreachable()
+        lost = {each.peer for each in events if each.peer in self._addresses}
         self._down |= lost
         if self._leader in lost:
-            self._doubt_ms = self._now_ms()
+            self._broadcast_from_ms = self._now_ms()
         return (
-            found
+            events
             if self._down.issuperset(self._addresses)
-            else [each for each in found if each.peer not in lost]
+            else [each for each in events if each.peer not in lost]
         )
 
     def _send_to_others(self, message: Any) -> None:
@@ -91,14 +98,14 @@ class LeaderWire:
             if address != self._leader:
                 self._wire.send(address, message)
 
-    def _hear(self, source: Peer, message: Any) -> list[tuple[Peer, Any]]:
+    def _on_directory_message(self, source: Peer, message: Any) -> list[tuple[Peer, Any]]:
         self._down.discard(source)
         if isinstance(message, PeerReturned):
-            self._doubt_ms = self._now_ms()
+            self._broadcast_from_ms = self._now_ms()
             return [(address, PeerReturned(address)) for address in reversed(self._addresses)]
         term = getattr(message, "term", -1)
         if term >= self._term:
             if source != self._leader:
-                self._follows(source)
-            self._leader, self._term, self._doubt_ms = source, term, None
+                self._on_new_leader(source)
+            self._leader, self._term, self._broadcast_from_ms = source, term, None
         return [(self._addresses[0], message)]

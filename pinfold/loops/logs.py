@@ -24,11 +24,11 @@ from typing import Any, Final, TextIO
 from attrs import define, field
 
 from pinfold.core.ids import CopyId, HoldId, Tier
-from pinfold.loops.traces import trace_of
+from pinfold.loops.traces import extract_trace
 
 LEVELS: Final = {"debug": 10, "info": 20, "warning": 30, "error": 40}
 
-WORDS: Final = (
+COMMON_FIELDS: Final = (
     "request",
     "session",
     "group",
@@ -49,28 +49,28 @@ WORDS: Final = (
 )
 """Log fields that mean the same everywhere, in the order in which a line shows them."""
 
-SPARSE_MAX: Final = 10
-SPARSE_S: Final = 60.0
+RATE_LIMIT_COUNT: Final = 10
+RATE_LIMIT_S: Final = 60.0
 """The rate limit for warnings that a peer can trigger at will.
 
 Each is logged `RATE_LIMIT_COUNT` times per `RATE_LIMIT_S` seconds. Further ones are only counted.
 """
 
-TEXT_MAX: Final = 512
+VALUE_CHARS_MAX: Final = 512
 """Maximum characters of one logged value, so that a peer's input cannot fill the disk."""
 
-_UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_UNSAFE_CHARS: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
 
 
-def printable(line: str) -> str:
+def escape_unprintable(line: str) -> str:
     """Escape line breaks, terminal controls, bidirectional overrides and surrogates.
 
     The escapes are JSON's, so a JSON line keeps its value.
     """
-    return _UNSAFE.sub(lambda found: json.dumps(found[0])[1:-1], line)
+    return _UNSAFE_CHARS.sub(lambda match: json.dumps(match[0])[1:-1], line)
 
 
-def plain(value: Any) -> Any:
+def to_json_value(value: Any) -> Any:
     """Convert a value for JSON, with IDs in their readable form and long values truncated."""
     if isinstance(value, bool | int | float) or value is None:
         return value
@@ -79,10 +79,10 @@ def plain(value: Any) -> Any:
     elif isinstance(value, str | CopyId | HoldId):
         text = str(value)
     elif isinstance(value, Iterable):
-        return [plain(item) for item in list(value)[:32]]
+        return [to_json_value(item) for item in list(value)[:32]]
     else:
         text = str(value)
-    return text if len(text) <= TEXT_MAX else text[:TEXT_MAX] + "..."
+    return text if len(text) <= VALUE_CHARS_MAX else text[:VALUE_CHARS_MAX] + "..."
 
 
 @define
@@ -98,73 +98,85 @@ class Log:
     form: str = "human"
     stream: TextIO = field(factory=lambda: sys.stderr)
     bound: dict[str, Any] = field(factory=dict)
-    _told: dict[tuple[str, str], tuple[float, int]] = field(factory=dict)
+    _warning_counts: dict[tuple[str, str], tuple[float, int]] = field(factory=dict)
 
     def bind(self, **fields: Any) -> Log:
         """Return a logger that adds these fields to every line."""
         return Log(
-            self.process, self.threshold, self.form, self.stream, self.bound | fields, self._told
+            self.process,
+            self.threshold,
+            self.form,
+            self.stream,
+            self.bound | fields,
+            self._warning_counts,
         )
 
-    def enabled(self, level: str) -> bool:
+    def is_enabled(self, level: str) -> bool:
         """Return whether this level is logged, so that callers can skip computing costly fields."""
         return LEVELS[level] >= self.threshold
 
     def debug(self, event: str, **fields: Any) -> None:
-        self.tell("debug", event, fields)
+        self.write_line("debug", event, fields)
 
     def info(self, event: str, **fields: Any) -> None:
-        self.tell("info", event, fields)
+        self.write_line("info", event, fields)
 
     def warning(self, event: str, **fields: Any) -> None:
-        self.tell("warning", event, fields)
+        self.write_line("warning", event, fields)
 
     def error(self, event: str, **fields: Any) -> None:
-        self.tell("error", event, fields)
+        self.write_line("error", event, fields)
 
-    def sparse(self, kind: str, event: str, **fields: Any) -> None:
+    def warn_rate_limited(self, kind: str, event: str, **fields: Any) -> None:
         """Log a warning that a peer can trigger at will, rate-limited per `event` and `kind`."""
         now = time.monotonic()
-        began, count = self._told.get((event, kind), (now, 0))
-        if now - began >= SPARSE_S:
-            if count > SPARSE_MAX:
+        window_start, count = self._warning_counts.get((event, kind), (now, 0))
+        if now - window_start >= RATE_LIMIT_S:
+            if count > RATE_LIMIT_COUNT:
                 self.warning(
-                    "similar messages suppressed", said=event, kind=kind, count=count - SPARSE_MAX
+                    "similar messages suppressed",
+                    said=event,
+                    kind=kind,
+                    count=count - RATE_LIMIT_COUNT,
                 )
-            began, count = now, 0
-        self._told[(event, kind)] = began, count + 1
-        if count < SPARSE_MAX:
+            window_start, count = now, 0
+        self._warning_counts[(event, kind)] = window_start, count + 1
+        if count < RATE_LIMIT_COUNT:
             self.warning(event, kind=kind, **fields)
 
-    def tell(self, level: str, event: str, fields: dict[str, Any]) -> None:
+    def write_line(self, level: str, event: str, fields: dict[str, Any]) -> None:
         if LEVELS[level] < self.threshold:
             return
-        found = {
-            name: plain(value)
+        values = {
+            name: to_json_value(value)
             for name, value in (self.bound | fields).items()
             if value not in (None, "", b"", ())
         }
-        ordered = {name: found.pop(name) for name in WORDS if name in found} | found
+        ordered = {name: values.pop(name) for name in COMMON_FIELDS if name in values} | values
         now = time.time()
-        stamp = (
+        timestamp = (
             time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(now)) + f".{int(now * 1000) % 1000:03d}Z"
         )
         if self.form == "json":
-            head = {"time": stamp, "level": level, "process": self.process, "event": event}
-            line = json.dumps(head | ordered, ensure_ascii=False)
+            header = {"time": timestamp, "level": level, "process": self.process, "event": event}
+            line = json.dumps(header | ordered, ensure_ascii=False)
         else:
-            shown = " ".join(f"{name}={_human(value)}" for name, value in ordered.items())
-            line = f"{stamp} {level:7} {self.process}: {event}" + (f"  {shown}" if shown else "")
+            pairs = " ".join(
+                f"{name}={_format_human_value(value)}" for name, value in ordered.items()
+            )
+            line = f"{timestamp} {level:7} {self.process}: {event}" + (
+                f"  {pairs}" if pairs else ""
+            )
         with suppress(OSError, ValueError):
-            self.stream.write(printable(line) + "\n")
+            self.stream.write(escape_unprintable(line) + "\n")
             self.stream.flush()
 
 
-def _human(value: Any) -> str:
+def _format_human_value(value: Any) -> str:
     text = json.dumps(value, ensure_ascii=False) if isinstance(value, list | dict) else str(value)
     return (
         json.dumps(text, ensure_ascii=False)
-        if not text or any(c.isspace() or c == '"' for c in text)
+        if not text or any(char.isspace() or char == '"' for char in text)
         else text
     )
 
@@ -173,10 +185,10 @@ def make_log(process: str, *, level: str = "info", form: str = "human", **bound:
     return Log(process, LEVELS[level], form, bound=bound)
 
 
-_INNER: Final = ("body", "spec", "key", "answer", "refusal", "op")
+_NESTED_FIELDS: Final = ("body", "spec", "key", "answer", "refusal", "op")
 """Fields that hold a nested record, which may contain more log fields."""
 
-_ALSO: Final = {
+_EXTRA_FIELD_NAMES: Final = {
     "blocks": "block",
     "client": "peer",
     "tier": "device",
@@ -186,30 +198,30 @@ _ALSO: Final = {
 }
 
 
-def fields_of(message: Any) -> dict[str, Any]:
+def extract_log_fields(message: Any) -> dict[str, Any]:
     """Return the log fields of a protocol message and of the records nested in it.
 
     These include its `COMMON_FIELDS`. If a field occurs more than once, the outermost one wins.
     """
-    found: dict[str, Any] = {"kind": type(message).__name__}
-    inner = [message]
-    while inner:
-        record = inner.pop(0)
+    fields: dict[str, Any] = {"kind": type(message).__name__}
+    pending = [message]
+    while pending:
+        record = pending.pop(0)
         kind = type(record)
         names = getattr(kind, "__attrs_attrs__", ())
         if record is not message and names:
-            found.setdefault("body", kind.__name__)
+            fields.setdefault("body", kind.__name__)
         for attribute in names:
             name = attribute.name
             value = getattr(record, name)
-            if name in _INNER and not isinstance(value, str):
-                inner.append(value)
-            elif name in WORDS or name in _ALSO:
-                word = name if name in WORDS else _ALSO[name]
+            if name in _NESTED_FIELDS and not isinstance(value, str):
+                pending.append(value)
+            elif name in COMMON_FIELDS or name in _EXTRA_FIELD_NAMES:
+                field_name = name if name in COMMON_FIELDS else _EXTRA_FIELD_NAMES[name]
                 if isinstance(value, Tier):
                     value = value.name
                 if value not in ("", b"", None):
-                    found.setdefault(word, value)
-    if trace_of(message):
-        found["trace"] = trace_of(message)[3:35]  # the trace ID within a `traceparent`
-    return found
+                    fields.setdefault(field_name, value)
+    if extract_trace(message):
+        fields["trace"] = extract_trace(message)[3:35]  # the trace ID within a `traceparent`
+    return fields

@@ -20,7 +20,7 @@ from pinfold.core import commands, events, reports, requests
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, NodeName
-from pinfold.transport.keys import Guests
+from pinfold.transport.keys import Allowlist
 
 ADMIN: Final = "admin"
 NODE: Final = "node"
@@ -28,16 +28,16 @@ CLIENT: Final = "client"
 ROLE: Final = re.compile(r"directory|admin|(node|client):[A-Za-z0-9_.-]{1,128}")
 """Valid roles. Names exclude the slash, which separates a tenant from its session names."""
 
-REPORTS: Final = (reports.Register, reports.Heartbeat, reports.Inventory, reports.Report)
-OF_COPIES: Final = (requests.Write, requests.EndWrite, requests.AbortWrite, requests.Read)
+NODE_MESSAGES: Final = (reports.Register, reports.Heartbeat, reports.Inventory, reports.Report)
+COPY_REQUESTS: Final = (requests.Write, requests.EndWrite, requests.AbortWrite, requests.Read)
 """Client requests to a node that refer to one copy."""
 
 FORBIDDEN: Final = Refusal("Forbidden", check="role")
-NOT_THERE: Final = Refusal("StaleCopy", check="copy_known")
+UNKNOWN_COPY: Final = Refusal("StaleCopy", check="copy_known")
 """A node's refusal for an unknown copy, also used to hide other tenants' copies."""
 
 
-def check_role(role: str) -> str:
+def parse_role(role: str) -> str:
     """Return the role in normalized form. Raise ValueError if it is invalid."""
     kind, colon, name = role.partition(":")
     role = kind.strip().lower() + colon + name.strip()
@@ -49,7 +49,7 @@ def check_role(role: str) -> str:
     return role
 
 
-def _drains(message: Any, node: NodeName) -> bool:
+def _is_drain_message(message: Any, node: NodeName) -> bool:
     """Return whether a message is one that `pinfold drain` sends to drain this node."""
     if isinstance(message, commands.Command):
         return isinstance(message.body, commands.Cancel) or message.body in (
@@ -67,32 +67,34 @@ class Roles:
     A loop without a `Roles` object runs without authentication.
     """
 
-    def __init__(self, guests: Guests) -> None:
-        self._guests = guests
+    def __init__(self, allowlist: Allowlist) -> None:
+        self._allowlist = allowlist
 
-    def _of(self, source: str) -> tuple[str, str]:
-        kind, _, name = self._guests.role_of(source).partition(":")
+    def _split_role(self, source: str) -> tuple[str, str]:
+        kind, _, name = self._allowlist.role_of(source).partition(":")
         return kind, name
 
-    def at_directory(self, source: str, message: Any) -> Any:
+    def authorize_at_directory(self, source: str, message: Any) -> Any:
         """Return the event to step at the directory, or None if the sender may not send it."""
-        kind, name = self._of(source)
-        if isinstance(message, REPORTS):
+        kind, name = self._split_role(source)
+        if isinstance(message, NODE_MESSAGES):
             return message if (kind, name) == (NODE, message.node) else None
         if kind == CLIENT:
             return events.ForTenant(name, message)
         return (
             message
-            if kind == ADMIN or (kind == NODE and _drains(message, NodeName(name)))
+            if kind == ADMIN or (kind == NODE and _is_drain_message(message, NodeName(name)))
             else None
         )
 
-    def at_node(self, source: str, message: Any, tenant_of: Callable[[CopyId], str | None]) -> Any:
+    def authorize_at_node(
+        self, source: str, message: Any, tenant_of: Callable[[CopyId], str | None]
+    ) -> Any:
         """Return the permitted form of a request to a node, or the refusal to respond with.
 
         `tenant_of` returns a copy's tenant, or None if the copy does not exist.
         """
-        kind, name = self._of(source)
+        kind, name = self._split_role(source)
         if kind == ADMIN or (kind == NODE and isinstance(message, requests.Read)):
             return message
         if kind != CLIENT:
@@ -101,27 +103,27 @@ class Roles:
             return evolve(
                 message, reads=tuple([read for read in message.reads if tenant_of(read[0]) == name])
             )
-        if isinstance(message, OF_COPIES):
-            return message if tenant_of(message.copy) in (None, name) else NOT_THERE
+        if isinstance(message, COPY_REQUESTS):
+            return message if tenant_of(message.copy) in (None, name) else UNKNOWN_COPY
         return message if isinstance(message, requests.NodeStat) else FORBIDDEN
 
-    def may_map(self, source: str, tenant: str) -> bool:
+    def can_map_memory(self, source: str, tenant: str) -> bool:
         """Return whether a peer may map all of a node's shared memory.
 
         `tenant` is the only tenant whose groups that memory holds, or "" if it holds any tenant's.
         """
-        return self._of(source) in ((ADMIN, ""), (CLIENT, tenant))
+        return self._split_role(source) in ((ADMIN, ""), (CLIENT, tenant))
 
     def tenant_of(self, source: str) -> str:
         """Return the tenant of a client's access key, or "" for other roles."""
-        kind, name = self._of(source)
+        kind, name = self._split_role(source)
         return name if kind == CLIENT else ""
 
-    def sessions_of(self, source: str) -> str:
+    def session_prefix_of(self, source: str) -> str:
         """Return the prefix of the session names that a peer may see, or "" for all sessions."""
-        kind, name = self._of(source)
+        kind, name = self._split_role(source)
         return "" if kind == ADMIN else f"{name}/"
 
-    def sees_all(self, source: str) -> bool:
+    def is_admin(self, source: str) -> bool:
         """Return whether a peer may see other clients' activity, instead of only totals."""
-        return self._of(source)[0] == ADMIN
+        return self._split_role(source)[0] == ADMIN

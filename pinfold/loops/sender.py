@@ -10,7 +10,7 @@ from pinfold.loops.logs import Log
 from pinfold.transport.base import MisuseError
 
 
-class Speaker:
+class SafeSender:
     """A transport wrapper that logs an unserializable message instead of raising.
 
     Such a message is a local bug that affects one peer, so the other peers are still served.
@@ -27,7 +27,7 @@ class Speaker:
             self._log.error("failed to send a message", peer=target, reason=str(error))
 
 
-class ReportBatcher(Speaker):
+class ReportBatcher(SafeSender):
     """Merges a node's consecutive reports into one, which the directory applies in one step.
 
     Messages to each peer stay in order.
@@ -37,24 +37,24 @@ class ReportBatcher(Speaker):
 
     def __init__(self, wire: Wire, log: Log) -> None:
         super().__init__(wire, log)
-        self._held: dict[str, Report] = {}
+        self._pending: dict[str, Report] = {}
 
     def send(self, target: str, message: Any) -> None:
-        held, is_report = self._held.pop(target, None), type(message) is Report
-        if held is not None:
+        pending, is_report = self._pending.pop(target, None), type(message) is Report
+        if pending is not None:
             if (
                 is_report
-                and held.incarnation == message.incarnation
-                and len(held.facts) < self.FACTS_MAX
+                and pending.incarnation == message.incarnation
+                and len(pending.facts) < self.FACTS_MAX
             ):
-                message = Report(held.node, held.incarnation, held.facts + message.facts)
+                message = Report(pending.node, pending.incarnation, pending.facts + message.facts)
             else:
-                super().send(target, held)
+                super().send(target, pending)
         if is_report:
-            self._held[target] = message
+            self._pending[target] = message
         else:
             super().send(target, message)
 
     def flush(self) -> None:
-        while self._held:
-            super().send(*self._held.popitem())
+        while self._pending:
+            super().send(*self._pending.popitem())

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from attrs import define, field
 
-from pinfold.core import commands as c
+from pinfold.core import commands
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import Peer
@@ -28,14 +28,14 @@ millisecond.
 BURST: Final = SECOND // 4
 QUEUE_MAX: Final = 16_384
 SWEEP_MS: Final = 25
-RETURN_MS: Final = 1_000
-PLACE_MS: Final = 3_000
+RETRY_AFTER_MS_MAX: Final = 1_000
+POSITION_KEPT_MS: Final = 3_000
 
 
 @define
-class _Bucket:
+class _TokenBucket:
     limits: TenantLimits
-    at_ms: int
+    refilled_ms: int
     credit: int = BURST
     queue: dict[tuple[Peer, Any], tuple[Any, int, int]] = field(factory=dict)
     """Queued `(message, arrival time, cost)`, in order of first arrival.
@@ -52,131 +52,144 @@ class Throttle:
 
     def __init__(
         self,
-        hold_ms: int,
+        wait_ms: int,
         cost: Callable[[TenantLimits, Any], int],
         refuse: Callable[[Peer, Any, Refusal], None],
     ):
-        self.buckets: dict[str, _Bucket] = {}
+        self.buckets: dict[str, _TokenBucket] = {}
         self.shares: dict[str, int] = {}
         self.spent: Counter[str] = Counter()
         self.delayed: Counter[str] = Counter()
-        self.due_ms: int | None = None
-        self._hold_ms = hold_ms
+        self.next_wakeup_ms: int | None = None
+        self._wait_ms = wait_ms
         self._cost = cost
         self._refuse = refuse
         self._sweep_ms = 0
 
-    def admits(
+    def try_admit(
         self, tenant: str, limits: TenantLimits, source: Peer, message: Any, now: int
     ) -> bool:
         """Return True if the message may be served now.
 
         Otherwise it has been queued for `release_ready`, or refused.
         """
-        bucket = self.buckets.setdefault(tenant, _Bucket(limits, now))
+        bucket = self.buckets.setdefault(tenant, _TokenBucket(limits, now))
         if bucket.limits != limits:
             bucket.limits, bucket.credit = limits, max(0, bucket.credit)
-        self._refill(tenant, bucket, now)
+        self._refill_bucket(tenant, bucket, now)
         if bucket.credit > 0 and not bucket.queue:
-            self._spend(tenant, bucket, message)
+            self._charge_request(tenant, bucket, message)
             return True
         key = (
             source,
-            (message.session, message.sequence) if type(message) is c.Command else message.token,
+            (message.session, message.sequence)
+            if type(message) is commands.Command
+            else message.token,
         )
         self.delayed[tenant] += key not in bucket.queue
         if key in bucket.queue or len(bucket.queue) < QUEUE_MAX:
             bucket.queue[key] = message, now, self._cost(limits, message)
         else:
-            self._send_away(tenant, source, message, RETURN_MS)
+            self._refuse_throttled(tenant, source, message, RETRY_AFTER_MS_MAX)
         return False
 
-    def released(self, now: int) -> Iterator[tuple[Peer, Any]]:
+    def release_ready(self, now: int) -> Iterator[tuple[Peer, Any]]:
         """Yield the queued messages that may be served now, and update `next_wakeup_ms`."""
-        if sweeps := now >= self._sweep_ms:
+        if is_sweep_due := now >= self._sweep_ms:
             self._sweep_ms = now + SWEEP_MS
-        self.due_ms = None
-        for tenant, bucket in [each for each in self.buckets.items() if sweeps or each[1].queue]:
-            share = self._refill(tenant, bucket, now)
+        self.next_wakeup_ms = None
+        for tenant, bucket in [
+            each for each in self.buckets.items() if is_sweep_due or each[1].queue
+        ]:
+            share = self._refill_bucket(tenant, bucket, now)
             for key, (message, _, _) in list(bucket.queue.items()) if bucket.credit > 0 else ():
                 if message is not None:
                     del bucket.queue[key]
-                    self._spend(tenant, bucket, message)
+                    self._charge_request(tenant, bucket, message)
                     yield key[0], message
                     if bucket.credit <= 0:
                         break
-            if sweeps:
-                self._sweep(tenant, bucket, share, now)
+            if is_sweep_due:
+                self._sweep_queue(tenant, bucket, share, now)
             if bucket.queue:
                 due = now + 1 + -bucket.credit // share if bucket.credit <= 0 else self._sweep_ms
-                self.due_ms = min(due, self.due_ms or self._sweep_ms)
+                self.next_wakeup_ms = min(due, self.next_wakeup_ms or self._sweep_ms)
             elif bucket.credit == BURST:
                 del self.buckets[tenant]
 
-    def _refill(self, tenant: str, bucket: _Bucket, now: int) -> int:
+    def _refill_bucket(self, tenant: str, bucket: _TokenBucket, now: int) -> int:
         """Add the credit earned since the last refill, and return the tenant's share."""
         share = max(1, self.shares.get(tenant, self.shares.get(OTHERS, WHOLE)))
-        bucket.credit, bucket.at_ms = min(BURST, bucket.credit + (now - bucket.at_ms) * share), now
+        bucket.credit, bucket.refilled_ms = (
+            min(BURST, bucket.credit + (now - bucket.refilled_ms) * share),
+            now,
+        )
         return share
 
-    def _spend(self, tenant: str, bucket: _Bucket, message: Any) -> None:
+    def _charge_request(self, tenant: str, bucket: _TokenBucket, message: Any) -> None:
         cost = self._cost(bucket.limits, message)
         bucket.credit -= cost
         self.spent[tenant] += cost
 
-    def _sweep(self, tenant: str, bucket: _Bucket, share: int, now: int) -> None:
+    def _sweep_queue(self, tenant: str, bucket: _TokenBucket, share: int, now: int) -> None:
         """Refuse the requests that have waited too long, and remove expired queue positions."""
-        ahead = max(0, -bucket.credit)
-        for key, (message, since, cost) in list(bucket.queue.items()):
-            if message is not None and now - since >= self._hold_ms:
+        cost_ahead = max(0, -bucket.credit)
+        for key, (message, arrived_ms, cost) in list(bucket.queue.items()):
+            if message is not None and now - arrived_ms >= self._wait_ms:
                 bucket.queue[key] = None, now, cost
-                self._send_away(tenant, key[0], message, min(RETURN_MS, ahead // share // 2))
-            elif now - since >= PLACE_MS:
+                self._refuse_throttled(
+                    tenant, key[0], message, min(RETRY_AFTER_MS_MAX, cost_ahead // share // 2)
+                )
+            elif now - arrived_ms >= POSITION_KEPT_MS:
                 del bucket.queue[key]
-            ahead += cost if now - since <= RETURN_MS else 0
+            cost_ahead += cost if now - arrived_ms <= RETRY_AFTER_MS_MAX else 0
 
-    def _send_away(self, tenant: str, source: Peer, message: Any, after_ms: int) -> None:
+    def _refuse_throttled(
+        self, tenant: str, source: Peer, message: Any, retry_after_ms: int
+    ) -> None:
         detail = f"tenant {tenant!r} is at its limit (`pinfold limits`)"
         self._refuse(
-            source, message, Refusal("Overloaded", detail, check=THROTTLED, retry_after_ms=after_ms)
+            source,
+            message,
+            Refusal("Overloaded", detail, check=THROTTLED, retry_after_ms=retry_after_ms),
         )
 
 
-def _items(message: Any) -> tuple[Any, ...]:
-    body = message.body if type(message) is c.Command else message
-    return body.items if type(body) is c.Batch else (body,)
+def _request_items(message: Any) -> tuple[Any, ...]:
+    body = message.body if type(message) is commands.Command else message
+    return body.items if type(body) is commands.Batch else (body,)
 
 
-def tenant_named(state: DirectoryState, message: Any) -> str:
+def infer_tenant(state: DirectoryState, message: Any) -> str:
     """Infer the tenant of a request from a caller that has no tenant key.
 
     Return the first tenant with a request limit whose group the request stores, holds or looks up,
     or "" if there is none.
     """
-    for item in _items(message):
+    for item in _request_items(message):
         ids = (
             item.groups[:1]
-            if type(item) in (c.Locate, c.PinPrefix)
+            if type(item) in (commands.Locate, commands.PinPrefix)
             else [item.group]
-            if type(item) in (c.Pin, c.Ref)
+            if type(item) in (commands.Pin, commands.Ref)
             else ()
         )
         for spec in (
             [item.spec]
-            if type(item) is c.Create
-            else [state.groups[one].spec for one in ids if one in state.groups]
+            if type(item) is commands.Create
+            else [state.groups[group_id].spec for group_id in ids if group_id in state.groups]
         ):
             if limits_of(state.tenants, spec.key.tenant).requests_per_s:
                 return spec.key.tenant
     return ""
 
 
-def request_cost(state: DirectoryState, limits: TenantLimits, message: Any) -> int:
+def compute_request_cost(state: DirectoryState, limits: TenantLimits, message: Any) -> int:
     """Return a request's cost, which counts each item of a batch.
 
     A duplicate or early command is not applied, so it is free.
     """
-    if type(message) is c.Command:
+    if type(message) is commands.Command:
         deferred = state.deferred.get(message.session)
         last = (
             deferred.commands[-1].sequence
@@ -185,4 +198,4 @@ def request_cost(state: DirectoryState, limits: TenantLimits, message: Any) -> i
         )
         if message.sequence <= last or (message.sequence > last + 1 and not deferred):
             return 0
-    return len(_items(message)) * SECOND // limits.requests_per_s
+    return len(_request_items(message)) * SECOND // limits.requests_per_s

@@ -17,8 +17,8 @@ from pinfold.core import commands, requests
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId
 
-BAR: Final = "|"
-FOLLOWED: Final = (commands.Locate, requests.Read, requests.Write, requests.EndWrite)
+TRACE_SEPARATOR: Final = "|"
+TRACED_REQUESTS: Final = (commands.Locate, requests.Read, requests.Write, requests.EndWrite)
 """Requests whose token carries the trace.
 
 `Await` is excluded, because the directory may have promised a response under the plain token.
@@ -40,37 +40,37 @@ class Tracer(Protocol):
     `record_span` records an operation that has just finished.
     """
 
-    def begin(self, name: str) -> Span | None: ...
+    def start_span(self, name: str) -> Span | None: ...
 
-    def tell(self, name: str, trace: str, took_us: int) -> None: ...
+    def record_span(self, name: str, trace: str, took_us: int) -> None: ...
 
 
-def with_trace(message: Any, trace: str) -> Any:
+def attach_trace(message: Any, trace: str) -> Any:
     """Return a query or command with the trace attached."""
     if isinstance(message, commands.Command):
         return evolve(message, trace=trace)
     return (
-        evolve(message, token=f"{message.token}{BAR}{trace}")
-        if isinstance(message, FOLLOWED)
+        evolve(message, token=f"{message.token}{TRACE_SEPARATOR}{trace}")
+        if isinstance(message, TRACED_REQUESTS)
         else message
     )
 
 
-def without_trace(message: Any) -> Any:
+def strip_trace(message: Any) -> Any:
     """Return a response with the trace removed from its token, as the state machine expects."""
-    token, bar, _ = getattr(message, "token", "").partition(BAR)
-    return evolve(message, token=token) if bar else message
+    token, separator, _ = getattr(message, "token", "").partition(TRACE_SEPARATOR)
+    return evolve(message, token=token) if separator else message
 
 
-def trace_of(message: Any) -> str:
+def extract_trace(message: Any) -> str:
     """Return a message's trace, or "" if it is not traced."""
     return (
         message.trace
         if isinstance(message, commands.Command)
-        else str(getattr(message, "token", "")).partition(BAR)[2]
+        else str(getattr(message, "token", "")).partition(TRACE_SEPARATOR)[2]
     )
 
 
-def trace_of_move(copy: CopyId) -> str:
+def derive_move_trace(copy: CopyId) -> str:
     digest = blake2b(str(copy).encode(), digest_size=24).hexdigest()
     return f"00-{digest[:32]}-{digest[32:]}-01"

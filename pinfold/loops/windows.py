@@ -18,13 +18,13 @@ WINDOW_CALLS: Final = 512
 WINDOW_BYTES: Final = 256 << 20
 
 
-def _weight(op: Op) -> int:
+def _call_weight(op: Op) -> int:
     """Return the bytes that a call takes from the window, at least 1/`WINDOW_CALLS` of it."""
     return max(WINDOW_BYTES // WINDOW_CALLS, op.spec.size_bytes if isinstance(op, PutGroup) else 0)
 
 
-def is_long(ops: Sequence[Op]) -> bool:
-    return len(ops) > 1 and sum(map(_weight, ops)) > WINDOW_BYTES
+def is_long_batch(ops: Sequence[Op]) -> bool:
+    return len(ops) > 1 and sum(map(_call_weight, ops)) > WINDOW_BYTES
 
 
 @define(eq=False)
@@ -36,18 +36,18 @@ class LongBatch:
 
     waiting: OrderedDict[CallId, Op]
     deadline: int
-    running: int = 0
+    running_weight: int = 0
 
     @property
-    def is_due(self) -> bool:
+    def needs_refill(self) -> bool:
         """Whether half of the window is free.
 
         Refilling half a window at once lets the calls share messages and commits.
         """
-        return self.running <= WINDOW_BYTES // 2
+        return self.running_weight <= WINDOW_BYTES // 2
 
 
-class Windows:
+class BatchWindows:
     """The long batches of one connection, each with its window of calls in flight."""
 
     def __init__(self) -> None:
@@ -55,31 +55,31 @@ class Windows:
         self._running: dict[CallId, tuple[LongBatch, int]] = {}
 
     @property
-    def is_due(self) -> bool:
-        return any(batch.is_due for batch in self.batches)
+    def needs_refill(self) -> bool:
+        return any(batch.needs_refill for batch in self.batches)
 
-    def take(self, now: int) -> tuple[list[Call], list[CallId]]:
+    def take_ready_calls(self, now: int) -> tuple[list[Call], list[CallId]]:
         """Return the calls to start now, and the calls that expired before they could start."""
         started: list[Call] = []
         expired: list[CallId] = []
-        for batch in [batch for batch in self.batches if batch.is_due]:
+        for batch in [batch for batch in self.batches if batch.needs_refill]:
             if now >= batch.deadline:
                 expired += batch.waiting
                 batch.waiting.clear()
-            while batch.waiting and batch.running < WINDOW_BYTES:
+            while batch.waiting and batch.running_weight < WINDOW_BYTES:
                 call, op = batch.waiting.popitem(last=False)
-                self._running[call] = batch, _weight(op)
-                batch.running += _weight(op)
+                self._running[call] = batch, _call_weight(op)
+                batch.running_weight += _call_weight(op)
                 started.append(Call(call, op, batch.deadline - now))
             if not batch.waiting:
                 self.batches.remove(batch)
         return started, expired
 
-    def ended(self, call: CallId) -> None:
+    def on_call_ended(self, call: CallId) -> None:
         if call in self._running:
             batch, weight = self._running.pop(call)
-            batch.running -= weight
+            batch.running_weight -= weight
 
-    def cancel(self, call: CallId) -> bool:
+    def cancel_waiting(self, call: CallId) -> bool:
         """Remove a call that has not started yet, and return whether there was one."""
         return any(batch.waiting.pop(call, None) is not None for batch in self.batches)

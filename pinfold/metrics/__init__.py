@@ -1,5 +1,11 @@
 """Prometheus metric definitions."""
 
-from pinfold.metrics.definitions import DIRECTORY, METRICS, NODE, SUBJECTS, Flat
+from pinfold.metrics.definitions import (
+    DIRECTORY,
+    METRICS,
+    METRICS_BY_SECTION,
+    NODE,
+    ProcessCounters,
+)
 
-__all__ = ["DIRECTORY", "METRICS", "NODE", "SUBJECTS", "Flat"]
+__all__ = ["DIRECTORY", "METRICS", "METRICS_BY_SECTION", "NODE", "ProcessCounters"]

@@ -12,35 +12,45 @@ import json
 import sys
 from typing import Any, Final
 
-from pinfold.metrics.definitions import NODE, SUBJECTS, Metric
+from pinfold.metrics.definitions import METRICS_BY_SECTION, NODE, Metric
 
 WIDTH: Final = 24
 HEIGHT: Final = 7
-ACROSS: Final = 3
+PANELS_ACROSS: Final = 3
 """Number of panels side by side."""
 
 Targets = dict[str, str]
 """The PromQL expressions of a panel, by legend."""
 
 
-def _sum(series: str, *labels: str, of: str = "rate") -> str:
+def _format_sum_query(series: str, *labels: str, function: str = "rate") -> str:
     by = f" by ({', '.join(labels)})" if labels else ""
-    return f"sum{by} ({of}({series}[$__rate_interval]))"
+    return f"sum{by} ({function}({series}[$__rate_interval]))"
 
 
-def _share(name: str, share: float, *labels: str, chosen: str = "") -> str:
-    return f"histogram_quantile({share}, {_sum(f'{name}_bucket{chosen}', 'le', *labels)})"
+def _format_quantile_query(name: str, quantile: float, *labels: str, selector: str = "") -> str:
+    return (
+        f"histogram_quantile({quantile}, "
+        f"{_format_sum_query(f'{name}_bucket{selector}', 'le', *labels)})"
+    )
 
 
-HITS: Final = _sum("pinfold_hits_total")
+HITS: Final = _format_sum_query("pinfold_hits_total")
 PREFIX_HIT_RATE: Final = (
-    _sum("pinfold_prefix_hits_total") + " / " + _sum("pinfold_prefix_chunks_total")
+    _format_sum_query("pinfold_prefix_hits_total")
+    + " / "
+    + _format_sum_query("pinfold_prefix_chunks_total")
 )
-MISSES: Final = _sum("pinfold_misses_total")
-WAITS: Final = {"route": "answer", "queue": "queue", "storage": "storage", "network": "heartbeat"}
+MISSES: Final = _format_sum_query("pinfold_misses_total")
+STAGE_METRICS: Final = {
+    "route": "answer",
+    "queue": "queue",
+    "storage": "storage",
+    "network": "heartbeat",
+}
 """The histogram behind each latency stage, by the stage's name in `pinfold status`."""
 
-FIRST: Final[dict[str, tuple[str, Targets]]] = {
+OVERVIEW_PANELS: Final[dict[str, tuple[str, Targets]]] = {
     "Firing alerts": (
         "short",
         {
@@ -56,11 +66,17 @@ FIRST: Final[dict[str, tuple[str, Targets]]] = {
     ),
     "p99 latency by stage": (
         "s",
-        {word: _share(f"pinfold_{name}_seconds", 0.99) for word, name in WAITS.items()},
+        {
+            word: _format_quantile_query(f"pinfold_{name}_seconds", 0.99)
+            for word, name in STAGE_METRICS.items()
+        },
     ),
     "Evicted and lost groups": (
         "ops",
-        {"evicted": _sum("pinfold_evictions_total"), "lost": _sum("pinfold_groups_lost_total")},
+        {
+            "evicted": _format_sum_query("pinfold_evictions_total"),
+            "lost": _format_sum_query("pinfold_groups_lost_total"),
+        },
     ),
     "Tier utilization": (
         "percentunit",
@@ -68,73 +84,75 @@ FIRST: Final[dict[str, tuple[str, Targets]]] = {
     ),
 }
 
-EVENTS: Final = SUBJECTS["Health"]
+RARE_EVENTS: Final = METRICS_BY_SECTION["Health"]
 """Metrics of rare events, whose panels show counts instead of rates."""
 
 
-def _of(metric: Metric) -> tuple[str, Targets]:
+def _build_panel_queries(metric: Metric) -> tuple[str, Targets]:
     """Return the unit and the PromQL expressions of one metric's panel.
 
     Node metrics are filtered by a dashboard variable, because there may be many nodes.
     """
     name, labels = metric.name, ("process", *metric.labels)
-    chosen = '{process=~"$process"}' if NODE in metric.of else ""
+    selector = '{process=~"$process"}' if NODE in metric.roles else ""
     unit = "s" if "_seconds" in name else "bytes" if "_bytes" in name else "short"
     if metric.kind == "histogram":
-        shares = (0.5, 0.99) if len(metric.labels) < 2 else (0.99,)
+        quantiles = (0.5, 0.99) if len(metric.labels) < 2 else (0.99,)
         return unit, {
-            " ".join((f"P{share * 100:g}", *map(_legend, metric.labels))): _share(
-                name, share, *metric.labels, chosen=chosen
-            )
-            for share in shares
+            " ".join(
+                (f"P{quantile * 100:g}", *map(_format_legend, metric.labels))
+            ): _format_quantile_query(name, quantile, *metric.labels, selector=selector)
+            for quantile in quantiles
         }
-    legend = " ".join(map(_legend, labels))
+    legend = " ".join(map(_format_legend, labels))
     if metric.kind == "gauge":
-        return unit, {legend: name + chosen}
-    if metric in EVENTS:
-        return unit, {legend: _sum(name + chosen, *labels, of="increase")}
-    return "Bps" if unit == "bytes" else "ops", {legend: _sum(name + chosen, *labels)}
+        return unit, {legend: name + selector}
+    if metric in RARE_EVENTS:
+        return unit, {legend: _format_sum_query(name + selector, *labels, function="increase")}
+    return "Bps" if unit == "bytes" else "ops", {
+        legend: _format_sum_query(name + selector, *labels)
+    }
 
 
-def _legend(label: str) -> str:
+def _format_legend(label: str) -> str:
     return f"{{{{{label}}}}}"
 
 
-def _panel(
-    number: int, title: str, about: str, unit: str, targets: Targets, top: int, at: int
+def _build_panel(
+    number: int, title: str, description: str, unit: str, targets: Targets, top: int, index: int
 ) -> dict[str, Any]:
-    width = WIDTH // ACROSS
-    asked = [
-        {"refId": chr(65 + place), "expr": targets[legend], "legendFormat": legend}
-        for place, legend in enumerate(targets)
+    width = WIDTH // PANELS_ACROSS
+    queries = [
+        {"refId": chr(65 + position), "expr": targets[legend], "legendFormat": legend}
+        for position, legend in enumerate(targets)
     ]
     return {
         "id": number,
         "type": "timeseries",
         "title": title,
-        "description": about,
+        "description": description,
         "datasource": {"type": "prometheus", "uid": "${source}"},
         "gridPos": {
-            "x": at % ACROSS * width,
-            "y": top + at // ACROSS * HEIGHT,
+            "x": index % PANELS_ACROSS * width,
+            "y": top + index // PANELS_ACROSS * HEIGHT,
             "w": width,
             "h": HEIGHT,
         },
         "fieldConfig": {"defaults": {"unit": unit, "min": 0}, "overrides": []},
-        "targets": asked,
+        "targets": queries,
     }
 
 
-def dashboard() -> str:
+def render_dashboard() -> str:
     """Return the dashboard as JSON text."""
-    subjects = {"Overview": [(title, "", *shown) for title, shown in FIRST.items()]}
-    subjects |= {
-        title: [(each.name, each.help, *_of(each)) for each in metrics]
-        for title, metrics in SUBJECTS.items()
+    sections = {"Overview": [(title, "", *specs) for title, specs in OVERVIEW_PANELS.items()]}
+    sections |= {
+        title: [(each.name, each.help, *_build_panel_queries(each)) for each in metrics]
+        for title, metrics in METRICS_BY_SECTION.items()
     }
     panels: list[dict[str, Any]] = []
     top = 0
-    for title, shown in subjects.items():
+    for title, specs in sections.items():
         panels.append(
             {
                 "id": len(panels) + 1,
@@ -143,9 +161,11 @@ def dashboard() -> str:
                 "gridPos": {"x": 0, "y": top, "w": WIDTH, "h": 1},
             }
         )
-        for at, (name, about, unit, targets) in enumerate(shown):
-            panels.append(_panel(len(panels) + 1, name, about, unit, targets, top + 1, at))
-        top += 1 + -(-len(shown) // ACROSS) * HEIGHT
+        for index, (name, description, unit, targets) in enumerate(specs):
+            panels.append(
+                _build_panel(len(panels) + 1, name, description, unit, targets, top + 1, index)
+            )
+        top += 1 + -(-len(specs) // PANELS_ACROSS) * HEIGHT
     source = {"name": "source", "type": "datasource", "query": "prometheus", "label": "Prometheus"}
     process = {
         "name": "process",
@@ -159,7 +179,7 @@ def dashboard() -> str:
         "allValue": ".*",
         "current": {"text": ["All"], "value": ["$__all"]},
     }
-    page = {
+    dashboard_json = {
         "uid": "pinfold",
         "title": "pinfold",
         "tags": ["pinfold"],
@@ -169,8 +189,8 @@ def dashboard() -> str:
         "templating": {"list": [source, process]},
         "panels": panels,
     }
-    return json.dumps(page, indent=1) + "\n"
+    return json.dumps(dashboard_json, indent=1) + "\n"
 
 
 if __name__ == "__main__":
-    sys.stdout.write(dashboard())
+    sys.stdout.write(render_dashboard())

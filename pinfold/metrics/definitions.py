@@ -16,9 +16,9 @@ from attrs import define
 from pinfold.loops.roles import NODE as NODE
 from pinfold.transport.keys import DIRECTORY as DIRECTORY
 
-BOTH: Final = (DIRECTORY, NODE)
+BOTH_ROLES: Final = (DIRECTORY, NODE)
 
-Flat = Mapping[str, int]
+ProcessCounters = Mapping[str, int]
 """All counters and gauges of a process, by name, as a loop's `collect_counters` returns them."""
 
 
@@ -35,318 +35,370 @@ class Metric:
 
     name: str
     kind: str
-    of: tuple[str, ...]
+    roles: tuple[str, ...]
     source: str | Mapping[str, str]
     labels: tuple[str, ...]
     help: str
-    per: int = 1
+    divisor: int = 1
     """Source units per metric unit, such as 1,000 from milliseconds to seconds."""
 
-    def series(self, keys: Iterable[str]) -> list[tuple[tuple[str, ...], str]]:
+    def list_series(self, keys: Iterable[str]) -> list[tuple[tuple[str, ...], str]]:
         """Return the label values of each series, with the counter key that holds its value."""
         if not isinstance(self.source, str):
             return [((value,), key) for key, value in self.source.items()]
         if not self.labels:
             return [((), self.source)]
-        begin, cuts = self.source, len(self.labels) - 1
+        prefix, splits = self.source, len(self.labels) - 1
         return [
-            (tuple(key.removeprefix(begin).split(".", cuts)), key)
+            (tuple(key.removeprefix(prefix).split(".", splits)), key)
             for key in keys
-            if key.startswith(begin)
+            if key.startswith(prefix)
         ]
 
 
-def _counter(
-    name: str, of: tuple[str, ...], source: str | Mapping[str, str], help: str, *labels: str
+def _make_counter(
+    name: str, roles: tuple[str, ...], source: str | Mapping[str, str], help: str, *labels: str
 ) -> Metric:
-    return Metric(f"pinfold_{name}_total", "counter", of, source, labels, help)
+    return Metric(f"pinfold_{name}_total", "counter", roles, source, labels, help)
 
 
-def _gauge(
+def _make_gauge(
     name: str,
-    of: tuple[str, ...],
+    roles: tuple[str, ...],
     source: str | Mapping[str, str],
     help: str,
     *labels: str,
-    per: int = 1,
+    divisor: int = 1,
 ) -> Metric:
-    return Metric(f"pinfold_{name}", "gauge", of, source, labels, help, per)
+    return Metric(f"pinfold_{name}", "gauge", roles, source, labels, help, divisor)
 
 
-def _times(name: str, of: tuple[str, ...], source: str, help: str, *labels: str) -> Metric:
-    return Metric(f"pinfold_{name}_seconds", "histogram", of, source, labels, help, 1_000_000)
+def _make_histogram(
+    name: str, roles: tuple[str, ...], source: str, help: str, *labels: str
+) -> Metric:
+    return Metric(f"pinfold_{name}_seconds", "histogram", roles, source, labels, help, 1_000_000)
 
 
-_D, _N = (DIRECTORY,), (NODE,)
+_DIRECTORY_ONLY, _NODE_ONLY = (DIRECTORY,), (NODE,)
 
-SUBJECTS: Final[dict[str, tuple[Metric, ...]]] = {
+METRICS_BY_SECTION: Final[dict[str, tuple[Metric, ...]]] = {
     "Health": (
-        _gauge(
+        _make_gauge(
             "ready",
-            BOTH,
+            BOTH_ROLES,
             "process.ready",
             "1 if the process is ready: a directory can commit, or a node is registered.",
         ),
-        _counter(
+        _make_counter(
             "groups_lost",
-            _D,
+            _DIRECTORY_ONLY,
             "authorities_lost",
             "Groups that lost their primary copy. A replica may take over.",
         ),
-        _counter(
-            "copies_rotten", _D, "copies_rotten", "Copies found corrupt by checksum verification."
+        _make_counter(
+            "copies_rotten",
+            _DIRECTORY_ONLY,
+            "copies_rotten",
+            "Copies found corrupt by checksum verification.",
         ),
-        _counter(
+        _make_counter(
             "node_lapses",
-            _D,
+            _DIRECTORY_ONLY,
             "lapses",
             "Node leases that ended because the node stopped or missed its heartbeats.",
         ),
-        _gauge(
+        _make_gauge(
             "nodes",
-            _D,
+            _DIRECTORY_ONLY,
             {"process.alive": "alive", "process.away": "away"},
             "Registered nodes, by status.",
             "standing",
         ),
-        _counter(
+        _make_counter(
             "failed_commits",
-            _D,
+            _DIRECTORY_ONLY,
             {"process.commits_not_done": "refused", "process.terms_ended": "unknown"},
             "Metadata commits that failed or had an unknown outcome.",
             "outcome",
         ),
     ),
     "High availability": (
-        _gauge(
-            "leader", _D, "etcd.leader.", "With etcd: 1 on the leader, 0 on a standby.", "directory"
+        _make_gauge(
+            "leader",
+            _DIRECTORY_ONLY,
+            "etcd.leader.",
+            "With etcd: 1 on the leader, 0 on a standby.",
+            "directory",
         ),
-        _gauge(
+        _make_gauge(
             "standby_lag_seconds",
-            _D,
+            _DIRECTORY_ONLY,
             "etcd.lag_ms.",
             "Age of each standby's replica, as last reported to the leader.",
             "directory",
-            per=1_000,
+            divisor=1_000,
         ),
-        _gauge(
+        _make_gauge(
             "etcd_bytes",
-            _D,
+            _DIRECTORY_ONLY,
             "etcd.bytes.",
             "Database size of an etcd member (`used`), and its `quota`.",
             "kind",
         ),
     ),
     "Reads": (
-        _counter("hits", _N, "process.hits.", "Cache hits: groups read, by source tier.", "tier"),
-        _counter(
-            "misses", _D, "process.misses", "Cache misses: groups requested but not available."
+        _make_counter(
+            "hits", _NODE_ONLY, "process.hits.", "Cache hits: groups read, by source tier.", "tier"
         ),
-        _counter("prefix_chunks", _D, "prefix_chunks", "Chunks requested in chain lookups."),
-        _counter(
+        _make_counter(
+            "misses",
+            _DIRECTORY_ONLY,
+            "process.misses",
+            "Cache misses: groups requested but not available.",
+        ),
+        _make_counter(
+            "prefix_chunks", _DIRECTORY_ONLY, "prefix_chunks", "Chunks requested in chain lookups."
+        ),
+        _make_counter(
             "prefix_hits",
-            _D,
+            _DIRECTORY_ONLY,
             "prefix_hits",
             "Chunks in the usable prefix of a chain lookup: before its first miss.",
         ),
-        _times(
+        _make_histogram(
             "read",
-            _N,
+            _NODE_ONLY,
             "process.read.",
             "Read latency at the node, from arrival to response.",
             "tier",
         ),
-        _times(
+        _make_histogram(
             "answer",
-            _D,
+            _DIRECTORY_ONLY,
             "process.answer",
             "Directory latency from request arrival to response, including the commit.",
         ),
-        _times(
+        _make_histogram(
             "renewal",
-            _D,
+            _DIRECTORY_ONLY,
             "process.renewal",
             "Directory latency of heartbeats and lease renewals, which have priority.",
         ),
-        _times(
+        _make_histogram(
             "heartbeat",
-            _N,
+            _NODE_ONLY,
             "process.heartbeat",
             "Heartbeat round-trip time from a node to the directory.",
         ),
-        _times("queue", _N, "process.queue.", "Queueing delay of reads and storage I/O.", "at"),
-        _times(
+        _make_histogram(
+            "queue", _NODE_ONLY, "process.queue.", "Queueing delay of reads and storage I/O.", "at"
+        ),
+        _make_histogram(
             "storage",
-            _N,
+            _NODE_ONLY,
             "process.storage.",
             "Storage I/O latency, by tier and operation.",
             "work",
             "tier",
         ),
-        _times(
+        _make_histogram(
             "commit",
-            _D,
+            _DIRECTORY_ONLY,
             "process.commit",
             "Metadata commit latency, including sending the responses.",
         ),
     ),
     "Migration and eviction": (
-        _counter(
+        _make_counter(
             "evictions",
-            _D,
+            _DIRECTORY_ONLY,
             {"evictions": "room", "evictions_asked": "asked"},
             "Groups evicted.",
             "cause",
         ),
-        _counter(
+        _make_counter(
             "moves",
-            _D,
+            _DIRECTORY_ONLY,
             {"moves_committed": "done", "moves_aborted": "aborted"},
             "Migrations finished.",
             "outcome",
         ),
-        _counter(
+        _make_counter(
             "balancing",
-            _D,
+            _DIRECTORY_ONLY,
             {"hot_replicas": "replicate", "hot_replicas_dropped": "drop", "balance_moves": "move"},
             "Copies added, dropped or moved to balance read load.",
             "action",
         ),
-        _counter("moved_bytes", _D, "process.moved_bytes", "Bytes copied by migrations."),
-        _times(
+        _make_counter(
+            "moved_bytes", _DIRECTORY_ONLY, "process.moved_bytes", "Bytes copied by migrations."
+        ),
+        _make_histogram(
             "move",
-            _D,
+            _DIRECTORY_ONLY,
             "process.move",
             "Migration duration, from the decision to the change of owner.",
         ),
     ),
     "Capacity and usage": (
-        _gauge("groups", _D, "process.groups", "Groups in the directory."),
-        _gauge("sessions", _D, "process.sessions", "Open sessions."),
-        _gauge(
+        _make_gauge("groups", _DIRECTORY_ONLY, "process.groups", "Groups in the directory."),
+        _make_gauge("sessions", _DIRECTORY_ONLY, "process.sessions", "Open sessions."),
+        _make_gauge(
             "unsettled_groups",
-            _D,
+            _DIRECTORY_ONLY,
             "process.unsettled",
             "Groups being written, migrated or evicted.",
         ),
-        _gauge("holds", _D, "process.held.", "Active pins and refs.", "kind"),
-        _gauge(
+        _make_gauge("holds", _DIRECTORY_ONLY, "process.held.", "Active pins and refs.", "kind"),
+        _make_gauge(
             "oldest_hold_seconds",
-            _D,
+            _DIRECTORY_ONLY,
             "process.oldest_us.",
             "Age of the oldest hold, capped at the directory's uptime.",
             "kind",
-            per=1_000_000,
+            divisor=1_000_000,
         ),
-        _gauge("tier_used_bytes", _N, "process.used.", "Space used in a tier.", "tier"),
-        _gauge("tier_size_bytes", _N, "process.room.", "Capacity of a tier.", "tier"),
-        _gauge(
+        _make_gauge(
+            "tier_used_bytes", _NODE_ONLY, "process.used.", "Space used in a tier.", "tier"
+        ),
+        _make_gauge("tier_size_bytes", _NODE_ONLY, "process.room.", "Capacity of a tier.", "tier"),
+        _make_gauge(
             "tier_quarantined_bytes",
-            _N,
+            _NODE_ONLY,
             "process.quarantined.",
             "Space withheld for late writers.",
             "tier",
         ),
-        _gauge(
+        _make_gauge(
             "tier_short_bytes",
-            _N,
+            _NODE_ONLY,
             "process.short.",
             "Configured capacity that the disk lacks.",
             "tier",
         ),
-        _gauge(
-            "store_used_bytes", _D, "process.store_used.", "Space used in a shared store.", "store"
+        _make_gauge(
+            "store_used_bytes",
+            _DIRECTORY_ONLY,
+            "process.store_used.",
+            "Space used in a shared store.",
+            "store",
         ),
-        _gauge(
-            "store_size_bytes", _D, "process.store_room.", "Capacity of a shared store.", "store"
+        _make_gauge(
+            "store_size_bytes",
+            _DIRECTORY_ONLY,
+            "process.store_room.",
+            "Capacity of a shared store.",
+            "store",
         ),
-        _gauge(
+        _make_gauge(
             "tenant_used_bytes",
-            _D,
+            _DIRECTORY_ONLY,
             "process.tenant_used.",
             "Space used by a tenant that has a quota.",
             "tenant",
         ),
-        _gauge("tenant_size_bytes", _D, "process.tenant_room.", "Quota of a tenant.", "tenant"),
-        _gauge(
+        _make_gauge(
+            "tenant_size_bytes",
+            _DIRECTORY_ONLY,
+            "process.tenant_room.",
+            "Quota of a tenant.",
+            "tenant",
+        ),
+        _make_gauge(
             "tenant_records",
-            _D,
+            _DIRECTORY_ONLY,
             "process.tenant_records.",
             "Groups and replicas of a tenant that has a quota.",
             "tenant",
         ),
-        _gauge(
+        _make_gauge(
             "tenant_records_limit",
-            _D,
+            _DIRECTORY_ONLY,
             "process.tenant_records_max.",
             "Record limit of a tenant.",
             "tenant",
         ),
-        _gauge(
+        _make_gauge(
             "waiting_messages",
-            BOTH,
+            BOTH_ROLES,
             "process.waiting",
             "Received messages waiting to be processed.",
         ),
     ),
     "Refusals and errors": (
-        _counter(
+        _make_counter(
             "tenant_throttled",
-            _D,
+            _DIRECTORY_ONLY,
             "process.tenant_throttled.",
             "Requests delayed by a tenant's rate limits.",
             "tenant",
         ),
-        _counter(
+        _make_counter(
             "refusals",
-            _D,
+            _DIRECTORY_ONLY,
             "refused_",
             "Commands refused by the directory. Clients retry some of them.",
             "reason",
         ),
-        _counter(
+        _make_counter(
             "room_in_vain",
-            _D,
+            _DIRECTORY_ONLY,
             "room_in_vain",
             "Eviction attempts that could not free the requested space.",
         ),
-        _counter(
-            "read_refusals", _N, "process.refused.", "Reads and writes refused by a node.", "reason"
+        _make_counter(
+            "read_refusals",
+            _NODE_ONLY,
+            "process.refused.",
+            "Reads and writes refused by a node.",
+            "reason",
         ),
-        _counter(
-            "shed_messages", _D, "process.shed", "Commands and queries rejected by load shedding."
+        _make_counter(
+            "shed_messages",
+            _DIRECTORY_ONLY,
+            "process.shed",
+            "Commands and queries rejected by load shedding.",
         ),
-        _counter(
+        _make_counter(
             "fenced_words",
-            _D,
+            _DIRECTORY_ONLY,
             {"stale_reports": "report", "stale_facts": "fact", "stale_scans": "scan"},
             "Node messages discarded as stale, by message type.",
             "word",
         ),
-        _counter(
-            "fenced_orders", _N, "process.fenced.order", "Directory orders discarded as stale."
+        _make_counter(
+            "fenced_orders",
+            _NODE_ONLY,
+            "process.fenced.order",
+            "Directory orders discarded as stale.",
         ),
-        _counter(
+        _make_counter(
             "dropped_messages",
-            BOTH,
+            BOTH_ROLES,
             "process.dropped",
             "Messages dropped because the sender was not authorized.",
         ),
-        _counter(
+        _make_counter(
             "wire_problems",
-            BOTH,
+            BOTH_ROLES,
             "wire.problem_",
             "Messages and connections rejected by the transport.",
             "kind",
         ),
-        _counter(
-            "failed_work", _N, "process.work_failed.", "Failed storage I/O operations.", "reason"
+        _make_counter(
+            "failed_work",
+            _NODE_ONLY,
+            "process.work_failed.",
+            "Failed storage I/O operations.",
+            "reason",
         ),
     ),
     "Network": (
-        _counter("sent_bytes", BOTH, "wire.bytes_sent", "Message bytes sent."),
-        _counter("received_bytes", BOTH, "wire.bytes_received", "Message bytes received."),
+        _make_counter("sent_bytes", BOTH_ROLES, "wire.bytes_sent", "Message bytes sent."),
+        _make_counter(
+            "received_bytes", BOTH_ROLES, "wire.bytes_received", "Message bytes received."
+        ),
     ),
 }
 
-METRICS: Final = tuple(chain.from_iterable(SUBJECTS.values()))
+METRICS: Final = tuple(chain.from_iterable(METRICS_BY_SECTION.values()))

@@ -29,13 +29,13 @@ from prometheus_client.metrics_core import Metric as Family
 from prometheus_client.registry import Collector
 
 from pinfold.core.errors import WorldError
-from pinfold.loops.stats import STEPS_US, times_in
-from pinfold.metrics.definitions import METRICS, Flat, Metric
+from pinfold.loops.stats import BUCKET_BOUNDS_US, extract_histograms
+from pinfold.metrics.definitions import METRICS, Metric, ProcessCounters
 
-AT_ONCE: Final = 16
-ENDS: Final = (*(f"{us / 1_000_000:g}" for us in STEPS_US), "+Inf")
+CONNECTIONS_MAX: Final = 16
+BUCKET_LABELS: Final = (*(f"{us / 1_000_000:g}" for us in BUCKET_BOUNDS_US), "+Inf")
 
-Look = Callable[[], Mapping[str, Flat | None]]
+Sampler = Callable[[], Mapping[str, ProcessCounters | None]]
 """A function that returns each process's counters, keyed by `directory` or `node/NAME`.
 
 The value is None for a process that did not respond.
@@ -46,16 +46,16 @@ class CannotListen(WorldError):
     """The metrics server cannot listen on its address."""
 
 
-class Page(Collector):
+class MetricsEndpoint(Collector):
     """Serves Prometheus metrics and health probes over HTTP, while its `with` block runs."""
 
-    def __init__(self, address: str, look: Look) -> None:
+    def __init__(self, address: str, sample: Sampler) -> None:
         host, _, port = address.rpartition(":")
-        self._look = look
+        self._sample = sample
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
         try:
-            self._server = _Server((host.strip("[]"), int(port)), self._answer)
+            self._server = _HttpServer((host.strip("[]"), int(port)), self._build_response)
         except OSError as error:
             raise CannotListen(f"cannot serve metrics at {address}: {error.strerror}") from None
         self.url = f"http://{host}:{self._server.server_port}"
@@ -74,52 +74,60 @@ class Page(Collector):
         self._server.server_close()
 
     def collect(self) -> Iterable[Family]:
-        seen = self._look()
+        samples = self._sample()
         up = GaugeMetricFamily(
             "pinfold_up", "1 if the process responded to the scrape.", labels=["process"]
         )
-        for process, flat in seen.items():
-            up.add_metric([process], flat is not None)
+        for process, counters in samples.items():
+            up.add_metric([process], counters is not None)
         yield up
         for metric in METRICS:
-            there = {
-                process: flat
-                for process, flat in seen.items()
-                if flat and process.partition("/")[0] in metric.of
+            matching = {
+                process: counters
+                for process, counters in samples.items()
+                if counters and process.partition("/")[0] in metric.roles
             }
-            if there:
-                yield _family(metric, there)
+            if matching:
+                yield _build_family(metric, matching)
 
-    def _answer(self, path: str, accept: str) -> tuple[int, str, bytes]:
+    def _build_response(self, path: str, accept: str) -> tuple[int, str, bytes]:
         """Return the HTTP status, content type and body for a request."""
         if path == "/metrics":
-            encode, kind = choose_encoder(accept)
-            return 200, kind, encode(self._registry)
+            encode, content_type = choose_encoder(accept)
+            return 200, content_type, encode(self._registry)
         if path not in ("/livez", "/readyz"):
             return 404, "text/plain", b"not found: use /metrics, /livez or /readyz\n"
-        seen = self._look()
-        bad = [f"{process} is not responding" for process, flat in seen.items() if flat is None]
+        samples = self._sample()
+        failures = [
+            f"{process} is not responding"
+            for process, counters in samples.items()
+            if counters is None
+        ]
         if path == "/readyz":
-            bad += [
+            failures += [
                 f"{process} is not ready"
-                for process, flat in seen.items()
-                if flat is not None and not flat["process.ready"]
+                for process, counters in samples.items()
+                if counters is not None and not counters["process.ready"]
             ]
-        return 503 if bad else 200, "text/plain", ("\n".join(bad or ["ok"]) + "\n").encode()
+        return (
+            503 if failures else 200,
+            "text/plain",
+            ("\n".join(failures or ["ok"]) + "\n").encode(),
+        )
 
 
-class _Server(ThreadingHTTPServer):
+class _HttpServer(ThreadingHTTPServer):
     """An HTTP server that handles up to `CONNECTIONS_MAX` connections and closes further ones."""
 
     daemon_threads = True
 
     def __init__(
-        self, address: tuple[str, int], answer: Callable[[str, str], tuple[int, str, bytes]]
+        self, address: tuple[str, int], respond: Callable[[str, str], tuple[int, str, bytes]]
     ) -> None:
-        self.answer = answer
-        self._room = BoundedSemaphore(AT_ONCE)
+        self.respond = respond
+        self._free_slots = BoundedSemaphore(CONNECTIONS_MAX)
         self.address_family = AF_INET6 if ":" in address[0] else AF_INET
-        super().__init__(address, _Handler)
+        super().__init__(address, _RequestHandler)
 
     def server_bind(self) -> None:
         """Bind without the reverse DNS lookup of the server's own address, which can be slow."""
@@ -130,13 +138,13 @@ class _Server(ThreadingHTTPServer):
         )
 
     def verify_request(self, request: Any, client_address: Any) -> bool:
-        return self._room.acquire(blocking=False)
+        return self._free_slots.acquire(blocking=False)
 
     def process_request_thread(self, request: Any, client_address: Any) -> None:
         try:
             super().process_request_thread(request, client_address)
         finally:
-            self._room.release()
+            self._free_slots.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         # An OSError means that the client disconnected.
@@ -144,43 +152,45 @@ class _Server(ThreadingHTTPServer):
             super().handle_error(request, client_address)
 
 
-class _Handler(BaseHTTPRequestHandler):
+class _RequestHandler(BaseHTTPRequestHandler):
     timeout = 10
     """Seconds after which an idle connection is closed."""
 
     def do_GET(self) -> None:
-        assert isinstance(self.server, _Server)
-        status, kind, text = self.server.answer(
+        assert isinstance(self.server, _HttpServer)
+        status, content_type, body = self.server.respond(
             self.path.partition("?")[0], self.headers.get("Accept", "")
         )
         self.send_response(status)
-        self.send_header("Content-Type", kind)
-        self.send_header("Content-Length", str(len(text)))
+        self.send_header("Content-Type", content_type)
+        self.send_header("Content-Length", str(len(body)))
         self.end_headers()
-        self.wfile.write(text)
+        self.wfile.write(body)
 
     def log_message(self, format: str, *args: object) -> None:
         pass
 
 
-def _family(metric: Metric, seen: Mapping[str, Flat]) -> Family:
+def _build_family(metric: Metric, samples: Mapping[str, ProcessCounters]) -> Family:
     """Build the Prometheus family of one metric, with the series of all processes."""
     labels = ["process", *metric.labels]
     if metric.kind == "histogram":
         histogram = HistogramMetricFamily(metric.name, metric.help, labels=labels)
-        for process, flat in seen.items():
-            times = times_in(flat)
-            for values, key in metric.series(times):
-                steps = times.get(key, {})
+        for process, counters in samples.items():
+            histograms = extract_histograms(counters)
+            for values, key in metric.list_series(histograms):
+                buckets = histograms.get(key, {})
                 counts, total = [], 0
-                for step, end in enumerate(ENDS):
-                    total += steps.get(str(step), 0)
-                    counts.append((end, total))
-                histogram.add_metric([process, *values], counts, steps.get("us", 0) / metric.per)
+                for bucket, bound in enumerate(BUCKET_LABELS):
+                    total += buckets.get(str(bucket), 0)
+                    counts.append((bound, total))
+                histogram.add_metric(
+                    [process, *values], counts, buckets.get("us", 0) / metric.divisor
+                )
         return histogram
     kind = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
     family = kind(metric.name, metric.help, labels=labels)
-    for process, flat in seen.items():
-        for values, key in metric.series(flat):
-            family.add_metric([process, *values], flat.get(key, 0) / metric.per)
+    for process, counters in samples.items():
+        for values, key in metric.list_series(counters):
+            family.add_metric([process, *values], counters.get(key, 0) / metric.divisor)
     return family

@@ -22,18 +22,18 @@ from typing import Final
 
 from attrs import define
 
-from pinfold.loops.stats import how_many, quantile_us, times_in
-from pinfold.metrics.definitions import DIRECTORY, Flat
+from pinfold.loops.stats import count_samples, estimate_quantile_us, extract_histograms
+from pinfold.metrics.definitions import DIRECTORY, ProcessCounters
 
-SHARES: Final = {"p50_us": 0.5, "p90_us": 0.9, "p99_us": 0.99, "p999_us": 0.999}
-WAYS: Final = ("load", "store", "verify")
+PERCENTILES: Final = {"p50_us": 0.5, "p90_us": 0.9, "p99_us": 0.99, "p999_us": 0.999}
+FOREGROUND_OPERATIONS: Final = ("load", "store", "verify")
 """The storage operations for which readers and writers wait."""
-UNSEEN: Final = ("copy", "commit")
+UNRANKED_STAGES: Final = ("copy", "commit")
 """Stages that never count as slowest: no caller waits for `copy`, and `route` includes `commit`."""
 
 
 @define(frozen=True)
-class Step:
+class StageLatency:
     """The latency percentiles of one request stage, named by `step`, in one process."""
 
     step: str
@@ -45,68 +45,85 @@ class Step:
     p999_us: int
 
 
-def since(now: Mapping[str, Flat], before: Mapping[str, Flat]) -> dict[str, Flat]:
+def subtract_samples(
+    now: Mapping[str, ProcessCounters], before: Mapping[str, ProcessCounters]
+) -> dict[str, ProcessCounters]:
     """Return the increase of each counter between two samples.
 
     A counter that has decreased belongs to a restarted process, and counts from zero.
     """
-    counted: dict[str, Flat] = {}
-    for process, flat in now.items():
+    deltas: dict[str, ProcessCounters] = {}
+    for process, counters in now.items():
         old = before.get(process, {})
-        counted[process] = {
+        deltas[process] = {
             key: value - old.get(key, 0) if old.get(key, 0) <= value else value
-            for key, value in flat.items()
+            for key, value in counters.items()
         }
-    return counted
+    return deltas
 
 
-def hit_rate(seen: Mapping[str, Flat]) -> float | None:
+def compute_hit_rate(samples: Mapping[str, ProcessCounters]) -> float | None:
     """Return the fraction of requested groups that were found, or None without requests.
 
     This uses the hits that nodes report to the directory. A node's own counters are lost when it
     exits while the directory's misses remain, which would skew the rate.
     """
-    told = seen.get(DIRECTORY, {})
-    hits = told.get("process.hits", 0)
-    asked = hits + told.get("process.misses", 0)
-    return hits / asked if asked else None
+    counters = samples.get(DIRECTORY, {})
+    hits = counters.get("process.hits", 0)
+    requested = hits + counters.get("process.misses", 0)
+    return hits / requested if requested else None
 
 
-def prefix_hit_rate(seen: Mapping[str, Flat]) -> float | None:
+def compute_prefix_hit_rate(samples: Mapping[str, ProcessCounters]) -> float | None:
     """Return the fraction of chunks in chain lookups that were in a usable prefix.
 
     Return None if there were no chain lookups.
     """
-    counters = seen.get(DIRECTORY, {})
+    counters = samples.get(DIRECTORY, {})
     chunks = counters.get("prefix_chunks", 0)
     return min(1.0, counters.get("prefix_hits", 0) / chunks) if chunks else None
 
 
-def steps(seen: Mapping[str, Flat]) -> list[Step]:
+def compute_stage_latencies(samples: Mapping[str, ProcessCounters]) -> list[StageLatency]:
     """Return the latency of each stage that has samples, for each process."""
-    found = []
-    at_home = {name: times_in(flat) for name, flat in seen.items()}.get(DIRECTORY, {})
-    for process, flat in seen.items():
-        ways: dict[str, Counter[str]] = {}
-        for name, times in times_in(flat).items():
-            step = _step(name.removeprefix("process."))
-            if step:
-                ways.setdefault(step, Counter()).update(times)
-        found += [_read(step, process, times) for step, times in ways.items() if how_many(times)]
-    own = [
-        _read("", "", at_home[name])
+    stages = []
+    directory_histograms = {
+        name: extract_histograms(counters) for name, counters in samples.items()
+    }.get(DIRECTORY, {})
+    for process, counters in samples.items():
+        by_stage: dict[str, Counter[str]] = {}
+        for name, histogram in extract_histograms(counters).items():
+            stage = _stage_of_histogram(name.removeprefix("process."))
+            if stage:
+                by_stage.setdefault(stage, Counter()).update(histogram)
+        stages += [
+            _summarize_histogram(stage, process, histogram)
+            for stage, histogram in by_stage.items()
+            if count_samples(histogram)
+        ]
+    directory_stages = [
+        _summarize_histogram("", "", directory_histograms[name])
         for name in ("process.renewal", "process.commit")
-        if name in at_home
+        if name in directory_histograms
     ]
-    return [_less(each, own) if each.step == "network" else each for each in found]
+    return [
+        _subtract_stages(each, directory_stages) if each.step == "network" else each
+        for each in stages
+    ]
 
 
-def _step(name: str) -> str:
+def _stage_of_histogram(name: str) -> str:
     """Return the stage that a histogram belongs to, or "" if it belongs to none."""
-    part, _, rest = name.partition(".")
+    part, _, suffix = name.partition(".")
     if part == "storage":
-        work, _, tier = rest.partition(".")
-        return "" if work not in WAYS else "device" if tier == "HBM" else f"storage {tier}"
+        operation, _, tier = suffix.partition(".")
+        return (
+            ""
+            if operation not in FOREGROUND_OPERATIONS
+            else "device"
+            if tier == "HBM"
+            else f"storage {tier}"
+        )
     return {
         "answer": "route",
         "commit": "commit",
@@ -116,27 +133,35 @@ def _step(name: str) -> str:
     }.get(part, "")
 
 
-def _read(step: str, process: str, times: Mapping[str, int]) -> Step:
-    return Step(
-        step, process, how_many(times), *(quantile_us(times, share) for share in SHARES.values())
+def _summarize_histogram(stage: str, process: str, histogram: Mapping[str, int]) -> StageLatency:
+    return StageLatency(
+        stage,
+        process,
+        count_samples(histogram),
+        *(estimate_quantile_us(histogram, quantile) for quantile in PERCENTILES.values()),
     )
 
 
-def _less(step: Step, others: Iterable[Step]) -> Step:
+def _subtract_stages(stage: StageLatency, nested: Iterable[StageLatency]) -> StageLatency:
     """Subtract the percentiles of nested stages from those of an enclosing stage.
 
     The result is a lower bound, because the nested stages' slow samples need not coincide.
     """
-    left = [getattr(step, name) - sum(getattr(other, name) for other in others) for name in SHARES]
-    return Step(
-        step.step, step.process, step.count, *[max(0, *left[: at + 1]) for at in range(len(left))]
+    remaining = [
+        getattr(stage, name) - sum(getattr(other, name) for other in nested) for name in PERCENTILES
+    ]
+    return StageLatency(
+        stage.step,
+        stage.process,
+        stage.count,
+        *[max(0, *remaining[: index + 1]) for index in range(len(remaining))],
     )
 
 
-def slowest(found: Iterable[Step]) -> Step | None:
+def find_slowest_stage(stages: Iterable[StageLatency]) -> StageLatency | None:
     """Return the stage with the highest p99 among those that callers wait for, or None."""
     return max(
-        (each for each in found if each.step not in UNSEEN),
+        (each for each in stages if each.step not in UNRANKED_STAGES),
         key=lambda each: each.p99_us,
         default=None,
     )

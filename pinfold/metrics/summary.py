@@ -13,16 +13,23 @@ from typing import Final
 from attrs import define
 
 from pinfold.core.answers import Holder, HotChain, NodeLine, StatusReport
-from pinfold.metrics.definitions import METRICS, Flat
-from pinfold.metrics.latency import Step, hit_rate, prefix_hit_rate, since, slowest, steps
+from pinfold.metrics.definitions import METRICS, ProcessCounters
+from pinfold.metrics.latency import (
+    StageLatency,
+    compute_hit_rate,
+    compute_prefix_hit_rate,
+    compute_stage_latencies,
+    find_slowest_stage,
+    subtract_samples,
+)
 
 WINDOW_S: Final = 10.0
 
-Pace = dict[str, float]
+Rates = dict[str, float]
 
 
 @define(frozen=True)
-class Sight:
+class ClusterSummary:
     """A cluster's current state and recent activity. Rates are per second."""
 
     hit_rate: float | None
@@ -33,63 +40,69 @@ class Sight:
     nodes: tuple[NodeLine, ...]
     holds: int
     holders: tuple[Holder, ...]
-    steps: tuple[Step, ...]
-    slowest: Step | None
-    refusals: Pace
+    steps: tuple[StageLatency, ...]
+    slowest: StageLatency | None
+    refusals: Rates
     """Refusals per second by reason, most frequent first."""
     trouble: str
     prefix_hit_rate: float | None = None
     hottest: tuple[HotChain, ...] = ()
 
 
-class Sights:
+class SummaryWindow:
     """A sliding window of counter samples, from which cluster summaries are computed."""
 
     def __init__(self) -> None:
-        self._looks: deque[tuple[float, Mapping[str, Flat]]] = deque()
+        self._history: deque[tuple[float, Mapping[str, ProcessCounters]]] = deque()
 
-    def look(self, report: StatusReport, seen: Mapping[str, Flat], now_s: float) -> Sight:
-        looks = self._looks
-        looks.append((now_s, seen))
-        while len(looks) > 2 and looks[1][0] <= now_s - WINDOW_S:
-            looks.popleft()
-        passed_s = max(now_s - looks[0][0], 0.001)
-        lately = since(seen, looks[0][1])
-        gone = steps(lately)
+    def summarize(
+        self, report: StatusReport, samples: Mapping[str, ProcessCounters], now_s: float
+    ) -> ClusterSummary:
+        history = self._history
+        history.append((now_s, samples))
+        while len(history) > 2 and history[1][0] <= now_s - WINDOW_S:
+            history.popleft()
+        elapsed_s = max(now_s - history[0][0], 0.001)
+        deltas = subtract_samples(samples, history[0][1])
+        stages = compute_stage_latencies(deltas)
 
-        def pace(*names: str) -> Pace:
-            found: Pace = {}
+        def compute_rates(*names: str) -> Rates:
+            rates: Rates = {}
             for metric in METRICS:
                 if metric.name.removeprefix("pinfold_").removesuffix("_total") in names:
-                    for process, flat in lately.items():
+                    for process, counters in deltas.items():
                         for labels, key in (
-                            metric.series(flat) if process.partition("/")[0] in metric.of else ()
+                            metric.list_series(counters)
+                            if process.partition("/")[0] in metric.roles
+                            else ()
                         ):
-                            word = " ".join(labels)
-                            found[word] = found.get(word, 0) + flat.get(key, 0) / passed_s
+                            label = " ".join(labels)
+                            rates[label] = rates.get(label, 0) + counters.get(key, 0) / elapsed_s
             return {
-                word: each for word, each in sorted(found.items(), key=lambda one: -one[1]) if each
+                label: rate
+                for label, rate in sorted(rates.items(), key=lambda item: -item[1])
+                if rate
             }
 
-        return Sight(
-            hit_rate(lately),
-            sum(pace("hits").values()),
-            sum(pace("evictions").values()),
-            pace("moves").get("done", 0),
-            sum(pace("moved_bytes").values()),
+        return ClusterSummary(
+            compute_hit_rate(deltas),
+            sum(compute_rates("hits").values()),
+            sum(compute_rates("evictions").values()),
+            compute_rates("moves").get("done", 0),
+            sum(compute_rates("moved_bytes").values()),
             report.nodes,
             report.holds,
             report.holders,
-            tuple(gone),
-            slowest(gone),
-            pace("refusals", "read_refusals"),
+            tuple(stages),
+            find_slowest_stage(stages),
+            compute_rates("refusals", "read_refusals"),
             report.trouble,
-            prefix_hit_rate(lately),
+            compute_prefix_hit_rate(deltas),
             report.hottest,
         )
 
 
-def standing_of(alive: bool, ready: bool, draining: bool, has_symptoms: bool = False) -> str:
+def format_node_status(alive: bool, ready: bool, draining: bool, has_symptoms: bool = False) -> str:
     if has_symptoms and not (ready and draining):
         return "degraded"
     return "lapsed" if not alive else "coming" if not ready else "draining" if draining else "ready"

@@ -14,36 +14,38 @@ if TYPE_CHECKING:
     from pinfold.loops.traces import Span, Tracer
 
 
-def tracer() -> Tracer | None:
+def make_tracer() -> Tracer | None:
     """Return an OpenTelemetry tracer, or None if this process has not loaded OpenTelemetry."""
     if "opentelemetry.trace" not in sys.modules:
         return None
     from opentelemetry import trace
     from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-    spans, carrier = trace.get_tracer("pinfold"), TraceContextTextMapPropagator()
+    otel_tracer, propagator = trace.get_tracer("pinfold"), TraceContextTextMapPropagator()
 
-    class Call:
+    class CallSpan:
         """The span of a pinfold call, as a child of the caller's current span."""
 
         def __init__(self, name: str) -> None:
-            self._span = spans.start_span(f"pinfold {name}")
-            written: dict[str, str] = {}
-            carrier.inject(written, trace.set_span_in_context(self._span))
-            self.trace = written.get("traceparent", "")
+            self._span = otel_tracer.start_span(f"pinfold {name}")
+            headers: dict[str, str] = {}
+            propagator.inject(headers, trace.set_span_in_context(self._span))
+            self.trace = headers.get("traceparent", "")
 
         def end(self, error: str = "") -> None:
             if error:
                 self._span.set_status(trace.StatusCode.ERROR, error)
             self._span.end()
 
-    class Spans:
-        def begin(self, name: str) -> Span | None:
-            return Call(name) if trace.get_current_span().get_span_context().is_valid else None
+    class OtelTracer:
+        def start_span(self, name: str) -> Span | None:
+            return CallSpan(name) if trace.get_current_span().get_span_context().is_valid else None
 
-        def tell(self, name: str, trace: str, took_us: int) -> None:
+        def record_span(self, name: str, trace: str, took_us: int) -> None:
             now = time.time_ns()
-            under = carrier.extract({"traceparent": trace})
-            spans.start_span(f"pinfold {name}", under, start_time=now - 1_000 * took_us).end(now)
+            parent = propagator.extract({"traceparent": trace})
+            otel_tracer.start_span(f"pinfold {name}", parent, start_time=now - 1_000 * took_us).end(
+                now
+            )
 
-    return Spans()
+    return OtelTracer()

@@ -24,20 +24,20 @@ import msgspec
 
 from pinfold.core import plain
 from pinfold.core.ids import Layout
-from pinfold.core.plain import INT_MAX, Convert, Plain, PlainError, fields_of
+from pinfold.core.plain import INT_MAX, Convert, Plain, PlainError, serialized_fields
 
 # msgspec's own errors and invalid UTF-8 raise ValueError, as a field validator would.
-_REFUSED: Final = (ValueError, RecursionError, OverflowError, PlainError)
-_UNFIT: Final = (ValueError, TypeError, OverflowError, AttributeError, LookupError)
+_DECODE_ERRORS: Final = (ValueError, RecursionError, OverflowError, PlainError)
+_ENCODE_ERRORS: Final = (ValueError, TypeError, OverflowError, AttributeError, LookupError)
 
-_FEW: Final = frozenset({Layout})
+_CACHED_CLASSES: Final = frozenset({Layout})
 """Classes with few distinct values. Equal decoded values share one object."""
 
-_AGAIN: Final = frozenset({"tenant", "model", "model_revision", "node", "checksum"})
+_INTERNED_FIELDS: Final = frozenset({"tenant", "model", "model_revision", "node", "checksum"})
 """String fields whose values recur in many records, and are therefore interned."""
 
-_encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder().decode
+_encode_msgpack: Final = msgspec.msgpack.Encoder().encode
+_decode_msgpack: Final = msgspec.msgpack.Decoder().decode
 
 
 class Dialect(Enum):
@@ -59,10 +59,10 @@ class Packer:
 
     def __init__(self, kind: Any, dialect: Dialect = Dialect.EXACT) -> None:
         self._kind = kind
-        form = _form(kind, dialect)
-        self._pack = _compiled(form.pack)
-        self._make = _compiled(form.make)
-        self._decode: Callable[[Any], Any] = msgspec.msgpack.Decoder(form.read).decode
+        schema = _get_schema(kind, dialect)
+        self._pack = _compile_emitter(schema.pack)
+        self._build = _compile_emitter(schema.build)
+        self._decode: Callable[[Any], Any] = msgspec.msgpack.Decoder(schema.raw_type).decode
 
     def encode(self, value: Any) -> bytes:
         """Serialize a value, without validating its numbers and strings.
@@ -70,10 +70,10 @@ class Packer:
         Raise `PlainError` for a value that would be decoded as another type, such as a list.
         """
         try:
-            return _encode(self._pack(value))
+            return _encode_msgpack(self._pack(value))
         except PlainError:
             raise
-        except _UNFIT as error:
+        except _ENCODE_ERRORS as error:
             raise PlainError(f"{type(error).__name__}: {error}") from error
 
     def encode_checked(self, value: Any) -> bytes:
@@ -81,227 +81,252 @@ class Packer:
         data = self.encode(value)
         try:
             self._decode(data)
-        except _REFUSED as error:
-            raise self._refusal(data, error) from None
+        except _DECODE_ERRORS as error:
+            raise self._explain_error(data, error) from None
         return data
 
     def decode(self, data: bytes | bytearray | memoryview) -> Any:
         """Deserialize a value, or raise a `PlainError` that names the invalid field if possible."""
         try:
-            return self._make(self._decode(data))
-        except _REFUSED as error:
-            raise self._refusal(data, error) from None
+            return self._build(self._decode(data))
+        except _DECODE_ERRORS as error:
+            raise self._explain_error(data, error) from None
 
-    def _refusal(self, data: bytes | bytearray | memoryview, error: Exception) -> PlainError:
+    def _explain_error(self, data: bytes | bytearray | memoryview, error: Exception) -> PlainError:
         """Return the error that `core/plain.py` reports for invalid data.
 
         That error names the field, whereas msgspec reports only list positions.
         """
         try:
-            plain.unpacker(self._kind)(_decode(data))
-        except PlainError as refusal:
-            return refusal
-        except _REFUSED:
+            plain.get_unpacker(self._kind)(_decode_msgpack(data))
+        except PlainError as plain_error:
+            return plain_error
+        except _DECODE_ERRORS:
             pass
         return PlainError(str(error))
 
 
-def unpacked(data: bytes | memoryview) -> Plain:
+def decode_untyped(data: bytes | memoryview) -> Plain:
     """Decode MessagePack without a schema, with lists for tuples. Raise `PlainError` if invalid."""
     try:
-        return _decode(data)
-    except _REFUSED as error:
+        return _decode_msgpack(data)
+    except _DECODE_ERRORS as error:
         raise PlainError(str(error)) from None
 
 
-class _Function:
+class _FunctionBuilder:
     """Builds the source code of a generated function with one parameter, `value`."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
-        self._known: dict[str, Any] = {}
+        self._globals: dict[str, Any] = {}
 
-    def know(self, thing: Any) -> str:
+    def bind_global(self, constant: Any) -> str:
         """Bind an object in the generated function's globals, and return its name."""
-        name = f"known_{len(self._known)}"
-        self._known[name] = thing
+        name = f"known_{len(self._globals)}"
+        self._globals[name] = constant
         return name
 
-    def keep(self, value: str) -> str:
+    def assign_local(self, value: str) -> str:
         """Assign an expression to a local so that it can be reused, and return the local's name."""
         if value.isidentifier():
             return value
         self.lines.append(f"part_{len(self.lines)} = {value}")
         return f"part_{len(self.lines) - 1}"
 
-    def expect(self, value: str, kind: type) -> str:
+    def emit_type_check(self, value: str, kind: type) -> str:
         """Emit a check that an expression has the type `kind`, and return a name for its value."""
-        value = self.keep(value)
-        known = self.know(kind)
+        value = self.assign_local(value)
+        type_name = self.bind_global(kind)
         self.lines.append(
-            f"if type({value}) is not {known}: {self.know(_expect)}({value}, {known})"
+            f"if type({value}) is not {type_name}: {self.bind_global(_check_type)}({value}, "
+            f"{type_name})"
         )
         return value
 
-    def take(self, value: str, count: int) -> list[str]:
+    def emit_unpacking(self, value: str, count: int) -> list[str]:
         """Emit code that unpacks a value into exactly `count` locals, and return their names."""
-        names = [f"part_{len(self.lines)}_{at}" for at in range(count)]
-        self.lines.append(f"({_listed(names)}) = {value}")
+        names = [f"part_{len(self.lines)}_{index}" for index in range(count)]
+        self.lines.append(f"({_format_items(names)}) = {value}")
         return names
 
-    def compiled(self, result: str) -> Convert:
-        text = "\n    ".join(["def written(value):", *self.lines, f"return {result}"])
-        exec(text, self._known)  # noqa: S102  # generated only from class definitions
-        written: Convert = self._known["written"]
-        return written
+    def compile_function(self, result: str) -> Convert:
+        source = "\n    ".join(["def written(value):", *self.lines, f"return {result}"])
+        exec(source, self._globals)  # noqa: S102  # generated only from class definitions
+        compiled: Convert = self._globals["written"]
+        return compiled
 
 
-Write = Callable[[_Function, str], str]
+Emitter = Callable[[_FunctionBuilder, str], str]
 """A code generator that takes an expression and returns the expression that converts it."""
 
 
-def _listed(values: Iterable[str]) -> str:
+def _format_items(values: Iterable[str]) -> str:
     return "".join([f"{value}, " for value in values])
 
 
-def _as_it_is(function: _Function, value: str) -> str:
+def _emit_identity(builder: _FunctionBuilder, value: str) -> str:
     return value
 
 
-def _called(convert: Convert) -> Write:
-    return lambda function, value: f"{function.know(convert)}({value})"
+def _make_call_emitter(convert: Convert) -> Emitter:
+    return lambda builder, value: f"{builder.bind_global(convert)}({value})"
 
 
-def _compiled(write: Write) -> Convert:
-    function = _Function()
-    return function.compiled(write(function, "value"))
+def _compile_emitter(emit: Emitter) -> Convert:
+    builder = _FunctionBuilder()
+    return builder.compile_function(emit(builder, "value"))
 
 
 @attrs.define(frozen=True)
-class _Form:
+class _Schema:
     """How one type is serialized.
 
     `raw_type` is the type that msgspec decodes. `pack` emits the code that converts a value for
     msgspec to encode, and `build` emits the code that builds a value from the decoded `raw_type`.
     """
 
-    read: Any
-    pack: Write = _as_it_is
-    make: Write = _as_it_is
+    raw_type: Any
+    pack: Emitter = _emit_identity
+    build: Emitter = _emit_identity
 
 
-def _expect(value: Any, kind: type) -> Any:
+def _check_type(value: Any, kind: type) -> Any:
     # Named and plain tuples compare equal, so either is accepted.
     if type(value) is not kind and not (isinstance(value, tuple) and issubclass(kind, tuple)):
         raise PlainError(f"expected a {kind.__name__}, got a {type(value).__name__}")
     return value
 
 
-def _real(value: Any) -> Any:
-    return _expect(value, float)
+def _check_float(value: Any) -> Any:
+    return _check_type(value, float)
 
 
-_ATOMS: Final = {
-    int: _Form(Annotated[int, msgspec.Meta(ge=-INT_MAX, le=INT_MAX)]),
+_SCALAR_SCHEMAS: Final = {
+    int: _Schema(Annotated[int, msgspec.Meta(ge=-INT_MAX, le=INT_MAX)]),
     # With `float` alone, msgspec would silently convert an integer.
-    float: _Form(int | float, _called(_real), _called(_real)),
+    float: _Schema(int | float, _make_call_emitter(_check_float), _make_call_emitter(_check_float)),
     # Without the type check, msgspec would encode other buffers as bytes.
-    bytes: _Form(bytes, lambda function, value: function.expect(value, bytes)),
-    tuple: _Form(Any, _called(plain.packer(tuple)), _called(plain.unpacker(tuple))),
+    bytes: _Schema(bytes, lambda builder, value: builder.emit_type_check(value, bytes)),
+    tuple: _Schema(
+        Any,
+        _make_call_emitter(plain.get_packer(tuple)),
+        _make_call_emitter(plain.get_unpacker(tuple)),
+    ),
 }
 
 
 @cache
-def _form(hint: Any, dialect: Dialect) -> _Form:
-    hint = plain.base_of(hint)
-    form = _form_of(hint, dialect)
+def _get_schema(hint: Any, dialect: Dialect) -> _Schema:
+    hint = plain.unwrap_newtype(hint)
+    schema = _build_schema(hint, dialect)
     if dialect is Dialect.PROTOCOL_8 and any(
-        hasattr(kind, "for_protocol_8") for kind in plain.members_of(hint) or [hint]
+        hasattr(kind, "for_protocol_8") for kind in plain.union_members(hint) or [hint]
     ):
-        return _Form(
-            form.read,
-            lambda function, value: form.pack(function, _called(_downgraded)(function, value)),
-            form.make,
+        return _Schema(
+            schema.raw_type,
+            lambda builder, value: schema.pack(
+                builder, _make_call_emitter(_downgrade_to_protocol_8)(builder, value)
+            ),
+            schema.build,
         )
-    return form
+    return schema
 
 
-def _downgraded(value: Any) -> Any:
+def _downgrade_to_protocol_8(value: Any) -> Any:
     return value.for_protocol_8() if hasattr(value, "for_protocol_8") else value
 
 
-def _form_of(hint: Any, dialect: Dialect) -> _Form:
-    members = plain.members_of(hint)
+def _build_schema(hint: Any, dialect: Dialect) -> _Schema:
+    members = plain.union_members(hint)
     if members is not None:
-        return _form_of_union(members, dialect)
+        return _build_union_schema(members, dialect)
     if attrs.has(hint):
-        return _form_of_class(
-            hint, [(name, _form(kind, dialect)) for name, kind in fields_of(hint)], dialect
+        return _build_class_schema(
+            hint,
+            [(name, _get_schema(kind, dialect)) for name, kind in serialized_fields(hint)],
+            dialect,
         )
     if plain.is_named_tuple(hint):
-        parts = _form_of_parts(
-            [_form(part, dialect) for part in get_type_hints(hint).values()], hint
+        parts = _build_tuple_schema(
+            [_get_schema(part, dialect) for part in get_type_hints(hint).values()], hint
         )
-        return _Form(parts.read, parts.pack, _new(hint, parts.make))
+        return _Schema(parts.raw_type, parts.pack, _make_named_tuple_emitter(hint, parts.build))
     if get_origin(hint) is tuple:
-        forms = [_form(kind, dialect) for kind in get_args(hint) if kind is not ...]
-        return _form_of_many(forms[0]) if ... in get_args(hint) else _form_of_parts(forms)
-    return _ATOMS.get(hint) or _Form(hint)
+        schemas = [_get_schema(kind, dialect) for kind in get_args(hint) if kind is not ...]
+        return (
+            _build_sequence_schema(schemas[0])
+            if ... in get_args(hint)
+            else _build_tuple_schema(schemas)
+        )
+    return _SCALAR_SCHEMAS.get(hint) or _Schema(hint)
 
 
-def _new(kind: type, make: Write) -> Write:
-    return lambda function, value: (
-        f"{function.know(tuple.__new__)}({function.know(kind)}, {make(function, value)})"
+def _make_named_tuple_emitter(kind: type, build: Emitter) -> Emitter:
+    return lambda builder, value: (
+        f"{builder.bind_global(tuple.__new__)}({builder.bind_global(kind)}, "
+        f"{build(builder, value)})"
     )
 
 
-def _tuple_of(*kinds: Any) -> Any:
+def _make_tuple_type(*kinds: Any) -> Any:
     return tuple.__class_getitem__(kinds)
 
 
-def _form_of_many(one: _Form) -> _Form:
+def _build_sequence_schema(item: _Schema) -> _Schema:
     """Return the schema of a variable-length tuple."""
 
-    def each(write: Write) -> Write:
-        convert = _compiled(write)
-        return lambda function, value: (
-            f"tuple([{function.know(convert)}(item) for item in {value}])"
+    def make_loop_emitter(emit: Emitter) -> Emitter:
+        convert = _compile_emitter(emit)
+        return lambda builder, value: (
+            f"tuple([{builder.bind_global(convert)}(item) for item in {value}])"
         )
 
-    pack = _as_it_is if one.pack is _as_it_is else each(one.pack)
-    make = _as_it_is if one.make is _as_it_is else each(one.make)
-    return _Form(
-        _tuple_of(one.read, ...),
-        lambda function, value: pack(function, function.expect(value, tuple)),
-        make,
+    pack = _emit_identity if item.pack is _emit_identity else make_loop_emitter(item.pack)
+    build = _emit_identity if item.build is _emit_identity else make_loop_emitter(item.build)
+    return _Schema(
+        _make_tuple_type(item.raw_type, ...),
+        lambda builder, value: pack(builder, builder.emit_type_check(value, tuple)),
+        build,
     )
 
 
-def _form_of_parts(parts: Sequence[_Form], kind: type = tuple) -> _Form:
+def _build_tuple_schema(parts: Sequence[_Schema], kind: type = tuple) -> _Schema:
     """Return the schema of a tuple with a fixed number of items."""
 
-    def each(writes: Sequence[Write]) -> Write:
-        def write(function: _Function, value: str) -> str:
-            names = function.take(value, len(writes))
-            items = [write(function, name) for write, name in zip(writes, names, strict=True)]
-            return f"({_listed(items)})"
+    def make_items_emitter(emitters: Sequence[Emitter]) -> Emitter:
+        def emit(builder: _FunctionBuilder, value: str) -> str:
+            names = builder.emit_unpacking(value, len(emitters))
+            items = [emit(builder, name) for emit, name in zip(emitters, names, strict=True)]
+            return f"({_format_items(items)})"
 
-        return write
+        return emit
 
-    pack, makes = each([part.pack for part in parts]), [part.make for part in parts]
-    make = each(makes) if any(make is not _as_it_is for make in makes) else _as_it_is
-    read = _tuple_of(*[part.read for part in parts])
-    return _Form(read, lambda function, value: pack(function, function.expect(value, kind)), make)
+    pack, builders = (
+        make_items_emitter([part.pack for part in parts]),
+        [part.build for part in parts],
+    )
+    build = (
+        make_items_emitter(builders)
+        if any(build is not _emit_identity for build in builders)
+        else _emit_identity
+    )
+    raw_type = _make_tuple_type(*[part.raw_type for part in parts])
+    return _Schema(
+        raw_type, lambda builder, value: pack(builder, builder.emit_type_check(value, kind)), build
+    )
 
 
-def _form_of_class(kind: type, fields: Sequence[tuple[str, _Form]], dialect: Dialect) -> _Form:
+def _build_class_schema(
+    kind: type, fields: Sequence[tuple[str, _Schema]], dialect: Dialect
+) -> _Schema:
     """Return the schema of an attrs class.
 
     If the class has no validation, the generated code sets its fields directly, which is faster
     than the constructor. A decoded tuple that equals its field's default is replaced by that
     default, to save memory.
     """
-    usual = {
+    tuple_defaults = {
         field.name: field.default
         for field in attrs.fields(kind)
         if isinstance(field.default, tuple) and field.default
@@ -310,115 +335,139 @@ def _form_of_class(kind: type, fields: Sequence[tuple[str, _Form]], dialect: Dia
     required = fields[: len(fields) - len(defaults)]
     encoded = required if dialect is Dialect.PROTOCOL_8 else fields
 
-    def pack(function: _Function, value: str) -> str:
-        value = function.expect(value, kind)
-        packed = f"({_listed([form.pack(function, f'{value}.{name}') for name, form in encoded])})"
+    def emit_pack(builder: _FunctionBuilder, value: str) -> str:
+        value = builder.emit_type_check(value, kind)
+        items = [schema.pack(builder, f"{value}.{name}") for name, schema in encoded]
+        packed = f"({_format_items(items)})"
         return (
             packed
             if len(encoded) == len(required)
-            else f"{function.know(plain.trimmed)}({packed}, {function.know(defaults)})"
+            else (
+                f"{builder.bind_global(plain.trim_defaults)}({packed}, "
+                f"{builder.bind_global(defaults)})"
+            )
         )
 
-    def make(function: _Function, value: str) -> str:
-        value = function.keep(value)
+    def emit_build(builder: _FunctionBuilder, value: str) -> str:
+        value = builder.assign_local(value)
         parts = [f"{value}.{name}" for name, _ in fields]
-        values = [form.make(function, part) for part, (_, form) in zip(parts, fields, strict=True)]
-        for at, (name, form) in enumerate(fields):
-            if name in _AGAIN and plain.base_of(form.read) is str:
-                values[at] = f"{function.know(intern)}({values[at]})"
-            if name in usual:
-                known = function.know(usual[name])
-                values[at] = f"{known} if {parts[at]} == {known} else {values[at]}"
+        values = [
+            schema.build(builder, part) for part, (_, schema) in zip(parts, fields, strict=True)
+        ]
+        for index, (name, schema) in enumerate(fields):
+            if name in _INTERNED_FIELDS and plain.unwrap_newtype(schema.raw_type) is str:
+                values[index] = f"{builder.bind_global(intern)}({values[index]})"
+            if name in tuple_defaults:
+                default_name = builder.bind_global(tuple_defaults[name])
+                values[index] = (
+                    f"{default_name} if {parts[index]} == {default_name} else {values[index]}"
+                )
         if plain.payload_fields(kind):  # the payload field may be at any position
-            named = [f"{name}={value}" for value, (name, _) in zip(values, fields, strict=True)]
-            return f"{function.know(kind)}({_listed(named)})"
-        if kind in _FEW or "__setattr__" in vars(kind):
-            constructor = lru_cache(1_024)(kind) if kind in _FEW else kind
-            return f"{function.know(constructor)}({_listed(values)})"
-        made = function.keep(f"{function.know(object.__new__)}({function.know(kind)})")
-        function.lines += [
-            f"{made}.{name} = {value}" for value, (name, _) in zip(values, fields, strict=True)
+            keywords = [f"{name}={value}" for value, (name, _) in zip(values, fields, strict=True)]
+            return f"{builder.bind_global(kind)}({_format_items(keywords)})"
+        if kind in _CACHED_CLASSES or "__setattr__" in vars(kind):
+            constructor = lru_cache(1_024)(kind) if kind in _CACHED_CLASSES else kind
+            return f"{builder.bind_global(constructor)}({_format_items(values)})"
+        instance = builder.assign_local(
+            f"{builder.bind_global(object.__new__)}({builder.bind_global(kind)})"
+        )
+        builder.lines += [
+            f"{instance}.{name} = {value}" for value, (name, _) in zip(values, fields, strict=True)
         ]
         if hasattr(kind, "__attrs_post_init__"):
-            function.lines.append(f"{made}.__attrs_post_init__()")
-        return made
+            builder.lines.append(f"{instance}.__attrs_post_init__()")
+        return instance
 
-    declared: list[Any] = [(name, form.read) for name, form in required]
-    for (name, form), default in zip(fields[len(required) :], defaults, strict=True):
-        declared.append((name, form.read, msgspec.msgpack.decode(_encode(default), type=form.read)))
+    declared: list[Any] = [(name, schema.raw_type) for name, schema in required]
+    for (name, schema), default in zip(fields[len(required) :], defaults, strict=True):
+        declared.append(
+            (
+                name,
+                schema.raw_type,
+                msgspec.msgpack.decode(_encode_msgpack(default), type=schema.raw_type),
+            )
+        )
     exact = dialect is not Dialect.TOLERANT
-    read = msgspec.defstruct(
+    raw_type = msgspec.defstruct(
         kind.__name__, declared, array_like=True, forbid_unknown_fields=exact, frozen=True, gc=False
     )
-    return _Form(read, pack, make)
+    return _Schema(raw_type, emit_pack, emit_build)
 
 
-def _form_of_union(members: Sequence[Any], dialect: Dialect) -> _Form:
+def _build_union_schema(members: Sequence[Any], dialect: Dialect) -> _Schema:
     """Return the schema of an optional type, or of a union of classes tagged by class name."""
     kinds = [kind for kind in members if kind is not NoneType]
     if len(kinds) == 1:
-        one = _form(kinds[0], dialect)
-        return _Form(one.read | None, _unless_none(one.pack), _unless_none(one.make))
-    packs: dict[type, Write] = {}
-    makes: dict[type, Write] = {}
+        inner = _get_schema(kinds[0], dialect)
+        return _Schema(
+            inner.raw_type | None,
+            _make_optional_emitter(inner.pack),
+            _make_optional_emitter(inner.build),
+        )
+    packs: dict[type, Emitter] = {}
+    builders: dict[type, Emitter] = {}
     for kind in kinds:
-        form, name = _form(kind, dialect), kind.__name__
+        schema, name = _get_schema(kind, dialect), kind.__name__
         tagged = msgspec.defstruct(
             name,
-            [("value", form.read)],
+            [("value", schema.raw_type)],
             tag=name,
             array_like=True,
             forbid_unknown_fields=True,
             gc=False,
         )
-        packs[kind] = _named(name, form.pack)
-        makes[tagged] = _value_of(form.make)
-    read: Any = reduce(or_, makes)
+        packs[kind] = _make_tag_emitter(name, schema.pack)
+        builders[tagged] = _make_untag_emitter(schema.build)
+    raw_type: Any = reduce(or_, builders)
     if NoneType not in members:
-        return _Form(read, _by_type(packs), _by_type(makes))
-    return _Form(read | None, _unless_none(_by_type(packs)), _unless_none(_by_type(makes)))
+        return _Schema(raw_type, _make_dispatch_emitter(packs), _make_dispatch_emitter(builders))
+    return _Schema(
+        raw_type | None,
+        _make_optional_emitter(_make_dispatch_emitter(packs)),
+        _make_optional_emitter(_make_dispatch_emitter(builders)),
+    )
 
 
-def _named(name: str, pack: Write) -> Write:
-    return lambda function, value: f"({name!r}, {pack(function, value)})"
+def _make_tag_emitter(name: str, pack: Emitter) -> Emitter:
+    return lambda builder, value: f"({name!r}, {pack(builder, value)})"
 
 
-def _value_of(make: Write) -> Write:
-    return lambda function, value: make(function, f"{value}.value")
+def _make_untag_emitter(build: Emitter) -> Emitter:
+    return lambda builder, value: build(builder, f"{value}.value")
 
 
-class _ByType(dict[type, Convert]):
+class _ConverterCache(dict[type, Convert]):
     """A cache of the converter for each type in a union.
 
     Each converter is compiled on first use, because a process handles only a few message types.
     """
 
-    def __init__(self, writes: dict[type, Write]) -> None:
+    def __init__(self, emitters: dict[type, Emitter]) -> None:
         super().__init__()
-        self._writes = writes
+        self._emitters = emitters
 
     def __missing__(self, kind: type) -> Convert:
-        convert = self[kind] = _compiled(self._writes[kind])
+        convert = self[kind] = _compile_emitter(self._emitters[kind])
         return convert
 
 
-def _by_type(writes: dict[type, Write]) -> Write:
-    converts = _ByType(writes)
+def _make_dispatch_emitter(emitters: dict[type, Emitter]) -> Emitter:
+    converters = _ConverterCache(emitters)
 
-    def write(function: _Function, value: str) -> str:
-        value = function.keep(value)
-        return f"{function.know(converts)}[type({value})]({value})"
+    def emit_dispatch(builder: _FunctionBuilder, value: str) -> str:
+        value = builder.assign_local(value)
+        return f"{builder.bind_global(converters)}[type({value})]({value})"
 
-    return write
+    return emit_dispatch
 
 
-def _unless_none(write: Write) -> Write:
-    if write is _as_it_is:
-        return write
-    convert = _compiled(write)
+def _make_optional_emitter(emit: Emitter) -> Emitter:
+    if emit is _emit_identity:
+        return emit
+    convert = _compile_emitter(emit)
 
-    def write_it(function: _Function, value: str) -> str:
-        value = function.keep(value)
-        return f"None if {value} is None else {function.know(convert)}({value})"
+    def emit_optional(builder: _FunctionBuilder, value: str) -> str:
+        value = builder.assign_local(value)
+        return f"None if {value} is None else {builder.bind_global(convert)}({value})"
 
-    return write_it
+    return emit_optional

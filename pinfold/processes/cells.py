@@ -10,10 +10,10 @@ from typing import Self
 from attrs import evolve
 
 from pinfold.loops.roles import ADMIN
-from pinfold.metrics import Flat
+from pinfold.metrics import ProcessCounters
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.settings.keys import file_of
-from pinfold.settings.sources import CONFIG_NAME, Config, dump, load
+from pinfold.settings.keys import key_file_path
+from pinfold.settings.sources import CONFIG_NAME, Config, format_toml, load
 
 
 class LocalCells:
@@ -35,26 +35,33 @@ class LocalCells:
             ).absolute()
             self.config_file, self.keys_folder = self.data / CONFIG_NAME, self.data / "keys"
             host, _, port = options.endpoint.rpartition(":")
-            for at in range(self._count):
-                name = f"c{at + 1}"
+            for index in range(self._count):
+                name = f"c{index + 1}"
                 endpoint = (
-                    f"{host}:{int(port) + at}" if port.isdigit() and int(port) else options.endpoint
+                    f"{host}:{int(port) + index}"
+                    if port.isdigit() and int(port)
+                    else options.endpoint
                 )
-                own = evolve(
+                cell_options = evolve(
                     options,
                     data=options.data and self.data / name,
                     endpoint=endpoint,
                     keys_folder=self.keys_folder,
                 )
-                self.cells[name] = stack.enter_context(LocalCluster(own, self._config_of(name)))
+                self.cells[name] = stack.enter_context(
+                    LocalCluster(cell_options, self._make_cell_config(name))
+                )
             values = {
                 path: value
-                for path, value in self._config.given.items()
+                for path, value in self._config.explicit_values.items()
                 if path.startswith(("client.", "blocks."))
             }
-            values |= {"keys.file": str(file_of(self.keys_folder, ADMIN))} if options.keys else {}
+            values |= (
+                {"keys.file": str(key_file_path(self.keys_folder, ADMIN))} if options.keys else {}
+            )
             self.config_file.write_text(
-                dump(values | {"client.endpoints": self.endpoint.split(",")}), encoding="utf-8"
+                format_toml(values | {"client.endpoints": self.endpoint.split(",")}),
+                encoding="utf-8",
             )
             self._stack = stack.pop_all()
         return self
@@ -62,7 +69,7 @@ class LocalCells:
     def __exit__(self, *_: object) -> None:
         self._stack.close()
 
-    def _config_of(self, name: str) -> Config:
+    def _make_cell_config(self, name: str) -> Config:
         values = dict(self._config.values)
         for path, value in values.items():
             if path == "etcd.prefix" or (path.startswith("stores.") and path.endswith(".path")):
@@ -85,17 +92,17 @@ class LocalCells:
             for address in cell.endpoint.split(",")
         )
 
-    def figures(self) -> dict[str, Flat | None]:
+    def figures(self) -> dict[str, ProcessCounters | None]:
         """Return each process's counters, keyed by `directory/CELL` or `node/CELL/NAME`.
 
         The value is None for a process that does not respond.
         """
-        found = {
-            (name, process): flat
+        by_process = {
+            (name, process): counters
             for name, cell in list(self.cells.items())
-            for process, flat in cell.figures().items()
+            for process, counters in cell.figures().items()
         }
         return {
-            f"{process}/".replace("/", f"/{name}/", 1)[:-1]: flat
-            for (name, process), flat in found.items()
+            f"{process}/".replace("/", f"/{name}/", 1)[:-1]: counters
+            for (name, process), counters in by_process.items()
         }

@@ -32,20 +32,20 @@ from attrs import define, field
 from pinfold.core.answers import NodeLine
 from pinfold.core.errors import WorldError
 from pinfold.loops.roles import ADMIN, NODE
-from pinfold.metrics import DIRECTORY, Flat
+from pinfold.metrics import DIRECTORY, ProcessCounters
 from pinfold.processes import local_etcd, probe
-from pinfold.processes.probe import free_port
-from pinfold.settings.keys import file_of, make_keys
-from pinfold.settings.sources import CONFIG_NAME, Config, ConfigError, dump, load
+from pinfold.processes.probe import find_free_port
+from pinfold.settings.keys import key_file_path, make_cluster_keys
+from pinfold.settings.sources import CONFIG_NAME, Config, ConfigError, format_toml, load
 from pinfold.settings.units import parse_size_bytes
-from pinfold.transport.keys import KeyPair, without_key
+from pinfold.transport.keys import KeyPair, strip_key
 
 ETCD: Final = "etcd"
-START_TRIES: Final = 3
+START_ATTEMPTS: Final = 3
 """Attempts to start a child, because another process may take its free port before it binds."""
-IN_USE: Final = "Address already in use"
-STEP_S: Final = 0.02
-FIGURES_MS: Final = 1_000
+ADDRESS_IN_USE: Final = "Address already in use"
+POLL_S: Final = 0.02
+STATS_TIMEOUT_MS: Final = 1_000
 
 
 class ClusterError(WorldError):
@@ -89,7 +89,7 @@ class ClusterOptions:
 
 
 @define
-class Member:
+class ClusterProcess:
     """One process of a local cluster. The same object is kept across restarts."""
 
     name: str
@@ -97,8 +97,8 @@ class Member:
     folder: Path
     endpoint: str = ""
     paused: bool = False
-    starts: int = 0
-    said: dict[str, Any] = field(factory=dict)
+    start_count: int = 0
+    ready_info: dict[str, Any] = field(factory=dict)
     """The contents of the process's ready file: its endpoint, and its term or boot ID."""
     process: subprocess.Popen[bytes] | None = None
     kind: str = NODE
@@ -125,7 +125,7 @@ class Member:
     def ready_file(self) -> Path:
         return self.folder / "run" / f"{self.name}.ready"
 
-    def last_words(self) -> str:
+    def read_log_tail(self) -> str:
         """Return the last three lines of the process's log, or "" if the log is unreadable."""
         try:
             lines = self.log_file.read_text(encoding="utf-8", errors="replace").splitlines()
@@ -150,9 +150,9 @@ class LocalCluster:
             self.options.etcd_members or self.config.settings.etcd.endpoints
         ):
             raise ConfigError("several directories need etcd: pass --etcd local, or --etcd URL,...")
-        self._members: dict[str, Member] = {}
-        self._watch: tuple[int, int] | None = None
-        self._temporary = False
+        self._members: dict[str, ClusterProcess] = {}
+        self._parent_pipe: tuple[int, int] | None = None
+        self._is_temporary = False
         self._key: KeyPair | None = None
         self.data = Path()
 
@@ -162,31 +162,33 @@ class LocalCluster:
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
         self.stop()
 
     @property
-    def directory(self) -> Member:
+    def directory(self) -> ClusterProcess:
         return self._members[DIRECTORY]
 
     @property
-    def nodes(self) -> dict[str, Member]:
+    def nodes(self) -> dict[str, ClusterProcess]:
         """The node processes by name, in the order of `ClusterOptions.nodes`."""
-        return self._of_kind(NODE)
+        return self._members_of_kind(NODE)
 
     @property
-    def directories(self) -> dict[str, Member]:
+    def directories(self) -> dict[str, ClusterProcess]:
         """The leader and its standbys, by name."""
-        return self._of_kind(DIRECTORY)
+        return self._members_of_kind(DIRECTORY)
 
     def leader(self) -> str:
         """Return the name of the leading directory, waiting for an election. Raises NoAnswer."""
-        counters = dict(probe.status(self.endpoint, self.options.start_ms, self._key).counters)
+        counters = dict(
+            probe.fetch_status(self.endpoint, self.options.start_ms, self._key).counters
+        )
         addresses = {
-            name: without_key(member.endpoint).partition("://")[2]
+            name: strip_key(member.endpoint).partition("://")[2]
             for name, member in self.directories.items()
         }
         return next(
@@ -214,14 +216,14 @@ class LocalCluster:
         """The folder of the directory's metadata store."""
         return self.data / DIRECTORY
 
-    def member(self, name: str) -> Member:
+    def member(self, name: str) -> ClusterProcess:
         return self._members[name]
 
     def environment(self, name: str) -> dict[str, str]:
         """Return the environment variables for the process called `name`."""
-        return _environment()
+        return _make_child_environment()
 
-    def ended(self) -> list[Member]:
+    def ended(self) -> list[ClusterProcess]:
         """Return the processes that exited without being killed or terminated by this object."""
         return [
             member
@@ -229,24 +231,28 @@ class LocalCluster:
             if member.process is not None and not member.alive
         ]
 
-    def figures(self) -> dict[str, Flat | None]:
+    def figures(self) -> dict[str, ProcessCounters | None]:
         """Return each process's counters, or None for a process that does not respond.
 
         Processes are named as in `metrics/endpoint.py`. Any thread may call this method.
         """
-        found: dict[str, Flat | None] = dict.fromkeys(
+        stats: dict[str, ProcessCounters | None] = dict.fromkeys(
             [DIRECTORY, *(f"{NODE}/{name}" for name in self.nodes)]
         )
         with suppress(probe.NoAnswer):
             if any(member.alive for member in self.directories.values()):
-                found[DIRECTORY] = dict(probe.status(self.endpoint, FIGURES_MS, self._key).counters)
+                stats[DIRECTORY] = dict(
+                    probe.fetch_status(self.endpoint, STATS_TIMEOUT_MS, self._key).counters
+                )
         for name, member in self.nodes.items():
             with suppress(probe.NoAnswer):
                 if member.alive:
-                    found[f"{NODE}/{name}"] = dict(
-                        probe.node_status(member.endpoint, FIGURES_MS, self._key).counters
+                    stats[f"{NODE}/{name}"] = dict(
+                        probe.fetch_node_status(
+                            member.endpoint, STATS_TIMEOUT_MS, self._key
+                        ).counters
                     )
-        return found
+        return stats
 
     def start(self) -> None:
         """Start all processes, and wait until the directory reports every node as ready.
@@ -254,15 +260,15 @@ class LocalCluster:
         On failure, stop all processes and raise ClusterError.
         """
         try:
-            self._prepare()
-            for member in (self._of_kind(ETCD) | self.directories).values():
-                self._start_first(member)
+            self._prepare_cluster()
+            for member in (self._members_of_kind(ETCD) | self.directories).values():
+                self._start_with_port_retry(member)
             self._write_config(self.endpoint)
             for member in self.nodes.values():
                 member.arguments = ("--endpoints", self.directory.endpoint, *member.arguments)
                 self._spawn(member)
             for member in self.nodes.values():
-                self._start_first(member)
+                self._start_with_port_retry(member)
             self.wait_ready()
         except BaseException:
             self.stop()
@@ -273,49 +279,49 @@ class LocalCluster:
 
         A temporary data folder is removed, so its nodes are killed without flushing memory to SSD.
         """
-        for members in [self._of_kind(kind).values() for kind in (NODE, DIRECTORY, ETCD)]:
+        for members in [self._members_of_kind(kind).values() for kind in (NODE, DIRECTORY, ETCD)]:
             for member in members:
-                self._signal(member, signal.SIGCONT)
-                self._signal(member, signal.SIGKILL if self._temporary else signal.SIGTERM)
+                self._send_signal(member, signal.SIGCONT)
+                self._send_signal(member, signal.SIGKILL if self._is_temporary else signal.SIGTERM)
             for member in members:
-                self._end(member, self.options.stop_ms)
-        if self._watch is not None:
-            os.close(self._watch[0])
-            os.close(self._watch[1])
-            self._watch = None
-        if self._temporary:
+                self._wait_for_exit(member, self.options.stop_ms)
+        if self._parent_pipe is not None:
+            os.close(self._parent_pipe[0])
+            os.close(self._parent_pipe[1])
+            self._parent_pipe = None
+        if self._is_temporary:
             shutil.rmtree(self.data, ignore_errors=True)
 
     def kill(self, name: str) -> None:
         """Send SIGKILL to a process, and wait until it has exited."""
-        member = self._running(name)
-        self._signal(member, signal.SIGKILL)
-        self._end(member, self.options.stop_ms)
+        member = self._get_running_member(name)
+        self._send_signal(member, signal.SIGKILL)
+        self._wait_for_exit(member, self.options.stop_ms)
         member.process = None
 
     def terminate(self, name: str) -> int:
         """Stop a process gracefully with SIGTERM, and return its exit code."""
-        member = self._running(name)
-        self._signal(member, signal.SIGCONT)
-        self._signal(member, signal.SIGTERM)
-        self._end(member, self.options.stop_ms)
+        member = self._get_running_member(name)
+        self._send_signal(member, signal.SIGCONT)
+        self._send_signal(member, signal.SIGTERM)
+        self._wait_for_exit(member, self.options.stop_ms)
         code = member.exit_code
         member.process = None
         return -1 if code is None else code
 
     def pause(self, name: str) -> None:
         """Suspend a process with SIGSTOP. Its connections stay open."""
-        member = self._running(name)
-        self._signal(member, signal.SIGSTOP)
+        member = self._get_running_member(name)
+        self._send_signal(member, signal.SIGSTOP)
         member.paused = True
 
     def resume(self, name: str) -> None:
         """Resume a paused process with SIGCONT."""
-        member = self._running(name)
-        self._signal(member, signal.SIGCONT)
+        member = self._get_running_member(name)
+        self._send_signal(member, signal.SIGCONT)
         member.paused = False
 
-    def restart(self, name: str) -> Member:
+    def restart(self, name: str) -> ClusterProcess:
         """Restart a process with the same data and endpoint, and wait until it is ready.
 
         A process that is still running is terminated first.
@@ -324,7 +330,7 @@ class LocalCluster:
         if member.alive:
             self.terminate(name)
         self._spawn(member)
-        self._await_up(member)
+        self._wait_for_startup(member)
         return member
 
     def start_again(self, name: str) -> None:
@@ -341,25 +347,25 @@ class LocalCluster:
         previous process with the same name may appear alive until its lease expires.
         """
         wanted = set(names) or {member.name for member in self.nodes.values() if member.alive}
-        until = time.monotonic() + (timeout_ms or self.options.start_ms) / 1_000
+        deadline = time.monotonic() + (timeout_ms or self.options.start_ms) / 1_000
         missing = wanted
-        while time.monotonic() < until:
+        while time.monotonic() < deadline:
             try:
-                lines = probe.status(self.endpoint, 1_000, self._key).nodes
+                lines = probe.fetch_status(self.endpoint, 1_000, self._key).nodes
                 missing = wanted - {
                     line.node
                     for line in lines
-                    if line.alive and line.ready and self._is_meant(line)
+                    if line.alive and line.ready and self._is_current_incarnation(line)
                 }
             except probe.NoAnswer:
                 continue
             if not missing:
                 return
-            self._raise_for_ended(name for name in missing)
-            time.sleep(STEP_S)
+            self._check_still_running(name for name in missing)
+            time.sleep(POLL_S)
         raise ClusterError(f"these nodes are not ready: {', '.join(sorted(missing))}")
 
-    def _of_kind(self, kind: str) -> dict[str, Member]:
+    def _members_of_kind(self, kind: str) -> dict[str, ClusterProcess]:
         return {
             name: member for name, member in tuple(self._members.items()) if member.kind == kind
         }
@@ -367,13 +373,14 @@ class LocalCluster:
     def _etcd_urls(self, source: str = "") -> tuple[str, ...]:
         """Return the URLs at which the process `source` reaches the local etcd."""
         return tuple(
-            member.endpoint.replace("tcp", "http") for member in self._of_kind(ETCD).values()
+            member.endpoint.replace("tcp", "http")
+            for member in self._members_of_kind(ETCD).values()
         )
 
-    def _program(self, member: Member) -> list[str]:
+    def _base_command(self, member: ClusterProcess) -> list[str]:
         return [sys.executable, "-P", "-m", "pinfold"]
 
-    def _is_meant(self, line: NodeLine) -> bool:
+    def _is_current_incarnation(self, line: NodeLine) -> bool:
         """Return whether the running node has the incarnation that the directory lists.
 
         Raises NoAnswer.
@@ -381,11 +388,12 @@ class LocalCluster:
         member = self.nodes.get(line.node)
         return (
             member is not None
-            and probe.node_status(member.endpoint, 1_000, self._key).incarnation == line.incarnation
+            and probe.fetch_node_status(member.endpoint, 1_000, self._key).incarnation
+            == line.incarnation
         )
 
-    def _prepare(self) -> None:
-        self._temporary = self.options.data is None
+    def _prepare_cluster(self) -> None:
+        self._is_temporary = self.options.data is None
         try:
             if self.options.data is None:
                 self.data = Path(tempfile.mkdtemp(prefix="pinfold-"))
@@ -395,14 +403,14 @@ class LocalCluster:
                 (self.data / folder).mkdir(parents=True, exist_ok=True)
         except OSError as error:
             raise ClusterError(f"cannot use {self.data}: {error.strerror}") from None
-        self._watch = os.pipe2(os.O_CLOEXEC)
+        self._parent_pipe = os.pipe2(os.O_CLOEXEC)
         if self.options.keys:
-            self._key = make_keys(self.keys_folder, self.options.nodes)
+            self._key = make_cluster_keys(self.keys_folder, self.options.nodes)
         if count := self.options.etcd_members:
-            for name, (port, command) in local_etcd.members(
+            for name, (port, command) in local_etcd.build_member_commands(
                 self.data, count, self.config.settings.etcd.quota_bytes
             ).items():
-                self._members[name] = Member(
+                self._members[name] = ClusterProcess(
                     name, command, self.data, f"tcp://127.0.0.1:{port}", kind=ETCD
                 )
         self._write_config("")
@@ -410,16 +418,16 @@ class LocalCluster:
             DIRECTORY,
             *(f"{DIRECTORY}{n}" for n in range(2, self.options.directories + 1)),
         ):
-            self._members[name] = Member(
+            self._members[name] = ClusterProcess(
                 name, (DIRECTORY, "--data", str(self.store_folder)), self.data, kind=DIRECTORY
             )
         self.directory.endpoint = self.options.endpoint
         for name in self.options.nodes:
-            if name in self.directories | self._of_kind(ETCD):
+            if name in self.directories | self._members_of_kind(ETCD):
                 raise ConfigError(
                     f"a node cannot be named {name!r}: another process of the cluster has that name"
                 )
-            self._members[name] = Member(
+            self._members[name] = ClusterProcess(
                 name, ("node", "--name", name, "--data", str(self.data / name)), self.data
             )
 
@@ -428,64 +436,64 @@ class LocalCluster:
 
         The file is replaced atomically, so that no reader sees a partial one.
         """
-        given = self.config.given | load(self.options.values).given
-        given |= {
+        values = self.config.explicit_values | load(self.options.values).explicit_values
+        values |= {
             path: value for path, value in self.config.values.items() if path.startswith("stores.")
         }
         for name in self.options.stores:
-            given.setdefault(f"stores.{name}.overflow", given.get("directory.spill", False))
-            given.setdefault(f"stores.{name}.path", self.data / "stores" / name)
-            given.setdefault(
+            values.setdefault(f"stores.{name}.overflow", values.get("directory.spill", False))
+            values.setdefault(f"stores.{name}.path", self.data / "stores" / name)
+            values.setdefault(
                 f"stores.{name}.capacity", parse_size_bytes(self.options.store_capacity)
             )
         # The processes have no metrics endpoints of their own: one endpoint serves the whole
         # cluster.
-        given |= {"directory.data": self.store_folder, "directory.metrics": "", "node.metrics": ""}
-        given |= {
-            "keys.file": str(file_of(self.keys_folder, ADMIN)) if self.options.keys else "",
+        values |= {"directory.data": self.store_folder, "directory.metrics": "", "node.metrics": ""}
+        values |= {
+            "keys.file": str(key_file_path(self.keys_folder, ADMIN)) if self.options.keys else "",
             "keys.list": "",
         }
-        given |= {"etcd.endpoints": self._etcd_urls()} if self.options.etcd_members else {}
+        values |= {"etcd.endpoints": self._etcd_urls()} if self.options.etcd_members else {}
         if endpoint:
             first, *others = endpoint.split(",")
-            given |= {
-                "directory.bind": without_key(first),
+            values |= {
+                "directory.bind": strip_key(first),
                 "client.endpoints": (first, *others),
                 "node.directories": (first,),
             }
-            given |= {"node.standbys": others} if others else {}
+            values |= {"node.standbys": others} if others else {}
         partial = self.config_file.with_suffix(".part")
-        partial.write_text(dump(given), encoding="utf-8")
+        partial.write_text(format_toml(values), encoding="utf-8")
         partial.rename(self.config_file)
 
-    def _start_first(self, member: Member) -> None:
+    def _start_with_port_retry(self, member: ClusterProcess) -> None:
         """Start a process and wait until it is ready, retrying if its port was taken."""
-        for attempt in range(1, START_TRIES + 1):
+        for attempt in range(1, START_ATTEMPTS + 1):
             try:
                 if member.process is None or attempt > 1:
                     self._spawn(member)
-                self._await_up(member)
+                self._wait_for_startup(member)
                 return
             except ClusterError:
-                taken = (
-                    IN_USE in member.last_words()
+                is_port_taken = (
+                    ADDRESS_IN_USE in member.read_log_tail()
                     and member.endpoint != self.options.endpoint
                     and member.kind != ETCD
                 )
-                if attempt == START_TRIES or not taken:
+                if attempt == START_ATTEMPTS or not is_port_taken:
                     raise
                 member.endpoint = ""
 
-    def _spawn(self, member: Member) -> None:
-        member.endpoint = member.endpoint or f"tcp://127.0.0.1:{free_port()}"
+    def _spawn(self, member: ClusterProcess) -> None:
+        member.endpoint = member.endpoint or f"tcp://127.0.0.1:{find_free_port()}"
         member.ready_file.unlink(missing_ok=True)
         member.paused = False
-        member.starts += 1
-        assert self._watch is not None
-        reader = self._watch[0]
+        member.start_count += 1
+        assert self._parent_pipe is not None
+        reader = self._parent_pipe[0]
         flags = [
             "--bind",
-            without_key(member.endpoint),
+            strip_key(member.endpoint),
             "--ready-file",
             str(member.ready_file),
             "--parent-fd",
@@ -493,9 +501,9 @@ class LocalCluster:
         ]
         if self.options.keys:
             role = DIRECTORY if member.kind == DIRECTORY else f"{NODE}:{member.name}"
-            flags += ["--key", str(file_of(self.keys_folder, role))]
+            flags += ["--key", str(key_file_path(self.keys_folder, role))]
         command = [
-            *self._program(member),
+            *self._base_command(member),
             "--config",
             str(self.config_file),
             *member.arguments,
@@ -525,46 +533,47 @@ class LocalCluster:
             if log is not None:
                 log.close()
 
-    def _await_up(self, member: Member) -> None:
+    def _wait_for_startup(self, member: ClusterProcess) -> None:
         """Wait until a process reports that it is ready.
 
         Raises ClusterError if the process exits, or after killing it on timeout.
         """
-        until = time.monotonic() + self.options.start_ms / 1_000
-        while time.monotonic() < until:
-            if member.kind == ETCD and not probe.why_unreached(member.endpoint):
+        deadline = time.monotonic() + self.options.start_ms / 1_000
+        while time.monotonic() < deadline:
+            if member.kind == ETCD and not probe.describe_connect_failure(member.endpoint):
                 return
             if member.ready_file.exists():
-                member.said = json.loads(member.ready_file.read_text(encoding="utf-8"))
-                member.endpoint = member.said["endpoint"]
+                member.ready_info = json.loads(member.ready_file.read_text(encoding="utf-8"))
+                member.endpoint = member.ready_info["endpoint"]
                 return
-            self._raise_for_ended((member.name,))
-            time.sleep(STEP_S)
-        self._signal(member, signal.SIGKILL)
-        self._end(member, self.options.stop_ms)
+            self._check_still_running((member.name,))
+            time.sleep(POLL_S)
+        self._send_signal(member, signal.SIGKILL)
+        self._wait_for_exit(member, self.options.stop_ms)
         raise ClusterError(
-            f"{member.name} was not ready within {self.options.start_ms} ms: {member.last_words()}"
+            f"{member.name} was not ready within {self.options.start_ms} ms: "
+            f"{member.read_log_tail()}"
         )
 
-    def _raise_for_ended(self, names: Iterable[str]) -> None:
+    def _check_still_running(self, names: Iterable[str]) -> None:
         for name in names:
             member = self.member(name)
             if not member.alive:
                 raise ClusterError(
-                    f"{name} exited with code {member.exit_code}: {member.last_words()}"
+                    f"{name} exited with code {member.exit_code}: {member.read_log_tail()}"
                 )
 
-    def _running(self, name: str) -> Member:
+    def _get_running_member(self, name: str) -> ClusterProcess:
         member = self.member(name)
         if not member.alive:
             raise ClusterError(f"{name} is not running")
         return member
 
-    def _signal(self, member: Member, number: int) -> None:
+    def _send_signal(self, member: ClusterProcess, signal_number: int) -> None:
         if member.process is not None and member.process.poll() is None:
-            member.process.send_signal(number)
+            member.process.send_signal(signal_number)
 
-    def _end(self, member: Member, timeout_ms: int) -> None:
+    def _wait_for_exit(self, member: ClusterProcess, timeout_ms: int) -> None:
         """Wait for a process to exit. On timeout, send SIGKILL and wait again.
 
         Raises ClusterError if the process survives SIGKILL, which means that it is stuck in the
@@ -572,19 +581,19 @@ class LocalCluster:
         """
         if member.process is None:
             return
-        for last in (False, True):
+        for is_last_wait in (False, True):
             try:
                 member.process.wait(timeout_ms / 1_000)
                 return
             except subprocess.TimeoutExpired:
-                if last:
+                if is_last_wait:
                     raise ClusterError(
                         f"{member.name} (process {member.process.pid}) did not exit"
                     ) from None
-                self._signal(member, signal.SIGKILL)
+                self._send_signal(member, signal.SIGKILL)
 
 
-def _environment() -> dict[str, str]:
+def _make_child_environment() -> dict[str, str]:
     """Return the environment for child processes: this process's, without `PINFOLD_*` variables.
 
     The children take their settings from the cluster's file. PYTHONPATH makes them import the same

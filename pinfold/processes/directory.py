@@ -23,21 +23,21 @@ from pinfold.backends.metadata.ceiling import CeilingStore
 from pinfold.core.directory.recovery.restoration import floor_at
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.driver import TermEnded
-from pinfold.loops.directory import DirectoryLoop, Identity
+from pinfold.loops.directory import DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import Roles
-from pinfold.metrics.traces import tracer
+from pinfold.metrics.traces import make_tracer
 from pinfold.processes.serving import (
-    OPEN,
+    NO_AUTH_WARNING,
     ProcessHost,
-    announce,
+    announce_ready,
     exit_code_of,
     is_beyond_loopback,
-    metrics_page,
+    open_metrics_endpoint,
 )
-from pinfold.settings import Settings, wire_limits
-from pinfold.settings.keys import ListFile, list_of, server_key
-from pinfold.transport.keys import DIRECTORY, Guests, KeyPair
+from pinfold.settings import Settings, make_transport_limits
+from pinfold.settings.keys import AllowlistFile, allowlist_path, load_server_key
+from pinfold.transport.keys import DIRECTORY, Allowlist, KeyPair
 from pinfold.transport.zmq import ServerWire
 
 
@@ -62,10 +62,10 @@ class DirectoryProcess:
         self.log = log
         self._ready_file = ready_file
         self._parent_fd = parent_fd
-        self._open_store = open_store or self._store
-        self._make_wire = make_wire or self._zmq
+        self._open_store = open_store or self._open_default_store
+        self._make_wire = make_wire or self._make_zmq_transport
         self._key: KeyPair | None = None
-        self._guests: Guests | None = None
+        self._allowlist: Allowlist | None = None
 
     def run(self) -> int:
         """Serve until asked to stop, and return the exit code.
@@ -73,14 +73,14 @@ class DirectoryProcess:
         A store failure is logged as one line, without a traceback. Raises CannotBind.
         """
         try:
-            return self._run()
+            return self._serve()
         except (StoreError, TermEnded) as error:
             self.log.error("cannot serve", reason=str(error))
             return exit_code_of(error)
 
-    def _run(self) -> int:
-        own = self.settings.directory
-        self._open_list()
+    def _serve(self) -> int:
+        directory_settings = self.settings.directory
+        self._load_keys()
         store = self._open_store()
         try:
             wire = self._make_wire(store.identity.store_id)
@@ -88,9 +88,9 @@ class DirectoryProcess:
             store.close()
             raise
 
-        def floor() -> int:
+        def revision_floor() -> int:
             """Return the lowest revision to use: 0 for a new cluster, whose IDs can start small."""
-            return floor_at(time.time_ns()) if own.cluster or loop.store.term else 0
+            return floor_at(time.time_ns()) if directory_settings.cluster or loop.store.term else 0
 
         with ProcessHost(self._parent_fd) as host:
             loop = DirectoryLoop(
@@ -100,80 +100,91 @@ class DirectoryProcess:
                 self._open_store,
                 self.log,
                 limits=self.settings.directory_loop(),
-                identity=Identity(
-                    own.shard, own.shards, own.cluster or store.identity.store_id, floor
+                identity=ShardIdentity(
+                    directory_settings.shard,
+                    directory_settings.shards,
+                    directory_settings.cluster or store.identity.store_id,
+                    revision_floor,
                 ),
-                roles=None if self._guests is None else Roles(self._guests),
+                roles=None if self._allowlist is None else Roles(self._allowlist),
             )
-            loop.figures.tracer, loop.store = tracer(), store
-            if self._guests is None and is_beyond_loopback(own.bind):
-                self.log.warning(OPEN, peer=own.bind)
-                loop.figures.count("without_keys")
+            loop.stats.tracer, loop.store = make_tracer(), store
+            if self._allowlist is None and is_beyond_loopback(directory_settings.bind):
+                self.log.warning(NO_AUTH_WARNING, peer=directory_settings.bind)
+                loop.stats.count_event("without_keys")
             try:
-                with metrics_page(own.metrics, DIRECTORY, host, loop.flat) as page:
-                    loop.begin(store, even_if_full=True)
-                    self._announce(wire, loop, "" if page is None else page.url)
-                    while (code := loop.turn()) is None:
+                with open_metrics_endpoint(
+                    directory_settings.metrics, DIRECTORY, host, loop.collect_counters
+                ) as metrics_server:
+                    loop.start(store, even_if_full=True)
+                    self._announce_ready(
+                        wire, loop, "" if metrics_server is None else metrics_server.url
+                    )
+                    while (code := loop.run_once()) is None:
                         pass
                     return code
             finally:
                 wire.close()
                 loop.store.close()
 
-    def _store(self) -> MetadataStore:
+    def _open_default_store(self) -> MetadataStore:
         from pinfold.backends.metadata.lmdb import LmdbStore
 
-        own = self.settings.directory
+        directory_settings = self.settings.directory
         store = LmdbStore(
-            own.data,
+            directory_settings.data,
             RECORD_TYPES,
-            owner=f"directory/{own.shard}",
-            shard=own.shard,
-            map_bytes_max=own.store_max_bytes,
-            store_id=own.cluster,
+            owner=f"directory/{directory_settings.shard}",
+            shard=directory_settings.shard,
+            map_bytes_max=directory_settings.store_max_bytes,
+            store_id=directory_settings.cluster,
             check=self.settings.directory_config().checks,
             versions=FORMAT,
             journal=True,
         )
-        return store if own.store == "lmdb" else CeilingStore(store, tell=self._tell)
+        return (
+            store
+            if directory_settings.store == "lmdb"
+            else CeilingStore(store, on_error=self._log_ceiling_failure)
+        )
 
-    def _tell(self, reason: str) -> None:
-        self.log.sparse(
+    def _log_ceiling_failure(self, reason: str) -> None:
+        self.log.warn_rate_limited(
             "ceiling",
             "failed to persist the next revision range; changes will be refused when the current "
             "one runs out",
             reason=reason,
         )
 
-    def _open_list(self) -> None:
+    def _load_keys(self) -> None:
         """Load the directory's access key and allowlist, if configured. Raises KeyFileError."""
-        self._key = server_key(self.settings.keys, DIRECTORY)
+        self._key = load_server_key(self.settings.keys, DIRECTORY)
         if self._key is not None:
-            self._guests = Guests(ListFile(list_of(self.settings.keys)))
+            self._allowlist = Allowlist(AllowlistFile(allowlist_path(self.settings.keys)))
 
-    def _zmq(self, store_id: str) -> ServerWire:
-        own = self.settings.directory
+    def _make_zmq_transport(self, store_id: str) -> ServerWire:
+        directory_settings = self.settings.directory
         plain = self.settings.keys.plain
         return ServerWire(
-            own.bind,
-            advertise=own.advertise,
+            directory_settings.bind,
+            advertise=directory_settings.advertise,
             store_id=store_id,
             key=self._key,
-            guests=self._guests,
+            allowlist=self._allowlist,
             plain=plain,
-            limits=wire_limits(own),
+            limits=make_transport_limits(directory_settings),
         )
 
-    def _announce(self, wire: ServerWire, loop: DirectoryLoop, metrics: str) -> None:
+    def _announce_ready(self, wire: ServerWire, loop: DirectoryLoop, metrics_url: str) -> None:
         state = loop.machine.state
-        which = {
+        details = {
             "cluster": state.cluster,
             "shard": state.meta.shard,
             "store_id": state.meta.store_id,
             "term": state.meta.term,
         }
-        announce(
-            {"ready": "directory", "endpoint": wire.address, "metrics": metrics} | which,
+        announce_ready(
+            {"ready": "directory", "endpoint": wire.address, "metrics": metrics_url} | details,
             self._ready_file,
         )
 

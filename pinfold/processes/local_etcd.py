@@ -7,7 +7,7 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from pinfold.processes.probe import free_port
+from pinfold.processes.probe import find_free_port
 from pinfold.settings.sources import ConfigError
 
 UNTIL_EOF: Final = ("sh", "-c", 'exec 3<&0; (trap "" HUP; read _ <&3; kill -9 0) & exec "$@"', "sh")
@@ -16,7 +16,9 @@ must start it in a separate process group.
 """
 
 
-def members(data: Path, count: int, quota_bytes: int) -> dict[str, tuple[int, tuple[str, ...]]]:
+def build_member_commands(
+    data: Path, count: int, quota_bytes: int
+) -> dict[str, tuple[int, tuple[str, ...]]]:
     """Return the client port and command line of each etcd member, by name.
 
     The ports are saved in `data`, because etcd remembers its peers' addresses across restarts.
@@ -29,23 +31,25 @@ def members(data: Path, count: int, quota_bytes: int) -> dict[str, tuple[int, tu
         )
     if not file.exists():
         file.write_text(
-            json.dumps({f"etcd{n + 1}": (free_port(), free_port()) for n in range(count)}),
+            json.dumps(
+                {f"etcd{n + 1}": (find_free_port(), find_free_port()) for n in range(count)}
+            ),
             encoding="utf-8",
         )
     ports, url = json.loads(file.read_text(encoding="utf-8")), "http://127.0.0.1:{}".format
-    cluster = ",".join(f"{name}={url(peer)}" for name, (_, peer) in ports.items())
+    cluster = ",".join(f"{name}={url(peer_port)}" for name, (_, peer_port) in ports.items())
     return {
         name: (
-            client,
+            client_port,
             (
                 program,
                 f"--name={name}",
                 f"--data-dir={data / name}",
                 f"--initial-cluster={cluster}",
-                f"--listen-client-urls={url(client)}",
-                f"--advertise-client-urls={url(client)}",
-                f"--listen-peer-urls={url(peer)}",
-                f"--initial-advertise-peer-urls={url(peer)}",
+                f"--listen-client-urls={url(client_port)}",
+                f"--advertise-client-urls={url(client_port)}",
+                f"--listen-peer-urls={url(peer_port)}",
+                f"--initial-advertise-peer-urls={url(peer_port)}",
                 f"--quota-backend-bytes={quota_bytes}",
                 "--snapshot-count=5000",
                 "--pre-vote",
@@ -53,5 +57,5 @@ def members(data: Path, count: int, quota_bytes: int) -> dict[str, tuple[int, tu
                 "--log-level=warn",
             ),
         )
-        for name, (client, peer) in ports.items()
+        for name, (client_port, peer_port) in ports.items()
     }

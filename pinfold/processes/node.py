@@ -31,41 +31,41 @@ from pinfold.backends.tier import (
     TierRefused,
 )
 from pinfold.backends.tiers.dram import DramTier
-from pinfold.backends.tiers.executor import ThreadedByteWork
+from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.remote import RemoteDirectoryStore
 from pinfold.backends.tiers.shared import Misconfigured
-from pinfold.backends.tiers.ssd import disk_of_a_node
+from pinfold.backends.tiers.ssd import open_node_disk
 from pinfold.core.ids import CopyId, NodeName, Peer, Tier
 from pinfold.core.node import Node
-from pinfold.loops.flow_control import Intake
+from pinfold.loops.flow_control import FlowControl
 from pinfold.loops.leader import LeaderWire
 from pinfold.loops.logs import Log
 from pinfold.loops.node import NodeLoop
 from pinfold.loops.roles import NODE, Roles
-from pinfold.metrics.traces import tracer
+from pinfold.metrics.traces import make_tracer
 from pinfold.processes.serving import (
-    OPEN,
+    NO_AUTH_WARNING,
     ProcessHost,
-    announce,
+    announce_ready,
     clock_ms,
     is_beyond_loopback,
-    metrics_page,
+    open_metrics_endpoint,
 )
-from pinfold.settings import Settings, StoreSettings, wire_limits
-from pinfold.settings.cells import names_cells
-from pinfold.settings.keys import KeyFileError, server_key
-from pinfold.settings.memory import why_too_large
+from pinfold.settings import Settings, StoreSettings, make_transport_limits
+from pinfold.settings.cells import is_cell_list
+from pinfold.settings.keys import KeyFileError, load_server_key
+from pinfold.settings.memory import describe_memory_excess
 from pinfold.settings.sources import ConfigError
-from pinfold.settings.stores import open_shared
+from pinfold.settings.stores import open_shared_store
 from pinfold.transport.buffers import keep_frames_on_heap
-from pinfold.transport.keys import Guests, key_of
+from pinfold.transport.keys import Allowlist, public_key_of
 from pinfold.transport.zmq import ServerWire
 
-READ_AGAIN_S = 1.0
+READ_RETRY_S = 1.0
 """The interval between attempts to read the copies that were unreadable at startup."""
 
 
-def new_boot(name: str) -> str:
+def make_boot_id(name: str) -> str:
     """Return a unique, human-readable boot ID, which identifies one node process and its memory."""
     return f"{name}-{time.time_ns():x}-{os.urandom(8).hex()}"
 
@@ -84,32 +84,32 @@ class NodeProcess:
         *,
         ready_file: str = "",
         parent_fd: int = -1,
-        open_disk: Callable[[Path], FolderTier] = disk_of_a_node,
+        open_disk: Callable[[Path], FolderTier] = open_node_disk,
         open_store: Callable[[Path], FolderTier] = RemoteDirectoryStore,
     ) -> None:
         self.settings = settings
         self.log = log
-        self.boot = new_boot(settings.node.name)
+        self.boot = make_boot_id(settings.node.name)
         self._ready_file = ready_file
         self._open_disk = open_disk
         self._open_store = open_store
         self._host = ProcessHost(parent_fd)
         self._device_is_lost = False
         self._folders: dict[NodeName, FolderTier] = {}
-        self._at_work = False
+        self._io_is_running = False
         self._dram: DramTier | None = None
         self._roles: Roles | None = None
-        self._guests = Guests()
+        self._allowlist = Allowlist()
 
     def run(self) -> int:
         """Serve until asked to stop, and return the exit code.
 
         Raises ConfigError, TierError or CannotBind.
         """
-        own = self.settings.node
-        if why := why_too_large(own.dram_bytes):
-            raise ConfigError(why)
-        if len(own.directories) > 1 or names_cells(own.directories):
+        node_settings = self.settings.node
+        if problem := describe_memory_excess(node_settings.dram_bytes):
+            raise ConfigError(problem)
+        if len(node_settings.directories) > 1 or is_cell_list(node_settings.directories):
             raise ConfigError(
                 "a node belongs to one directory, so node.directories takes a single address. To "
                 "shard, run cells with their own nodes (docs/operations/cells.md); --cell "
@@ -119,30 +119,42 @@ class NodeProcess:
         with ExitStack() as stack:
             tiers, stores = self._open_tiers(stack)
             dram = tiers.get(Tier.DRAM)
-            memory = dram.shared if own.share and isinstance(dram, DramTier) else -1
-            wire = self._listen(memory)
+            memory_fd = dram.shared_fd if node_settings.share and isinstance(dram, DramTier) else -1
+            wire = self._listen(memory_fd)
             stack.callback(wire.close)
-            bytework = ThreadedByteWork(tiers, stores, workers=own.workers, limit=own.work_max)
-            stack.callback(self._end_work, bytework)
-            host = stack.enter_context(self._host)
-            loop = self.make_loop(host, wire, bytework)
-            loop.figures.tracer = tracer()
-            page = stack.enter_context(
-                metrics_page(own.metrics, f"{NODE}/{own.name}", host, loop.flat)
+            executor = ThreadedExecutor(
+                tiers, stores, workers=node_settings.workers, limit=node_settings.work_max
             )
-            loop.begin()
+            stack.callback(self._close_executor, executor)
+            host = stack.enter_context(self._host)
+            loop = self.make_loop(host, wire, executor)
+            loop.stats.tracer = make_tracer()
+            metrics_server = stack.enter_context(
+                open_metrics_endpoint(
+                    node_settings.metrics,
+                    f"{NODE}/{node_settings.name}",
+                    host,
+                    loop.collect_counters,
+                )
+            )
+            loop.start()
             self.log.info(
                 "serving", peer=wire.address, boot=self.boot, copies=len(loop.machine.state.copies)
             )
-            said = {"ready": "node", "node": own.name, "endpoint": wire.address, "boot": self.boot}
-            said["metrics"] = "" if page is None else page.url
-            while (code := loop.turn()) is None:
-                if said and not loop.why_not_ready():
-                    announce(said, self._ready_file)
-                    said = {}
+            ready_info = {
+                "ready": "node",
+                "node": node_settings.name,
+                "endpoint": wire.address,
+                "boot": self.boot,
+            }
+            ready_info["metrics"] = "" if metrics_server is None else metrics_server.url
+            while (code := loop.run_once()) is None:
+                if ready_info and not loop.unready_reason():
+                    announce_ready(ready_info, self._ready_file)
+                    ready_info = {}
             return code or int(self._device_is_lost)
 
-    def _end_without_device(self, why: str) -> None:
+    def _on_device_lost(self, reason: str) -> None:
         """Begin shutting down, because only a new process can use the lost GPU again.
 
         As in every shutdown, copies that exist only in memory are flushed to SSD first.
@@ -150,84 +162,89 @@ class NodeProcess:
         self.log.error(
             "device lost: exiting so that the node can be restarted",
             device=Tier.HBM.name,
-            reason=why,
+            reason=reason,
         )
         self._device_is_lost = True
-        self._host.reason = self._host.reason or why
+        self._host.stop_reason = self._host.stop_reason or reason
 
-    def _listen(self, memory: int) -> ServerWire:
+    def _listen(self, memory_fd: int) -> ServerWire:
         """Open the node's server transport. Raises KeyFileError or CannotBind.
 
         `memory_fd` is the shared memory of the DRAM tier, or -1 if it is not shared.
         """
-        own = self.settings.node
-        key = server_key(self.settings.keys, f"{NODE}:{own.name}")
+        node_settings = self.settings.node
+        key = load_server_key(self.settings.keys, f"{NODE}:{node_settings.name}")
         if key is None:
-            if is_beyond_loopback(own.bind):
-                self.log.warning(OPEN, peer=own.bind)
+            if is_beyond_loopback(node_settings.bind):
+                self.log.warning(NO_AUTH_WARNING, peer=node_settings.bind)
             return ServerWire(
-                own.bind, advertise=own.advertise, memory=memory, limits=wire_limits(own)
+                node_settings.bind,
+                advertise=node_settings.advertise,
+                memory=memory_fd,
+                limits=make_transport_limits(node_settings),
             )
-        if not all(map(key_of, own.directories + own.standbys)):
+        if not all(map(public_key_of, node_settings.directories + node_settings.standbys)):
             raise KeyFileError(
                 "this node has an access key, so node.directories needs the directory's: "
                 "tcp://HOST:PORT#KEY"
             )
-        guests = self._guests = Guests(directories=own.directories + own.standbys)
-        self._roles = roles = Roles(guests)
+        allowlist = self._allowlist = Allowlist(
+            directories=node_settings.directories + node_settings.standbys
+        )
+        self._roles = roles = Roles(allowlist)
         return ServerWire(
-            own.bind,
-            advertise=own.advertise,
-            memory=memory,
-            may_read=lambda peer: roles.may_map(peer, own.tenant),
+            node_settings.bind,
+            advertise=node_settings.advertise,
+            memory=memory_fd,
+            can_read=lambda peer: roles.can_map_memory(peer, node_settings.tenant),
             key=key,
-            guests=guests,
+            allowlist=allowlist,
             plain=self.settings.keys.plain,
-            limits=wire_limits(own),
+            limits=make_transport_limits(node_settings),
         )
 
     def make_loop(
-        self, host: ProcessHost, wire: ServerWire, bytework: ThreadedByteWork
+        self, host: ProcessHost, wire: ServerWire, bytework: ThreadedExecutor
     ) -> NodeLoop:
         machine = Node(self.settings.node_config(wire.address), self.boot)
         found: deque[Found] = deque()
         addresses = list(
             dict.fromkeys([*machine.config.directories, *map(Peer, self.settings.node.standbys)])
         )
-        following: Any = (
-            LeaderWire(wire, addresses, clock_ms, self._follow)
+        directory_wire: Any = (
+            LeaderWire(wire, addresses, clock_ms, self._on_new_leader)
             if self.settings.node.standbys
             else wire
         )
         return NodeLoop(
             machine,
             host,
-            following,
+            directory_wire,
             bytework,
             self.log,
             folders=self._folders,
             found=found,
             limits=self.settings.node_loop(),
             roles=self._roles,
-            intake=Intake(machine, wire, self._dram),
-            read_again=lambda unread: Thread(
-                target=self._read_again,
+            flow_control=FlowControl(machine, wire, self._dram),
+            retry_unreadable=lambda unread: Thread(
+                target=self._retry_unreadable_copies,
                 args=(unread, found),
                 name="pinfold-read-again",
                 daemon=True,
             ).start(),
         )
 
-    def _follow(self, leader: Peer) -> None:
+    def _on_new_leader(self, leader: Peer) -> None:
         self.log.info("following a new leader", peer=leader)
-        self._guests.teller = leader
+        self._allowlist.upstream = leader
 
     def _open_tiers(
         self, stack: ExitStack
     ) -> tuple[Mapping[Tier, ByteTier], Mapping[NodeName, ByteTier]]:
-        rooms = {room.tier: room for room in self.settings.node_config(Peer("")).tiers}
+        tier_configs = {config.tier: config for config in self.settings.node_config(Peer("")).tiers}
         tiers: dict[Tier, ByteTier] = {}
-        if Tier.SSD in rooms:
+        if Tier.SSD in tier_configs:
             data = self.settings.node.data
             try:
                 data.mkdir(parents=True, exist_ok=True)
@@ -236,41 +253,45 @@ class NodeProcess:
             tiers[Tier.SSD] = self._folders[NodeName(self.settings.node.name)] = self._open_disk(
                 data / "ssd"
             )
-            stack.callback(self._close, tiers[Tier.SSD])
-        if Tier.HBM in rooms:
+            stack.callback(self._close_tier, tiers[Tier.SSD])
+        if Tier.HBM in tier_configs:
             from pinfold.backends.tiers.hbm import HbmTier
 
             tiers[Tier.HBM] = HbmTier(
-                rooms[Tier.HBM].slots, self.settings.node.device, tell_lost=self._end_without_device
+                tier_configs[Tier.HBM].slots,
+                self.settings.node.device,
+                on_device_lost=self._on_device_lost,
             )
-            stack.callback(self._close, tiers[Tier.HBM])
-        if Tier.DRAM in rooms:
+            stack.callback(self._close_tier, tiers[Tier.HBM])
+        if Tier.DRAM in tier_configs:
             tiers[Tier.DRAM] = self._dram = DramTier(
-                rooms[Tier.DRAM].slots, self.settings.node.name
+                tier_configs[Tier.DRAM].slots, self.settings.node.name
             )
-            stack.callback(self._close, tiers[Tier.DRAM])
+            stack.callback(self._close_tier, tiers[Tier.DRAM])
         stores: dict[NodeName, ByteTier] = {}
         for name, store in self.settings.stores.items():
-            stores[NodeName(name)] = self._folders[NodeName(name)] = self._shared(name, store)
-            stack.callback(self._close, stores[NodeName(name)])
+            stores[NodeName(name)] = self._folders[NodeName(name)] = self._open_shared_store(
+                name, store
+            )
+            stack.callback(self._close_tier, stores[NodeName(name)])
         return tiers, stores
 
-    def _shared(self, name: str, own: StoreSettings) -> FolderTier:
+    def _open_shared_store(self, name: str, store_settings: StoreSettings) -> FolderTier:
         """Open and check a shared store.
 
         A misconfigured bucket stops the node from starting; an unreachable one does not.
         """
-        compress = own.compression != "none"
-        if self._open_store is not RemoteDirectoryStore and isinstance(own.path, Path):
+        compress = store_settings.compression != "none"
+        if self._open_store is not RemoteDirectoryStore and isinstance(store_settings.path, Path):
             if compress:
                 raise ConfigError(
                     f"stores.{name}.compression does not apply to a custom store: remove it"
                 )
-            return self._open_store(own.path)
-        store = open_shared(own.path, compress=compress)
-        store.scrub_ms = own.scrub_ms
-        store.on_corrupt = lambda why: self.log.warning(
-            "deleted a corrupt object", store=name, reason=why
+            return self._open_store(store_settings.path)
+        store = open_shared_store(store_settings.path, compress=compress)
+        store.scrub_ms = store_settings.scrub_ms
+        store.on_corrupt = lambda reason: self.log.warning(
+            "deleted a corrupt object", store=name, reason=reason
         )
         try:
             store.check()
@@ -279,31 +300,31 @@ class NodeProcess:
                 raise
         return store
 
-    def _read_again(self, unread: list[CopyId], found: deque[Found]) -> None:
+    def _retry_unreadable_copies(self, unread: list[CopyId], found: deque[Found]) -> None:
         """Retry reading each copy until it is readable or is known to be invalid or gone.
 
         Runs in a separate thread, because a failing disk may also hang.
         """
         ssd = self._folders[NodeName(self.settings.node.name)]
         while unread:
-            time.sleep(READ_AGAIN_S)
+            time.sleep(READ_RETRY_S)
             for copy in tuple(unread):
                 with suppress(TierIo):
                     with suppress(TierCorrupt, TierLost, TierRefused):
                         found.append(ssd.find(copy, verify_bytes=False))
                     unread.remove(copy)
 
-    def _end_work(self, bytework: ThreadedByteWork) -> None:
-        self._at_work = not bytework.close()
-        if self._at_work:
-            self.log.warning("storage I/O did not finish", pending=bytework.pending)
+    def _close_executor(self, executor: ThreadedExecutor) -> None:
+        self._io_is_running = not executor.close()
+        if self._io_is_running:
+            self.log.warning("storage I/O did not finish", pending=executor.pending)
 
-    def _close(self, tier: ByteTier) -> None:
+    def _close_tier(self, tier: ByteTier) -> None:
         """Close a tier, unless an I/O worker is still running and may need its files.
 
         In that case the process exits with the files open.
         """
-        if not self._at_work:
+        if not self._io_is_running:
             tier.close()
 
 

@@ -29,15 +29,15 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from pinfold.core.errors import WorldError
 from pinfold.loops.logs import Log
-from pinfold.metrics import Flat
+from pinfold.metrics import ProcessCounters
 
 if TYPE_CHECKING:
-    from pinfold.metrics.endpoint import Page
+    from pinfold.metrics.endpoint import MetricsEndpoint
 
 _PR_SET_PDEATHSIG: Final = 1
 T = TypeVar("T")
 
-ANSWER_S: Final = 2.0
+LIVENESS_TIMEOUT_S: Final = 2.0
 """An event loop that completes no iteration for this long is reported as not alive."""
 
 
@@ -54,38 +54,40 @@ class ProcessHost:
     """
 
     def __init__(self, parent_fd: int = -1) -> None:
-        self.reason = ""
+        self.stop_reason = ""
         self._parent_fd = parent_fd
         self._reader, self._writer = -1, -1
-        self._before: dict[int, Any] = {}
-        self._wakeup_before = -1
-        self._questions: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
-        watched = os.environ.get("WATCHDOG_PID") in (None, str(os.getpid()))
-        self._sign_ns = int(os.environ.get("WATCHDOG_USEC", "0")) * 500 if watched else 0
+        self._previous_handlers: dict[int, Any] = {}
+        self._previous_wakeup_fd = -1
+        self._queued_calls: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
+        is_watched = os.environ.get("WATCHDOG_PID") in (None, str(os.getpid()))
+        self._watchdog_interval_ns = (
+            int(os.environ.get("WATCHDOG_USEC", "0")) * 500 if is_watched else 0
+        )
         """The interval between watchdog pings: half of systemd's timeout, or 0 without a
         watchdog.
         """
-        self._signed_ns = 0
+        self._last_watchdog_ping_ns = 0
 
     def __enter__(self) -> Self:
         self._reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        self._wakeup_before = signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
-        for number in (signal.SIGTERM, signal.SIGINT):
-            self._before[number] = signal.signal(number, self._note)
+        self._previous_wakeup_fd = signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            self._previous_handlers[signal_number] = signal.signal(signal_number, self._on_signal)
         if self._parent_fd >= 0:
             os.set_inheritable(self._parent_fd, False)
-            self._be_woken_when_orphaned()
+            self._wake_on_parent_exit()
         return self
 
     def __exit__(
         self,
-        kind: type[BaseException] | None,
+        error_type: type[BaseException] | None,
         error: BaseException | None,
-        trace: TracebackType | None,
+        traceback: TracebackType | None,
     ) -> None:
-        signal.set_wakeup_fd(self._wakeup_before)
-        for number, handler in self._before.items():
-            signal.signal(number, handler)
+        signal.set_wakeup_fd(self._previous_wakeup_fd)
+        for signal_number, handler in self._previous_handlers.items():
+            signal.signal(signal_number, handler)
         os.close(self._reader)
         os.close(self._writer)
         self._writer = -1  # a late `call_in_loop` must not write to the closed descriptor
@@ -100,50 +102,53 @@ class ProcessHost:
     def pause(self, ms: int) -> None:
         time.sleep(ms / 1_000)
 
-    def asked(self) -> bool:
+    def is_stopping(self) -> bool:
         """Return whether the process has been asked to stop."""
-        return bool(self.reason)
+        return bool(self.stop_reason)
 
-    def look(self, ready: tuple[int, ...]) -> None:
+    def on_readable(self, ready: tuple[int, ...]) -> None:
         """Handle the readable descriptors among `fds`: run queued calls, and detect parent exit.
 
         Every loop iteration calls this method, so it also pings systemd's watchdog.
         """
-        if self._sign_ns and time.monotonic_ns() - self._signed_ns >= self._sign_ns:
-            self._signed_ns = time.monotonic_ns()
-            tell_supervisor("WATCHDOG=1")
+        if (
+            self._watchdog_interval_ns
+            and time.monotonic_ns() - self._last_watchdog_ping_ns >= self._watchdog_interval_ns
+        ):
+            self._last_watchdog_ping_ns = time.monotonic_ns()
+            notify_systemd("WATCHDOG=1")
         if self._reader in ready:
             with suppress(BlockingIOError):
                 os.read(self._reader, 512)
-            while self._questions:
-                question, answer = self._questions.popleft()
+            while self._queued_calls:
+                function, future = self._queued_calls.popleft()
                 try:
-                    answer.set_result(question())
+                    future.set_result(function())
                 # Pass the error to the calling thread, and keep the loop running.
                 except Exception as error:  # noqa: BLE001
-                    answer.set_exception(error)
-        if self._parent_fd in ready and not self.reason:
-            self.reason = "the parent process exited"
+                    future.set_exception(error)
+        if self._parent_fd in ready and not self.stop_reason:
+            self.stop_reason = "the parent process exited"
 
-    def ask(self, question: Callable[[], T], timeout_s: float) -> T | None:
+    def call_in_loop(self, function: Callable[[], T], timeout_s: float) -> T | None:
         """Run `function` in the loop's thread, and return its result to the calling thread.
 
         Return None if the loop does not run the function within `timeout_s`.
         """
-        answer: Future[T] = Future()
-        self._questions.append((question, answer))
+        future: Future[T] = Future()
+        self._queued_calls.append((function, future))
         with suppress(OSError, TimeoutError):
             os.write(self._writer, b"?")
-            return answer.result(timeout_s)
+            return future.result(timeout_s)
         return None
 
-    def _note(self, number: int, _frame: FrameType | None) -> None:
-        if self.reason.startswith("SIG"):  # a second signal ends the process immediately
-            signal.signal(number, signal.SIG_DFL)
-            signal.raise_signal(number)
-        self.reason = signal.Signals(number).name
+    def _on_signal(self, signal_number: int, _frame: FrameType | None) -> None:
+        if self.stop_reason.startswith("SIG"):  # a second signal ends the process immediately
+            signal.signal(signal_number, signal.SIG_DFL)
+            signal.raise_signal(signal_number)
+        self.stop_reason = signal.Signals(signal_number).name
 
-    def _be_woken_when_orphaned(self) -> None:
+    def _wake_on_parent_exit(self) -> None:
         """Ask the kernel to send SIGCONT when the parent exits.
 
         SIGCONT wakes a stopped process, which then sees the closed pipe, and does not affect a
@@ -153,18 +158,20 @@ class ProcessHost:
             ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, int(signal.SIGCONT), 0, 0, 0)
 
 
-def metrics_page(
-    address: str, process: str, host: ProcessHost, flat: Callable[[], Flat]
-) -> AbstractContextManager[Page | None]:
+def open_metrics_endpoint(
+    address: str, process: str, host: ProcessHost, collect_counters: Callable[[], ProcessCounters]
+) -> AbstractContextManager[MetricsEndpoint | None]:
     """Open one process's metrics endpoint at `address`; "" disables it. Raises CannotListen."""
     if not address:
         return nullcontext()
-    from pinfold.metrics.endpoint import Page
+    from pinfold.metrics.endpoint import MetricsEndpoint
 
-    return Page(address, lambda: {process: host.ask(flat, ANSWER_S)})
+    return MetricsEndpoint(
+        address, lambda: {process: host.call_in_loop(collect_counters, LIVENESS_TIMEOUT_S)}
+    )
 
 
-OPEN: Final = (
+NO_AUTH_WARNING: Final = (
     "authentication is off: anyone who can reach this address can read, delete and forge data"
 )
 """The warning of a process that listens beyond loopback without authentication."""
@@ -178,22 +185,24 @@ def is_beyond_loopback(bind: str) -> bool:
     )
 
 
-def tell_supervisor(word: str) -> None:
+def notify_systemd(message: str) -> None:
     """Send a notification to systemd, if it runs this process with `Type=notify`."""
-    where = os.environ.get("NOTIFY_SOCKET", "")
-    if where:
-        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as ours:
+    address = os.environ.get("NOTIFY_SOCKET", "")
+    if address:
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
             # A supervisor that is slow to read must not stall the server.
-            ours.setblocking(word != "WATCHDOG=1")
-            ours.sendto(word.encode(), f"\0{where[1:]}" if where.startswith("@") else where)
+            sock.setblocking(message != "WATCHDOG=1")
+            sock.sendto(
+                message.encode(), f"\0{address[1:]}" if address.startswith("@") else address
+            )
 
 
-def announce(what: dict[str, Any], ready_file: str = "") -> None:
+def announce_ready(ready_info: dict[str, Any], ready_file: str = "") -> None:
     """Report that this process is ready: on stdout, to systemd, and in `ready_file` if given.
 
     The file is created atomically.
     """
-    line = json.dumps(what, sort_keys=True)
+    line = json.dumps(ready_info, sort_keys=True)
     if ready_file:
         path = Path(ready_file)
         partial = path.with_name(f".{path.name}.{os.getpid()}")
@@ -202,22 +211,22 @@ def announce(what: dict[str, Any], ready_file: str = "") -> None:
             partial.rename(path)
         except OSError as error:
             raise WorldError(f"cannot write the ready file {path}: {error.strerror}") from None
-    tell_supervisor("READY=1")
+    notify_systemd("READY=1")
     with suppress(OSError):
         print(line, flush=True)
 
 
-def take_all_descriptors() -> None:
+def raise_open_file_limit() -> None:
     """Raise the soft limit on open files to the hard limit.
 
     Each connection needs a file descriptor, and the usual soft limit is far below the hard one.
     """
-    _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     with suppress(ValueError, OSError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
 
 
-def guarded(log: Log, serve: Callable[[], int]) -> int:
+def run_server(log: Log, serve: Callable[[], int]) -> int:
     """Run a server, and return its exit code.
 
     A `WorldError` is logged as one line and mapped to an exit code. A bug keeps its traceback.
@@ -225,7 +234,7 @@ def guarded(log: Log, serve: Callable[[], int]) -> int:
     The garbage collector is disabled. The loop creates no reference cycles, and scanning its
     millions of long-lived objects would only stall it.
     """
-    take_all_descriptors()
+    raise_open_file_limit()
     gc.disable()
     try:
         return serve()
@@ -242,7 +251,7 @@ def exit_code_of(error: BaseException) -> int:
     return int(getattr(error, "exit_code", 1))
 
 
-def stdout_is_gone() -> None:
+def discard_stdout() -> None:
     """Redirect stdout to /dev/null after its reader has gone.
 
     Otherwise the interpreter reports an error when it flushes stdout at exit.

@@ -27,22 +27,28 @@ from pinfold.backends.base import (
     StoreMissing,
     StoreVersion,
 )
-from pinfold.backends.metadata.election import Election, clock_s
+from pinfold.backends.metadata.election import Election, boot_time_s
 from pinfold.backends.metadata.etcd import EtcdStore
 from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 from pinfold.core.directory.recovery.restoration import floor_at
 from pinfold.core.driver import TermEnded
 from pinfold.core.errors import WorldError
-from pinfold.loops import TURN_MS_MAX
-from pinfold.loops.directory import DirectoryLoop, Identity
+from pinfold.loops import POLL_MS_MAX
+from pinfold.loops.directory import DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import Log
 from pinfold.loops.roles import Roles
-from pinfold.metrics.traces import tracer
-from pinfold.processes.serving import OPEN, ProcessHost, announce, is_beyond_loopback, metrics_page
-from pinfold.settings import Settings, etcd, wire_limits
-from pinfold.settings.keys import ListFile, list_of, server_key
+from pinfold.metrics.traces import make_tracer
+from pinfold.processes.serving import (
+    NO_AUTH_WARNING,
+    ProcessHost,
+    announce_ready,
+    is_beyond_loopback,
+    open_metrics_endpoint,
+)
+from pinfold.settings import Settings, etcd, make_transport_limits
+from pinfold.settings.keys import AllowlistFile, allowlist_path, load_server_key
 from pinfold.settings.sources import ConfigError
-from pinfold.transport.keys import DIRECTORY, Guests, without_key
+from pinfold.transport.keys import DIRECTORY, Allowlist, strip_key
 from pinfold.transport.zmq import ServerWire
 
 POLL_S: Final = 0.1
@@ -69,23 +75,27 @@ class ElectedDirectory:
         self._ready_file, self._host = ready_file, ProcessHost(parent_fd)
         if settings.directory.bind.endswith(":0"):
             raise ConfigError("a directory on etcd needs a fixed port: pass --bind tcp://HOST:PORT")
-        self._key = server_key(settings.keys, DIRECTORY)
+        self._key = load_server_key(settings.keys, DIRECTORY)
         # An unusable address must fail now, not during a failover.
         with self._listen("", None) as wire:
             self._address = wire.address
-        self._etcd = etcd.connect(settings)
-        name = without_key(self._address).partition("://")[2].replace("/", "_")
+        self._etcd = etcd.connect_etcd(settings)
+        name = strip_key(self._address).partition("://")[2].replace("/", "_")
         self._election = Election(self._etcd, name, settings.etcd.lease_ms / 1_000)
         self._allowlist = SharedAllowlist(self._etcd)
-        self._file = None if self._key is None else ListFile(list_of(settings.keys))
-        self._unmerged = (
-            self._file() if self._file is not None and self._file.file.exists() else None
+        self._allowlist_file = (
+            None if self._key is None else AllowlistFile(allowlist_path(settings.keys))
+        )
+        self._unmerged_roles = (
+            self._allowlist_file()
+            if self._allowlist_file is not None and self._allowlist_file.file.exists()
+            else None
         )
         self._has_keys = self._key is None
         self._store: EtcdStore | None = None
         self._loop: DirectoryLoop | None = None
         self._is_warm = self._announced = False
-        self._synced_s = self._turned_s = self._eligible_s = clock_s()
+        self._synced_s = self._last_iteration_s = self._eligible_s = boot_time_s()
         self._usage: dict[str, int] = {}
         self._fatal: Exception | None = None
 
@@ -94,14 +104,16 @@ class ElectedDirectory:
         stop = Event()
         with (
             self._host as host,
-            metrics_page(self.settings.directory.metrics, DIRECTORY, host, self._flat) as page,
+            open_metrics_endpoint(
+                self.settings.directory.metrics, DIRECTORY, host, self._collect_counters
+            ) as metrics_server,
         ):
-            campaign = self._repeat(self._campaign, POLL_S, stop)
-            self._repeat(self._measure, 5.0, stop)
-            self._repeat(self._share_keys, 0.25, stop)
+            campaign = self._start_periodic_thread(self._campaign, POLL_S, stop)
+            self._start_periodic_thread(self._measure, 5.0, stop)
+            self._start_periodic_thread(self._share_keys, 0.25, stop)
             try:
-                while store := self._stand_by("" if page is None else page.url):
-                    if (code := self._lead(store)) is not None:
+                while store := self._stand_by("" if metrics_server is None else metrics_server.url):
+                    if (code := self._serve_as_leader(store)) is not None:
                         return code
                     gc.collect()  # automatic collection is off, and the old term's state is large
                 return 0
@@ -111,43 +123,44 @@ class ElectedDirectory:
                 with suppress(StoreError):
                     self._election.step(candidate=False)
 
-    def _stand_by(self, metrics: str) -> EtcdStore | None:
+    def _stand_by(self, metrics_url: str) -> EtcdStore | None:
         """Return the warm store once elected, or None if asked to stop."""
         host, stop = self._host, Event()
         self.log.info("standing by")
-        follower = self._repeat(self._follow, 2 * POLL_S, stop)
+        follower = self._start_periodic_thread(self._follow, 2 * POLL_S, stop)
         try:
-            while not host.reason:
-                self._pulse()
+            while not host.stop_reason:
+                self._record_iteration()
                 store = self._store
                 if self._is_warm and store is not None and not self._announced:
                     self._announced = True
-                    which = {
+                    details = {
                         "shard": store.identity.shard,
                         "store_id": store.identity.store_id,
-                        "metrics": metrics,
+                        "metrics": metrics_url,
                     }
-                    announce(
-                        {"ready": "directory", "endpoint": self._address} | which, self._ready_file
+                    announce_ready(
+                        {"ready": "directory", "endpoint": self._address} | details,
+                        self._ready_file,
                     )
                 if self._is_warm and self._announced and self._election.leading:
                     stop.set()
                 if not follower.is_alive():
-                    return self._store or self._stand_by(metrics)
-                host.look(tuple(select.select(host.fds, (), (), POLL_S / 4)[0]))
+                    return self._store or self._stand_by(metrics_url)
+                host.on_readable(tuple(select.select(host.fds, (), (), POLL_S / 4)[0]))
             return None
         finally:
             stop.set()
 
-    def _lead(self, store: EtcdStore) -> int | None:
+    def _serve_as_leader(self, store: EtcdStore) -> int | None:
         """Serve as leader until superseded.
 
         Return the exit code if the process is to stop, or None if it is to stand by again.
         """
-        settings, own = self.settings, self.settings.directory
-        cluster = own.cluster or store.identity.store_id
-        guests = None if self._key is None else Guests(lambda: self._allowlist.roles)
-        with store, self._listen(store.identity.store_id, guests) as wire:
+        settings, directory_settings = self.settings, self.settings.directory
+        cluster = directory_settings.cluster or store.identity.store_id
+        allowlist = None if self._key is None else Allowlist(lambda: self._allowlist.roles)
+        with store, self._listen(store.identity.store_id, allowlist) as wire:
             loop = DirectoryLoop(
                 settings.directory_config(),
                 self._host,
@@ -155,19 +168,24 @@ class ElectedDirectory:
                 lambda: store,
                 self.log,
                 limits=evolve(settings.directory_loop(), restarts_max=0),
-                roles=None if guests is None else Roles(guests),
-                identity=Identity(own.shard, own.shards, cluster, lambda: floor_at(time.time_ns())),
+                roles=None if allowlist is None else Roles(allowlist),
+                identity=ShardIdentity(
+                    directory_settings.shard,
+                    directory_settings.shards,
+                    cluster,
+                    lambda: floor_at(time.time_ns()),
+                ),
             )
-            loop.figures.tracer, loop.more_figures = tracer(), self._figures
-            if guests is None and is_beyond_loopback(own.bind):
-                self.log.warning(OPEN, peer=own.bind)
-                loop.figures.count("without_keys")
+            loop.stats.tracer, loop.extra_counters = make_tracer(), self._collect_etcd_stats
+            if allowlist is None and is_beyond_loopback(directory_settings.bind):
+                self.log.warning(NO_AUTH_WARNING, peer=directory_settings.bind)
+                loop.stats.count_event("without_keys")
             try:
-                if guests is not None:
-                    guests.take(self._allowlist.read())
-                loop.begin(store, even_if_full=True)
+                if allowlist is not None:
+                    allowlist.replace_roles(self._allowlist.read())
+                loop.start(store, even_if_full=True)
                 self._loop = loop
-                return self._serve(loop)
+                return self._run_leader_loop(loop)
             except FATAL:
                 raise
             except (StoreError, TermEnded) as error:
@@ -176,51 +194,53 @@ class ElectedDirectory:
             finally:
                 self._is_warm, self._store, self._loop = False, None, None
 
-    def _serve(self, loop: DirectoryLoop) -> int:
+    def _run_leader_loop(self, loop: DirectoryLoop) -> int:
         """Run the loop, and return its exit code or raise the reason to step down."""
         # The first iteration sets the idle budget, even without input.
-        inputs, patience_ms = -1, 0.0
-        while (code := loop.turn()) is None:
+        inputs, idle_budget_ms = -1, 0.0
+        while (code := loop.run_once()) is None:
             # Cap the elapsed time, so that a stall of this process does not count as time without
             # input.
-            patience_ms -= min(TURN_MS_MAX, 1_000 * (clock_s() - self._turned_s))
-            self._pulse()
+            idle_budget_ms -= min(POLL_MS_MAX, 1_000 * (boot_time_s() - self._last_iteration_s))
+            self._record_iteration()
             if not self._election.leading:
                 raise StoreFenced("another directory was elected")
-            if inputs != (inputs := loop.figures.counts.get("inputs", 0)):
-                patience_ms = loop.machine.config.node_lease_ms * (
+            if inputs != (inputs := loop.stats.counts.get("inputs", 0)):
+                idle_budget_ms = loop.machine.config.node_lease_ms * (
                     1 if loop.machine.state.node_due else IDLE_LEASES
                 )
-            elif patience_ms < 0 and self._election.lags_ms:
+            elif idle_budget_ms < 0 and self._election.lags_ms:
                 # Let a standby win the election.
-                self._eligible_s = clock_s() + self.settings.etcd.lease_ms / 1_000
+                self._eligible_s = boot_time_s() + self.settings.etcd.lease_ms / 1_000
                 raise StoreFenced("no node or client reaches this directory")
         if code == 3:
             raise StoreError(str(loop.store.failure or "etcd is not responding"))
         return code
 
-    def _listen(self, store_id: str, guests: Guests | None) -> ServerWire:
-        own, plain = self.settings.directory, self.settings.keys.plain
+    def _listen(self, store_id: str, allowlist: Allowlist | None) -> ServerWire:
+        directory_settings, plain = self.settings.directory, self.settings.keys.plain
         return ServerWire(
-            own.bind,
-            advertise=own.advertise,
+            directory_settings.bind,
+            advertise=directory_settings.advertise,
             store_id=store_id,
             key=self._key,
-            guests=guests,
+            allowlist=allowlist,
             plain=plain,
-            limits=wire_limits(own),
+            limits=make_transport_limits(directory_settings),
         )
 
-    def _pulse(self) -> None:
-        self._turned_s = clock_s()
+    def _record_iteration(self) -> None:
+        self._last_iteration_s = boot_time_s()
         if self._fatal is not None:
             raise self._fatal
 
-    def _repeat(self, work: Callable[[], None], pause_s: float, stop: Event) -> Thread:
+    def _start_periodic_thread(
+        self, task: Callable[[], None], pause_s: float, stop: Event
+    ) -> Thread:
         def run() -> None:
             while not stop.is_set():
                 try:
-                    work()
+                    task()
                 except Exception as error:  # noqa: BLE001  # the main thread raises the fatal ones
                     is_misconfigured = isinstance(error, StoreDenied) and not self._announced
                     if (
@@ -230,35 +250,36 @@ class ElectedDirectory:
                     ):
                         self._fatal = error
                     else:
-                        self._warn(str(error))
+                        self._warn_sync_failure(str(error))
                 stop.wait(pause_s)
 
-        thread = Thread(target=run, name=f"pinfold{work.__name__}", daemon=True)
+        thread = Thread(target=run, name=f"pinfold{task.__name__}", daemon=True)
         thread.start()
         return thread
 
-    def _warn(self, reason: str) -> None:
-        self.log.sparse("etcd", "cannot synchronize with etcd; retrying", reason=reason)
+    def _warn_sync_failure(self, reason: str) -> None:
+        self.log.warn_rate_limited("etcd", "cannot synchronize with etcd; retrying", reason=reason)
 
     def _campaign(self) -> None:
         """Take one election step, as a candidate only if the store is warm and the loop runs."""
-        is_fit = self._is_warm and clock_s() - self._turned_s < STUCK_S
+        is_eligible = self._is_warm and boot_time_s() - self._last_iteration_s < STUCK_S
         self._election.step(
-            candidate=is_fit, lag_ms=round(1_000 * (clock_s() - self._synced_s)) if is_fit else None
+            candidate=is_eligible,
+            lag_ms=round(1_000 * (boot_time_s() - self._synced_s)) if is_eligible else None,
         )
 
     def _follow(self) -> None:
         """Bring the standby's copy of the records up to date with etcd."""
-        begun, data = clock_s(), self.settings.directory.data
+        started_s, data = boot_time_s(), self.settings.directory.data
         try:
-            self._store = self._store or etcd.open_store(
+            self._store = self._store or etcd.open_etcd_store(
                 self.settings,
                 self._etcd,
                 create=not (data / "data.mdb").exists(),
                 election=self._election,
-                tell=self._warn,
+                on_error=self._warn_sync_failure,
             )
-            self._store.follow()
+            self._store.update_replica()
         except StoreMissing as error:
             raise ConfigError(
                 f"{error}, but {data} has one: run `pinfold move-metadata --to etcd`"
@@ -269,37 +290,40 @@ class ElectedDirectory:
                 None if isinstance(error, StoreFenced) else self._store,
             )
             raise
-        self._is_warm, self._synced_s = self._has_keys and begun >= self._eligible_s, begun
+        self._is_warm, self._synced_s = self._has_keys and started_s >= self._eligible_s, started_s
 
     def _share_keys(self) -> None:
         """Refresh the allowlist from etcd, and merge in any changes to the local file."""
-        if self._file is not None:
+        if self._allowlist_file is not None:
             self._allowlist.read()
-            if self._file.file.exists() and (edited := self._file()) is not None:
-                self._unmerged = edited
-            if self._unmerged is not None:
-                self._allowlist.merge_file(self._election.name, self._unmerged)
-            self._unmerged, self._has_keys = None, True
+            if (
+                self._allowlist_file.file.exists()
+                and (edited := self._allowlist_file()) is not None
+            ):
+                self._unmerged_roles = edited
+            if self._unmerged_roles is not None:
+                self._allowlist.merge_file(self._election.name, self._unmerged_roles)
+            self._unmerged_roles, self._has_keys = None, True
 
     def _measure(self) -> None:
         """Record etcd's database size and quota for the metrics."""
         with suppress(StoreDenied):
-            status = self._etcd.call("Status")
+            status = self._etcd.call_with_retry("Status")
             self._usage = {
                 "etcd.bytes.used": status.size,
                 "etcd.bytes.quota": status.quota or self.settings.etcd.quota_bytes,
             }
 
-    def _figures(self) -> dict[str, int]:
-        own, is_leader = self._election.name, self._loop is not None
+    def _collect_etcd_stats(self) -> dict[str, int]:
+        own_name, is_leader = self._election.name, self._loop is not None
         lags = {
             f"etcd.lag_ms.{name}": lag
             for name, lag in self._election.lags_ms.items()
-            if is_leader and name != own
+            if is_leader and name != own_name
         }
-        return {f"etcd.leader.{own}": int(is_leader)} | lags | self._usage
+        return {f"etcd.leader.{own_name}": int(is_leader)} | lags | self._usage
 
-    def _flat(self) -> dict[str, int]:
+    def _collect_counters(self) -> dict[str, int]:
         if self._loop is not None:
-            return self._loop.flat()
-        return self._figures() | {"process.ready": int(self._is_warm)}
+            return self._loop.collect_counters()
+        return self._collect_etcd_stats() | {"process.ready": int(self._is_warm)}

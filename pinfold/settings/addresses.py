@@ -7,10 +7,10 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from pinfold.settings.units import Unclear
+from pinfold.settings.units import ParseError
 
 PORT_MAX: Final = 65_535
-PATHS: Final = frozenset(
+ADDRESS_SETTINGS: Final = frozenset(
     [
         f"{section}.{name}"
         for section in ("directory", "node")
@@ -18,14 +18,14 @@ PATHS: Final = frozenset(
     ]
     + ["node.directories", "node.standbys", "client.endpoints"]
 )
-CELL: Final = re.compile(r"([A-Za-z0-9][A-Za-z0-9_-]{0,62})\s*=(?!\s*(@|[\w-]*\s*=))")
+CELL_PREFIX: Final = re.compile(r"([A-Za-z0-9][A-Za-z0-9_-]{0,62})\s*=(?!\s*(@|[\w-]*\s*=))")
 """The `NAME=` prefix of an entry in a cell list."""
 _ADDRESS: Final = re.compile(
     r"(?:([A-Za-z]+)://)?(\[[0-9a-fA-F:]+\]|[\w.*-]{0,253})(?::([0-9]{1,5}))?/?(#.*)?"
 )
 
 
-def expected(path: str) -> str:
+def describe_address_format(path: str) -> str:
     return (
         "HOST:PORT, such as 127.0.0.1:9400"
         if path.endswith("metrics")
@@ -33,13 +33,13 @@ def expected(path: str) -> str:
     )
 
 
-def canonical(text: str, path: str = "client.endpoints") -> str:
+def normalize_address(text: str, path: str = "client.endpoints") -> str:
     """Return the canonical form of an address for the setting `path`.
 
     As in Go, an empty host means every interface for a listener, and this host otherwise. Raises
     `ParseError`.
     """
-    text, is_page, listens = (
+    text, is_metrics, is_listener = (
         text.strip(),
         path.endswith("metrics"),
         path.endswith(("bind", "metrics")),
@@ -47,37 +47,37 @@ def canonical(text: str, path: str = "client.endpoints") -> str:
     if not text and path.endswith(("advertise", "metrics")):
         return ""
     if path in ("client.endpoints", "node.directories") and (
-        (cell := CELL.match(text)) or text.startswith("@")
+        (cell := CELL_PREFIX.match(text)) or text.startswith("@")
     ):
-        return f"{cell[1].lower()}={canonical(text[cell.end() :])}" if cell else text
-    if text[:6].lower() == "ipc://" and text[6:] and not is_page:
+        return f"{cell[1].lower()}={normalize_address(text[cell.end() :])}" if cell else text
+    if text[:6].lower() == "ipc://" and text[6:] and not is_metrics:
         return f"ipc://{text[6:]}"
     match = _ADDRESS.fullmatch(text)
     if match is None:
-        raise Unclear(
+        raise ParseError(
             text,
-            expected(path),
+            describe_address_format(path),
             "an IPv6 address needs brackets" if "::" in text and "[" not in text else "",
         )
     scheme, host, port, key = match.groups("")
-    for is_wrong, cause in (
+    for is_invalid, cause in (
         (
-            scheme.lower() not in ("", "http" if is_page else "tcp"),
+            scheme.lower() not in ("", "http" if is_metrics else "tcp"),
             f"the scheme {scheme} is not supported",
         ),
         (not port, "the host or port is missing"),
         (port and int(port) > PORT_MAX, f"the highest port is {PORT_MAX}"),
-        (key and listens, "a listen address has no #KEY"),
+        (key and is_listener, "a listen address has no #KEY"),
         (key and not re.fullmatch(r"#[\w-]{43}", key), "the key after # must have 43 characters"),
         (
             path.endswith("advertise") and host in ("", "*", "0.0.0.0", "[::]"),
             "peers cannot connect to a wildcard",
         ),
     ):
-        if is_wrong:
-            raise Unclear(text, expected(path), cause)
-    if not host or (is_page and host == "*"):
-        host = "0.0.0.0" if listens else "127.0.0.1"
+        if is_invalid:
+            raise ParseError(text, describe_address_format(path), cause)
+    if not host or (is_metrics and host == "*"):
+        host = "0.0.0.0" if is_listener else "127.0.0.1"
     # Interface names are case-sensitive.
-    host = host if listens and host.lower() != "localhost" else host.lower()
-    return f"{'' if is_page else 'tcp://'}{host}:{int(port)}{key}"
+    host = host if is_listener and host.lower() != "localhost" else host.lower()
+    return f"{'' if is_metrics else 'tcp://'}{host}:{int(port)}{key}"

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from pinfold.settings.addresses import CELL, canonical
+from pinfold.settings.addresses import CELL_PREFIX, normalize_address
 from pinfold.settings.files import read_text
 
 Cells = dict[str, tuple[str, ...]]
@@ -19,7 +19,7 @@ ROUTINGS: Final = ("consistent", "modulo", "range")
 ROUTE_BY: Final = ("request", "model", "layer", "group")
 
 
-def entries_of(endpoints: str | Iterable[str]) -> list[str]:
+def split_endpoints(endpoints: str | Iterable[str]) -> list[str]:
     return [
         part.strip()
         for text in ([endpoints] if isinstance(endpoints, str) else endpoints)
@@ -27,13 +27,13 @@ def entries_of(endpoints: str | Iterable[str]) -> list[str]:
     ]
 
 
-def names_cells(entries: Iterable[str]) -> bool:
-    return any(entry.startswith("@") or CELL.match(entry) for entry in entries)
+def is_cell_list(entries: Iterable[str]) -> bool:
+    return any(entry.startswith("@") or CELL_PREFIX.match(entry) for entry in entries)
 
 
 def read_cells(endpoints: str | Iterable[str]) -> Cells:
     """Parse a cell list, reading its file if it is given as `@FILE`. Raises ValueError."""
-    entries = entries_of(endpoints)
+    entries = split_endpoints(endpoints)
     if len(entries) == 1 and entries[0].startswith("@"):
         try:
             text = read_text(Path(entries[0][1:]).expanduser())
@@ -41,16 +41,16 @@ def read_cells(endpoints: str | Iterable[str]) -> Cells:
             raise ValueError(
                 f"cannot read the cell list {entries[0][1:]}: {error.strerror}"
             ) from None
-        entries = entries_of(re.sub(r"(^|\s)#.*", "", line) for line in text.splitlines())
+        entries = split_endpoints(re.sub(r"(^|\s)#.*", "", line) for line in text.splitlines())
     cells: Cells = {}
     for entry in filter(None, entries):
-        if not CELL.match(entry):
+        if not CELL_PREFIX.match(entry):
             raise ValueError(
                 f"invalid cell {entry[:80]!r}: expected NAME=tcp://HOST:PORT, with letters, "
                 "digits, '-' or '_'"
             )
-        name, _, address = canonical(entry).partition("=")
-        if any(address in known for known in cells.values()):
+        name, _, address = normalize_address(entry).partition("=")
+        if any(address in addresses for addresses in cells.values()):
             raise ValueError(f"the cell list contains {address} twice")
         cells[name] = (*cells.get(name, ()), address)
     if not cells:
@@ -58,8 +58,8 @@ def read_cells(endpoints: str | Iterable[str]) -> Cells:
     return cells
 
 
-def choose(cells: Iterable[str], name: str) -> str:
+def find_cell(cells: Iterable[str], name: str) -> str:
     """Return the listed cell that matches `name`, ignoring case. Raises ValueError."""
-    if (found := str(name).strip().lower()) not in cells:
+    if (normalized := str(name).strip().lower()) not in cells:
         raise ValueError(f"unknown cell {name!r}: the cell list has {', '.join(cells)}")
-    return found
+    return normalized

@@ -9,20 +9,20 @@ from itertools import pairwise
 
 
 @cache
-def field_docs(kind: type) -> dict[str, str]:
+def field_docs(cls: type) -> dict[str, str]:
     """Return the docstring of each field or enum member that has one, as a single line.
 
     The result is empty if the source code is unavailable.
     """
     try:
-        (definition,) = ast.parse(inspect.getsource(kind)).body
+        (definition,) = ast.parse(inspect.getsource(cls)).body
     except OSError:
         return {}
-    found = {}
+    docs = {}
     for pair in pairwise(ast.iter_child_nodes(definition)):
         match pair:
             case ast.AnnAssign(ast.Name(name)) | ast.Assign([ast.Name(name)]), ast.Expr(
                 ast.Constant(str(text))
             ):
-                found[name] = " ".join(text.split())
-    return found
+                docs[name] = " ".join(text.split())
+    return docs

@@ -12,61 +12,61 @@ from pinfold.settings.sources import ConfigError
 if TYPE_CHECKING:
     from pinfold.backends.metadata.etcd import EtcdStore
     from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
-    from pinfold.backends.metadata.etcd_client import Etcd
+    from pinfold.backends.metadata.etcd_client import EtcdClient
 
 
-def connect(settings: Settings) -> Etcd:
+def connect_etcd(settings: Settings) -> EtcdClient:
     """Return an etcd client for the configured shard's key prefix. Raises ConfigError."""
-    from pinfold.backends.metadata.etcd_client import Etcd
+    from pinfold.backends.metadata.etcd_client import EtcdClient
 
-    own = settings.etcd
-    if not own.endpoints:
+    etcd_settings = settings.etcd
+    if not etcd_settings.endpoints:
         raise ConfigError("no etcd is configured: pass --etcd URL,... or set etcd.endpoints")
-    for endpoint in own.endpoints:
+    for endpoint in etcd_settings.endpoints:
         match = re.fullmatch(r"(https?://)?(\[[0-9a-f:]+\]|[\w.-]+):(\d{1,5})/?", endpoint.lower())
         if match is None or not 0 < int(match[3]) < 2**16:
             hint = "; only `pinfold up` starts a local etcd" if endpoint == "local" else ""
             raise ConfigError(
                 f"etcd.endpoints must be URLs such as http://127.0.0.1:2379, not {endpoint!r}{hint}"
             )
-        if match[1] == "http://" and (own.ca_file or own.cert_file):
+        if match[1] == "http://" and (etcd_settings.ca_file or etcd_settings.cert_file):
             raise ConfigError(
                 f"etcd certificates are configured, but {endpoint} is unencrypted: use https://"
             )
-    for one, other in (("cert_file", "key_file"), ("user", "password_file")):
-        if bool(getattr(own, one)) != bool(getattr(own, other)):
-            raise ConfigError(f"etcd.{one} and etcd.{other} must be set together")
-    if not re.fullmatch(r"[\w./-]{1,128}", own.prefix):
+    for first, second in (("cert_file", "key_file"), ("user", "password_file")):
+        if bool(getattr(etcd_settings, first)) != bool(getattr(etcd_settings, second)):
+            raise ConfigError(f"etcd.{first} and etcd.{second} must be set together")
+    if not re.fullmatch(r"[\w./-]{1,128}", etcd_settings.prefix):
         raise ConfigError(
             "etcd.prefix must be 1 to 128 letters, digits, '/', '-', '_' and '.', not "
-            f"{own.prefix[:140]!r}"
+            f"{etcd_settings.prefix[:140]!r}"
         )
     if settings.directory.store == "memory":
         raise ConfigError(
             "directory.store = memory cannot be combined with etcd: a standby needs the records"
         )
-    return Etcd(
-        own.endpoints,
-        f"{own.prefix.rstrip('/')}/{settings.directory.shard}",
-        ca_file=own.ca_file,
-        cert_file=own.cert_file,
-        key_file=own.key_file,
-        user=own.user,
-        password_file=own.password_file,
+    return EtcdClient(
+        etcd_settings.endpoints,
+        f"{etcd_settings.prefix.rstrip('/')}/{settings.directory.shard}",
+        ca_file=etcd_settings.ca_file,
+        cert_file=etcd_settings.cert_file,
+        key_file=etcd_settings.key_file,
+        user=etcd_settings.user,
+        password_file=etcd_settings.password_file,
     )
 
 
-def open_store(settings: Settings, etcd: Etcd, **options: Any) -> EtcdStore:
+def open_etcd_store(settings: Settings, etcd: EtcdClient, **options: Any) -> EtcdStore:
     """Open the directory's metadata store in etcd, passing `options` to `EtcdStore`."""
     from pinfold.backends.metadata.etcd import EtcdStore
 
-    own = settings.directory
+    directory_settings = settings.directory
     return EtcdStore(
         etcd,
         RECORD_TYPES,
-        owner=f"directory/{own.shard}",
-        shard=own.shard,
-        store_id=own.cluster,
+        owner=f"directory/{directory_settings.shard}",
+        shard=directory_settings.shard,
+        store_id=directory_settings.cluster,
         versions=FORMAT,
         check=settings.directory_config().checks,
         history_s=settings.etcd.history_ms / 1_000,
@@ -74,12 +74,12 @@ def open_store(settings: Settings, etcd: Etcd, **options: Any) -> EtcdStore:
     )
 
 
-def allowlist(settings: Settings) -> SharedAllowlist | None:
+def read_etcd_allowlist(settings: Settings) -> SharedAllowlist | None:
     """Return the allowlist in etcd, or None if etcd is not configured or has no allowlist yet."""
     if not settings.etcd.endpoints:
         return None
     from pinfold.backends.metadata.etcd_allowlist import SharedAllowlist
 
-    found = SharedAllowlist(connect(settings))
-    found.read()
-    return found if found.revision else None
+    shared_allowlist = SharedAllowlist(connect_etcd(settings))
+    shared_allowlist.read()
+    return shared_allowlist if shared_allowlist.revision else None

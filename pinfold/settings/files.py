@@ -39,8 +39,8 @@ def read_toml(file: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
-        number = re.search(r"at line (\d+)", str(error))
-        line = text.split("\n")[int(number[1]) - 1 if number else -1]
+        line_match = re.search(r"at line (\d+)", str(error))
+        line = text.split("\n")[int(line_match[1]) - 1 if line_match else -1]
         raise ValueError(
             f'{error} in {line[:80]!a}; expected [section] or name = "value"'
         ) from None
@@ -48,9 +48,9 @@ def read_toml(file: Path) -> dict[str, Any]:
 
 def copy_owner(source: Path, target: Path) -> None:
     """Give `target` the user and group of `source`. Raises OSError."""
-    wanted, found = source.stat(), target.stat()
-    if (wanted.st_uid, wanted.st_gid) != (found.st_uid, found.st_gid):
-        os.chown(target, wanted.st_uid, wanted.st_gid, follow_symlinks=False)
+    source_stat, target_stat = source.stat(), target.stat()
+    if (source_stat.st_uid, source_stat.st_gid) != (target_stat.st_uid, target_stat.st_gid):
+        os.chown(target, source_stat.st_uid, source_stat.st_gid, follow_symlinks=False)
 
 
 def replace_text(file: Path, text: str) -> None:

@@ -22,13 +22,13 @@ from typing import Final
 from attrs import define
 
 from pinfold.core.errors import WorldError
-from pinfold.loops.roles import ADMIN, NODE, check_role
+from pinfold.loops.roles import ADMIN, NODE, parse_role
 from pinfold.settings.files import copy_owner, read_text, replace_text
 from pinfold.settings.schema import KeySettings
-from pinfold.transport.keys import DIRECTORY, KeyPair, raw_of
+from pinfold.transport.keys import DIRECTORY, KeyPair, decode_key
 
-VARIABLE: Final = "PINFOLD_KEYS_FILE"
-LIST_NAME: Final = "allowed"
+KEY_FILE_VARIABLE: Final = "PINFOLD_KEYS_FILE"
+ALLOWLIST_NAME: Final = "allowed"
 KEYS_MAX: Final = 10_000
 """The maximum size of an allowlist, which nodes receive in a single message."""
 
@@ -40,29 +40,29 @@ class KeyFileError(WorldError):
 
 
 @define(frozen=True)
-class OwnKey:
+class AccessKey:
     """The contents of an access key file."""
 
     role: str
     pair: KeyPair
 
 
-def read_key(file: Path) -> OwnKey:
+def read_key(file: Path) -> AccessKey:
     """Read and validate an access key file. Raises KeyFileError."""
     try:
         if file.stat().st_mode & 0o007:
             raise KeyFileError(f"the key {file} is world-readable: run chmod 600 {file}")
-        said = tomllib.loads(read_text(file))
-        said["role"] = check_role(said["role"])
-        raw_of(said["public"])
-        raw_of(said["secret"])
+        fields = tomllib.loads(read_text(file))
+        fields["role"] = parse_role(fields["role"])
+        decode_key(fields["public"])
+        decode_key(fields["secret"])
     except OSError as error:
         raise KeyFileError(f"cannot read the key {file}: {error.strerror}") from None
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise KeyFileError(
             f"{file} is not a pinfold key ({error}): create one with `pinfold keys new`"
         ) from None
-    return OwnKey(said["role"], KeyPair(said["public"], said["secret"]))
+    return AccessKey(fields["role"], KeyPair(fields["public"], fields["secret"]))
 
 
 def write_key(file: Path, role: str, pair: KeyPair) -> None:
@@ -78,8 +78,8 @@ def write_key(file: Path, role: str, pair: KeyPair) -> None:
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with os.fdopen(
             os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8"
-        ) as made:
-            made.write(text)
+        ) as stream:
+            stream.write(text)
         if os.geteuid() == 0:
             copy_owner(file.parent, file)
     except FileExistsError:
@@ -90,31 +90,31 @@ def write_key(file: Path, role: str, pair: KeyPair) -> None:
         raise KeyFileError(f"cannot write the key {file}: {error.strerror}") from None
 
 
-def server_key(settings: KeySettings, role: str) -> KeyPair | None:
+def load_server_key(settings: KeySettings, role: str) -> KeyPair | None:
     """Return this server's key pair, or None if no key is configured.
 
     Raises KeyFileError if the key is unusable or does not have `role`.
     """
     if not settings.file:
         return None
-    own = read_key(Path(settings.file).expanduser())
-    if own.role != role:
+    access_key = read_key(Path(settings.file).expanduser())
+    if access_key.role != role:
         raise KeyFileError(
-            f"{settings.file} has the role {own.role}, but this process needs {role}"
+            f"{settings.file} has the role {access_key.role}, but this process needs {role}"
         )
-    return own.pair
+    return access_key.pair
 
 
-def client_key(file: str | Path = "") -> KeyPair | None:
+def load_client_key(file: str | Path = "") -> KeyPair | None:
     """Return the key pair in `file`, or else in the file that PINFOLD_KEYS_FILE names.
 
     Return None if neither is set. Raises KeyFileError.
     """
-    file = file or os.environ.get(VARIABLE, "")
+    file = file or os.environ.get(KEY_FILE_VARIABLE, "")
     return read_key(Path(file).expanduser()).pair if file else None
 
 
-def file_of(folder: Path, name: str) -> Path:
+def key_file_path(folder: Path, name: str) -> Path:
     """Return the path of the key file for a role or a custom key name."""
     return folder / f"{name.replace(':', '-')}.key"
 
@@ -124,29 +124,33 @@ def make_key(folder: Path, role: str, name: str = "") -> Path:
 
     A directory's key is not added. Raises KeyFileError.
     """
-    from pinfold.transport.sockets import new_key
+    from pinfold.transport.sockets import generate_key_pair
 
-    file, pair, listed = file_of(folder, name or role), new_key(), folder / LIST_NAME
-    read_list(listed)  # fail before creating the key if the allowlist is invalid
+    file, pair, allowlist_file = (
+        key_file_path(folder, name or role),
+        generate_key_pair(),
+        folder / ALLOWLIST_NAME,
+    )
+    read_allowlist(allowlist_file)  # fail before creating the key if the allowlist is invalid
     write_key(file, role, pair)
     if role != DIRECTORY:
-        with editing(listed) as roles:
+        with edit_allowlist(allowlist_file) as roles:
             roles[pair.public] = role
     return file
 
 
-def make_keys(folder: Path, nodes: Iterable[str]) -> KeyPair:
+def make_cluster_keys(folder: Path, nodes: Iterable[str]) -> KeyPair:
     """Create any missing keys for the directory, the nodes and an admin.
 
     Return the admin's key pair. Raises KeyFileError.
     """
     for role in (DIRECTORY, ADMIN, *(f"{NODE}:{name}" for name in nodes)):
-        if not file_of(folder, role).exists():
+        if not key_file_path(folder, role).exists():
             make_key(folder, role)
-    return read_key(file_of(folder, ADMIN)).pair
+    return read_key(key_file_path(folder, ADMIN)).pair
 
 
-def list_of(settings: KeySettings) -> Path:
+def allowlist_path(settings: KeySettings) -> Path:
     """Return the allowlist's path, by default next to the directory's key. Raises KeyFileError."""
     if settings.list:
         return Path(settings.list).expanduser()
@@ -155,10 +159,10 @@ def list_of(settings: KeySettings) -> Path:
             "no key allowlist configured: pass --list FILE, or set keys.file to the directory's "
             "key file"
         )
-    return Path(settings.file).expanduser().with_name(LIST_NAME)
+    return Path(settings.file).expanduser().with_name(ALLOWLIST_NAME)
 
 
-def read_list(file: Path) -> dict[str, str]:
+def read_allowlist(file: Path) -> dict[str, str]:
     """Return the role of each listed key. A missing file is empty. Raises KeyFileError."""
     roles: dict[str, str] = {}
     try:
@@ -168,16 +172,16 @@ def read_list(file: Path) -> dict[str, str]:
     except (OSError, ValueError) as error:
         raise KeyFileError(f"cannot read the allowlist {file}: {error}") from None
     for number, line in enumerate(lines, 1):
-        words = line.partition("#")[0].split()
-        if not words:
+        fields = line.partition("#")[0].split()
+        if not fields:
             continue
         try:
-            if len(words) != 2:
-                raise ValueError(f"found {len(words)} words")
-            key, role = words[0], check_role(words[1])
+            if len(fields) != 2:
+                raise ValueError(f"found {len(fields)} words")
+            key, role = fields[0], parse_role(fields[1])
             if roles.get(key, role) != role:
                 raise ValueError(f"the key already has the role {roles[key]}")
-            raw_of(key)
+            decode_key(key)
             if role == DIRECTORY:
                 raise ValueError(
                     "a directory's key is part of its endpoint and does not belong on the allowlist"
@@ -191,7 +195,7 @@ def read_list(file: Path) -> dict[str, str]:
 
 
 @contextmanager
-def editing(file: Path) -> Iterator[dict[str, str]]:
+def edit_allowlist(file: Path) -> Iterator[dict[str, str]]:
     """Yield the allowlist's roles for editing, then write back the changes.
 
     A lock serializes concurrent commands, so that none undoes another's revocation.
@@ -199,32 +203,32 @@ def editing(file: Path) -> Iterator[dict[str, str]]:
     folder = os.open(file.resolve().parent, os.O_RDONLY)
     try:
         fcntl.flock(folder, fcntl.LOCK_EX)
-        roles = read_list(file)
+        roles = read_allowlist(file)
         yield roles
-        write_list(file, roles)
+        write_allowlist(file, roles)
     finally:
         os.close(folder)
 
 
-def write_list(file: Path, roles: Mapping[str, str]) -> None:
+def write_allowlist(file: Path, roles: Mapping[str, str]) -> None:
     """Write the allowlist, keeping the existing comments and line order.
 
     Removing a key also removes the comment on its line. Raises KeyFileError.
     """
     if len(roles) > KEYS_MAX:
         raise KeyFileError(f"{file} would have {len(roles)} keys; the limit is {KEYS_MAX}")
-    before, lines = read_list(file), list[str]()
+    previous, lines = read_allowlist(file), list[str]()
     for line in read_text(file).splitlines() if file.exists() else ():
-        entry, sign, comment = line.partition("#")
-        if not (words := entry.split()):
+        entry, separator, comment = line.partition("#")
+        if not (fields := entry.split()):
             lines.append(line)
-        elif words[0] in roles:
-            lines.append(roles[words[0]].join(entry.rsplit(words[1], 1)) + sign + comment)
-    lines += [f"{key} {role}" for key, role in roles.items() if key not in before]
-    write_whole(file, "".join(f"{line}\n" for line in lines))
+        elif fields[0] in roles:
+            lines.append(roles[fields[0]].join(entry.rsplit(fields[1], 1)) + separator + comment)
+    lines += [f"{key} {role}" for key, role in roles.items() if key not in previous]
+    write_atomically(file, "".join(f"{line}\n" for line in lines))
 
 
-def write_whole(file: Path, text: str) -> None:
+def write_atomically(file: Path, text: str) -> None:
     """Replace a file atomically, so that readers never see a partial one. Raises KeyFileError."""
     try:
         replace_text(file, text)
@@ -232,12 +236,12 @@ def write_whole(file: Path, text: str) -> None:
         raise KeyFileError(f"cannot write {file}: {error.strerror}") from None
 
 
-class ListFile:
+class AllowlistFile:
     """A loader that rereads the directory's allowlist file after each change."""
 
     def __init__(self, file: Path) -> None:
         self.file = file
-        self._seen: tuple[int, ...] | None = None
+        self._last_stamp: tuple[int, ...] | None = None
 
     def __call__(self) -> dict[str, str] | None:
         """Return the role of each key, or None if the file has not changed.
@@ -245,20 +249,20 @@ class ListFile:
         Raises KeyFileError once if the file becomes unreadable. The last version then stays in
         effect.
         """
-        stamp = self._stamp()
-        if stamp == self._seen:
+        stamp = self._read_file_stamp()
+        if stamp == self._last_stamp:
             return None
-        began, self._seen = self._seen is None, stamp
-        if not stamp and not began:
+        is_first_read, self._last_stamp = self._last_stamp is None, stamp
+        if not stamp and not is_first_read:
             raise KeyFileError(
                 f"the allowlist {self.file} is missing; the last version stays in effect"
             )
-        return read_list(self.file)
+        return read_allowlist(self.file)
 
-    def _stamp(self) -> tuple[int, ...]:
+    def _read_file_stamp(self) -> tuple[int, ...]:
         try:
-            found = self.file.stat()
+            stat = self.file.stat()
         except OSError:
             return ()
         # The ctime also changes on chown and chmod.
-        return found.st_ino, found.st_ctime_ns, found.st_size
+        return stat.st_ino, stat.st_ctime_ns, stat.st_size

@@ -9,14 +9,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from pinfold.settings.units import about_size
+from pinfold.settings.units import format_rounded_size
 
 ROOT = Path("/")
 OVERHEAD_BYTES: Final = 128 * 2**20
 """The minimum allowance for a node's interpreter and buffers."""
 
 
-def cgroup_limit() -> int | None:
+def read_cgroup_limit() -> int | None:
     """Return the lowest memory limit of the cgroup (v1 or v2) and its ancestors, or None if unset.
 
     A container may see its own cgroup as the root.
@@ -25,31 +25,32 @@ def cgroup_limit() -> int | None:
     with suppress(OSError):
         for line in (ROOT / "proc/self/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
-            name, own = (
+            name, cgroup = (
                 "memory.limit_in_bytes" if controllers else "memory.max",
                 Path(path.lstrip("/")),
             )
-            for group in (own, *own.parents):
+            for level in (cgroup, *cgroup.parents):
                 # Not the memory controller, or no limit ("max").
                 with suppress(OSError, ValueError):
                     limits.append(
-                        int((ROOT / "sys/fs/cgroup" / controllers / group / name).read_text())
+                        int((ROOT / "sys/fs/cgroup" / controllers / level / name).read_text())
                     )
     return min(limits, default=None)
 
 
-def why_too_large(dram_bytes: int, nodes: int = 1) -> str:
+def describe_memory_excess(dram_bytes: int, nodes: int = 1) -> str:
     """Return an error message if these nodes would exceed the cgroup's memory limit, else "".
 
     The kernel would kill such nodes.
     """
-    limit, needed = cgroup_limit(), nodes * (dram_bytes + OVERHEAD_BYTES)
+    limit, needed = read_cgroup_limit(), nodes * (dram_bytes + OVERHEAD_BYTES)
     if limit is None or needed <= limit or not dram_bytes:
         return ""
-    what = (
-        f"{nodes} x node.dram ({about_size(dram_bytes)}) plus overhead is {about_size(needed)}"
+    demand = (
+        f"{nodes} x node.dram ({format_rounded_size(dram_bytes)}) plus overhead is "
+        f"{format_rounded_size(needed)}"
     ).removeprefix("1 x ")
     return (
-        f"{what}, above the cgroup memory limit of {about_size(limit)}: lower --dram or raise the "
-        "limit"
+        f"{demand}, above the cgroup memory limit of {format_rounded_size(limit)}: lower --dram "
+        "or raise the limit"
     )

@@ -37,18 +37,18 @@ from pinfold.settings.cells import ROUTE_BY, ROUTINGS
 from pinfold.settings.docstrings import field_docs
 from pinfold.settings.host import host_label
 from pinfold.settings.units import parse_size_bytes
-from pinfold.transport.base import LIMITS as WIRE
+from pinfold.transport.base import LIMITS as TRANSPORT_LIMITS
 from pinfold.transport.base import Limits
 
-MANY: Final = 2**40
+COUNT_MAX: Final = 2**40
 BYTES_MAX: Final = 2**60
 DAY_MS: Final = 86_400_000
-DIRECTORY: Final = directory_loop.Limits()
-NODE: Final = node_loop.Limits()
+DIRECTORY_DEFAULTS: Final = directory_loop.Limits()
+NODE_DEFAULTS: Final = node_loop.Limits()
 METRICS_HELP: Final = "HOST:PORT for /metrics, /livez and /readyz; disabled by default"
 
 
-class Kind(Enum):
+class SettingKind(Enum):
     """The type of a setting, which determines how its value is parsed and formatted."""
 
     TEXT = "a string"
@@ -62,7 +62,7 @@ class Kind(Enum):
 
 
 @define(frozen=True)
-class Key:
+class SettingSpec:
     """The definition of one setting.
 
     `low` and `high` are inclusive bounds on a count, milliseconds or bytes. `field` is the
@@ -72,10 +72,10 @@ class Key:
     section: str
     name: str
     field: str
-    kind: Kind
+    kind: SettingKind
     default: Any
     low: int = 0
-    high: int = MANY
+    high: int = COUNT_MAX
     choices: Collection[str] = ()
     _help: str = ""
 
@@ -86,20 +86,22 @@ class Key:
         For a state machine's setting, this is the field's docstring, read from the source on first
         use.
         """
-        return self._help or field_docs(LIMITS[self.section]).get(self.field, "").removesuffix(".")
+        return self._help or field_docs(CORE_CONFIGS[self.section]).get(
+            self.field, ""
+        ).removesuffix(".")
 
     @property
     def path(self) -> str:
         return f"{self.section}.{self.name}"
 
     @property
-    def variable(self) -> str:
+    def env_variable(self) -> str:
         """The name of the setting's environment variable."""
         return f"PINFOLD_{self.section}_{self.name}".upper()
 
 
-def _key(
-    kind: Kind,
+def _declare_setting(
+    kind: SettingKind,
     default: Any,
     help: str,
     *,
@@ -108,14 +110,16 @@ def _key(
     choices: tuple[str, ...] = (),
 ) -> Any:
     """Declare an attrs field that is a setting. `high=0` selects the default upper bound."""
-    high = high or (BYTES_MAX if kind is Kind.SIZE else MANY)
+    high = high or (BYTES_MAX if kind is SettingKind.SIZE else COUNT_MAX)
     declared = {"kind": kind, "low": low, "high": high, "choices": choices, "help": help}
     return field(default=default, metadata={"pinfold": declared})
 
 
 @define(frozen=True)
 class BlockSettings:
-    bytes: int = _key(Kind.SIZE, 2 * 2**20, "block size used by `pinfold put`", low=1, high=2**26)
+    bytes: int = _declare_setting(
+        SettingKind.SIZE, 2 * 2**20, "block size used by `pinfold put`", low=1, high=2**26
+    )
     """The default holds 16 tokens at 32 layers, 8 KV heads, head size 128 and 2-byte values."""
 
 
@@ -123,196 +127,271 @@ class BlockSettings:
 class DirectorySettings:
     """Settings of the directory process, as opposed to those of its state machine."""
 
-    bind: str = _key(
-        Kind.TEXT, "tcp://127.0.0.1:7400", "listen address; port 0 chooses a free port"
+    bind: str = _declare_setting(
+        SettingKind.TEXT, "tcp://127.0.0.1:7400", "listen address; port 0 chooses a free port"
     )
-    advertise: str = _key(Kind.TEXT, "", "address that peers connect to, if it differs from bind")
-    metrics: str = _key(Kind.TEXT, "", METRICS_HELP)
-    data: Path = _key(Kind.PATH, Path("pinfold-data/directory"), "folder of the metadata store")
-    store: str = _key(
-        Kind.CHOICE,
+    advertise: str = _declare_setting(
+        SettingKind.TEXT, "", "address that peers connect to, if it differs from bind"
+    )
+    metrics: str = _declare_setting(SettingKind.TEXT, "", METRICS_HELP)
+    data: Path = _declare_setting(
+        SettingKind.PATH, Path("pinfold-data/directory"), "folder of the metadata store"
+    )
+    store: str = _declare_setting(
+        SettingKind.CHOICE,
         "lmdb",
         "metadata backend; `memory` avoids disk syncs, but a restart rebuilds it and ends all "
         "sessions",
         choices=("lmdb", "memory"),
     )
-    shard: int = _key(
-        Kind.COUNT, 0, "Deprecated: index of this directory's shard; use cells", high=4_095
+    shard: int = _declare_setting(
+        SettingKind.COUNT, 0, "Deprecated: index of this directory's shard; use cells", high=4_095
     )
-    shards: int = _key(
-        Kind.COUNT,
+    shards: int = _declare_setting(
+        SettingKind.COUNT,
         1,
         "Deprecated: number of shards of a new metadata store; use cells",
         low=1,
         high=4_096,
     )
-    quotas: tuple[str, ...] = _key(
-        Kind.LIST,
+    quotas: tuple[str, ...] = _declare_setting(
+        SettingKind.LIST,
         (),
         "capacity quotas per tenant, such as `chat=200GiB`; `*=50GiB` applies to each unlisted "
         "tenant",
     )
-    cluster: str = _key(
-        Kind.TEXT,
+    cluster: str = _declare_setting(
+        SettingKind.TEXT,
         "",
         "cluster ID for a new metadata store, used in ownership markers; generated by default",
     )
-    inbox_max: int = _key(
-        Kind.COUNT,
-        DIRECTORY.inbox_max,
+    inbox_max: int = _declare_setting(
+        SettingKind.COUNT,
+        DIRECTORY_DEFAULTS.inbox_max,
         "maximum queued messages; above it, only releases are accepted",
         low=1,
         high=1_000_000,
     )
-    batch_max: int = _key(
-        Kind.COUNT, DIRECTORY.batch_max, "maximum steps in one group commit", low=1, high=100_000
+    batch_max: int = _declare_setting(
+        SettingKind.COUNT,
+        DIRECTORY_DEFAULTS.batch_max,
+        "maximum steps in one group commit",
+        low=1,
+        high=100_000,
     )
-    restarts_max: int = _key(
-        Kind.COUNT,
-        DIRECTORY.restarts_max,
+    restarts_max: int = _declare_setting(
+        SettingKind.COUNT,
+        DIRECTORY_DEFAULTS.restarts_max,
         "consecutive restarts after failed commits before the process exits",
         high=100,
     )
-    store_max_bytes: int = _key(
-        Kind.SIZE, 64 * 2**30, "maximum size of the metadata store", low=2**20
+    store_max_bytes: int = _declare_setting(
+        SettingKind.SIZE, 64 * 2**30, "maximum size of the metadata store", low=2**20
     )
-    clients_max: int = _key(
-        Kind.COUNT, WIRE.clients_max, "maximum connected clients and nodes", low=1
+    clients_max: int = _declare_setting(
+        SettingKind.COUNT,
+        TRANSPORT_LIMITS.clients_max,
+        "maximum connected clients and nodes",
+        low=1,
     )
-    links_max: int = _key(Kind.COUNT, WIRE.links_max, "maximum open connections to nodes", low=2)
+    links_max: int = _declare_setting(
+        SettingKind.COUNT, TRANSPORT_LIMITS.links_max, "maximum open connections to nodes", low=2
+    )
 
 
 @define(frozen=True)
 class NodeSettings:
     """Settings of the node process, as opposed to those of its state machine."""
 
-    name: str = _key(Kind.TEXT, "", "node name; required, and unique in the cluster")
-    bind: str = _key(Kind.TEXT, "tcp://127.0.0.1:0", "listen address; port 0 chooses a free port")
-    advertise: str = _key(Kind.TEXT, "", "address that peers connect to, if it differs from bind")
-    metrics: str = _key(Kind.TEXT, "", METRICS_HELP)
-    directories: tuple[str, ...] = _key(
-        Kind.LIST, ("tcp://127.0.0.1:7400",), "the address of this cell's directory"
+    name: str = _declare_setting(
+        SettingKind.TEXT, "", "node name; required, and unique in the cluster"
     )
-    data: Path = _key(Kind.PATH, Path("pinfold-data/node"), "folder of the SSD tier")
-    hbm_bytes: int = _key(
-        Kind.SIZE, 0, "capacity of the HBM (GPU memory) tier; 0 disables it", high=2**50
+    bind: str = _declare_setting(
+        SettingKind.TEXT, "tcp://127.0.0.1:0", "listen address; port 0 chooses a free port"
     )
-    device: str = _key(Kind.TEXT, "cuda", "torch device of the HBM tier")
-    dram_bytes: int = _key(Kind.SIZE, 2**30, "capacity of the DRAM tier; 0 disables it", high=2**50)
-    share: bool = _key(
-        Kind.FLAG,
+    advertise: str = _declare_setting(
+        SettingKind.TEXT, "", "address that peers connect to, if it differs from bind"
+    )
+    metrics: str = _declare_setting(SettingKind.TEXT, "", METRICS_HELP)
+    directories: tuple[str, ...] = _declare_setting(
+        SettingKind.LIST, ("tcp://127.0.0.1:7400",), "the address of this cell's directory"
+    )
+    data: Path = _declare_setting(
+        SettingKind.PATH, Path("pinfold-data/node"), "folder of the SSD tier"
+    )
+    hbm_bytes: int = _declare_setting(
+        SettingKind.SIZE, 0, "capacity of the HBM (GPU memory) tier; 0 disables it", high=2**50
+    )
+    device: str = _declare_setting(SettingKind.TEXT, "cuda", "torch device of the HBM tier")
+    dram_bytes: int = _declare_setting(
+        SettingKind.SIZE, 2**30, "capacity of the DRAM tier; 0 disables it", high=2**50
+    )
+    share: bool = _declare_setting(
+        SettingKind.FLAG,
         True,
         "let same-host processes of the same user read the DRAM tier through shared memory",
     )
-    tenant: str = _key(
-        Kind.TEXT,
+    tenant: str = _declare_setting(
+        SettingKind.TEXT,
         "",
         "reserve the DRAM tier for this tenant, so that its clients can use shared memory with "
         "authentication on",
     )
-    ssd_bytes: int = _key(
-        Kind.SIZE, 8 * 2**30, "capacity of the SSD tier; 0 disables it", high=2**51
+    ssd_bytes: int = _declare_setting(
+        SettingKind.SIZE, 8 * 2**30, "capacity of the SSD tier; 0 disables it", high=2**51
     )
-    group_bytes: int = _key(
-        Kind.SIZE,
+    group_bytes: int = _declare_setting(
+        SettingKind.SIZE,
         0,
         "maximum group size; also the reserve of a two-tier node. 0: a sixteenth of capacity, up "
         "to 512MiB",
     )
-    ephemeral: bool = _key(
-        Kind.FLAG,
-        NODE.ephemeral,
+    ephemeral: bool = _declare_setting(
+        SettingKind.FLAG,
+        NODE_DEFAULTS.ephemeral,
         "treat a disk without an ownership marker as new rather than unmounted (ephemeral disks)",
     )
-    high_percent: int = _key(
-        Kind.COUNT, 98, "tier usage above which the coldest copies are demoted", low=1, high=100
+    high_percent: int = _declare_setting(
+        SettingKind.COUNT,
+        98,
+        "tier usage above which the coldest copies are demoted",
+        low=1,
+        high=100,
     )
-    low_percent: int = _key(Kind.COUNT, 96, "tier usage at which demotion stops", low=0, high=100)
-    stop_limit_ms: int = _key(
-        Kind.DURATION,
-        NODE.stop_ms,
+    low_percent: int = _declare_setting(
+        SettingKind.COUNT, 96, "tier usage at which demotion stops", low=0, high=100
+    )
+    stop_limit_ms: int = _declare_setting(
+        SettingKind.DURATION,
+        NODE_DEFAULTS.stop_ms,
         "time allowed for flushing memory to SSD on shutdown; 0 disables the flush",
         high=DAY_MS,
     )
-    workers: int = _key(Kind.COUNT, 2, "threads for SSD and shared store I/O", low=1, high=256)
-    work_max: int = _key(
-        Kind.COUNT, 1_024, "maximum queued or running storage I/O operations", low=1, high=1_000_000
+    workers: int = _declare_setting(
+        SettingKind.COUNT, 2, "threads for SSD and shared store I/O", low=1, high=256
     )
-    group_slots: int = _key(
-        Kind.COUNT, 0, "Deprecated: `node.group` as a number of blocks of `blocks.bytes`"
+    work_max: int = _declare_setting(
+        SettingKind.COUNT,
+        1_024,
+        "maximum queued or running storage I/O operations",
+        low=1,
+        high=1_000_000,
     )
-    standbys: tuple[str, ...] = _key(
-        Kind.LIST, (), "further addresses of a highly available directory; any of them may lead"
+    group_slots: int = _declare_setting(
+        SettingKind.COUNT, 0, "Deprecated: `node.group` as a number of blocks of `blocks.bytes`"
     )
-    clients_max: int = _key(
-        Kind.COUNT, WIRE.clients_max, "maximum connected clients and servers", low=1
+    standbys: tuple[str, ...] = _declare_setting(
+        SettingKind.LIST,
+        (),
+        "further addresses of a highly available directory; any of them may lead",
     )
-    links_max: int = _key(
-        Kind.COUNT, WIRE.links_max, "maximum open connections to other servers", low=2
+    clients_max: int = _declare_setting(
+        SettingKind.COUNT,
+        TRANSPORT_LIMITS.clients_max,
+        "maximum connected clients and servers",
+        low=1,
+    )
+    links_max: int = _declare_setting(
+        SettingKind.COUNT,
+        TRANSPORT_LIMITS.links_max,
+        "maximum open connections to other servers",
+        low=2,
     )
 
 
 @define(frozen=True)
 class EtcdSettings:
-    endpoints: tuple[str, ...] = _key(
-        Kind.LIST, (), "URLs of etcd members; keeps the metadata in etcd and enables failover"
+    endpoints: tuple[str, ...] = _declare_setting(
+        SettingKind.LIST,
+        (),
+        "URLs of etcd members; keeps the metadata in etcd and enables failover",
     )
-    prefix: str = _key(Kind.TEXT, "/pinfold", "prefix of this cluster's keys in etcd")
-    lease_ms: int = _key(
-        Kind.DURATION,
+    prefix: str = _declare_setting(
+        SettingKind.TEXT, "/pinfold", "prefix of this cluster's keys in etcd"
+    )
+    lease_ms: int = _declare_setting(
+        SettingKind.DURATION,
         3_000,
         "silence of the leader after which a standby takes over",
         low=1_000,
         high=600_000,
     )
-    history_ms: int = _key(
-        Kind.DURATION, 120_000, "age at which etcd's history is compacted", low=1_000, high=DAY_MS
+    history_ms: int = _declare_setting(
+        SettingKind.DURATION,
+        120_000,
+        "age at which etcd's history is compacted",
+        low=1_000,
+        high=DAY_MS,
     )
-    quota_bytes: int = _key(
-        Kind.SIZE, 2**31, "etcd's --quota-backend-bytes, if etcd does not report it", low=2**20
+    quota_bytes: int = _declare_setting(
+        SettingKind.SIZE,
+        2**31,
+        "etcd's --quota-backend-bytes, if etcd does not report it",
+        low=2**20,
     )
-    ca_file: str = _key(Kind.TEXT, "", "CA certificate of the etcd members (PEM)")
-    cert_file: str = _key(Kind.TEXT, "", "client certificate for etcd (PEM)")
-    key_file: str = _key(Kind.TEXT, "", "private key of the client certificate (PEM)")
-    user: str = _key(Kind.TEXT, "", "etcd user name")
-    password_file: str = _key(Kind.TEXT, "", "file with the etcd user's password")
+    ca_file: str = _declare_setting(
+        SettingKind.TEXT, "", "CA certificate of the etcd members (PEM)"
+    )
+    cert_file: str = _declare_setting(SettingKind.TEXT, "", "client certificate for etcd (PEM)")
+    key_file: str = _declare_setting(
+        SettingKind.TEXT, "", "private key of the client certificate (PEM)"
+    )
+    user: str = _declare_setting(SettingKind.TEXT, "", "etcd user name")
+    password_file: str = _declare_setting(
+        SettingKind.TEXT, "", "file with the etcd user's password"
+    )
 
 
 @define(frozen=True)
 class ClientSettings:
-    endpoints: tuple[str, ...] = _key(
-        Kind.LIST, ("tcp://127.0.0.1:7400",), "addresses of the directory, or a cell list"
+    endpoints: tuple[str, ...] = _declare_setting(
+        SettingKind.LIST, ("tcp://127.0.0.1:7400",), "addresses of the directory, or a cell list"
     )
-    home: str = _key(
-        Kind.TEXT,
+    home: str = _declare_setting(
+        SettingKind.TEXT,
         "",
         "with cells: the cell that receives all writes; by default client.routing chooses",
     )
-    routing: str = _key(
-        Kind.CHOICE,
+    routing: str = _declare_setting(
+        SettingKind.CHOICE,
         "consistent",
         "with cells: how a hash selects the owning cell",
         choices=ROUTINGS,
     )
-    route_by: str = _key(
-        Kind.CHOICE, "request", "with cells: which groups share an owning cell", choices=ROUTE_BY
+    route_by: str = _declare_setting(
+        SettingKind.CHOICE,
+        "request",
+        "with cells: which groups share an owning cell",
+        choices=ROUTE_BY,
     )
-    ask_others: bool = _key(Kind.FLAG, True, "with cells: search the other cells after a miss")
-    cell_wait_ms: int = _key(
-        Kind.DURATION, 250, "with cells: how long that search waits for a cell", low=1, high=2_000
+    ask_others: bool = _declare_setting(
+        SettingKind.FLAG, True, "with cells: search the other cells after a miss"
     )
-    links_max: int = _key(
-        Kind.COUNT, WIRE.links_max, "maximum open connections to servers, per cell", low=2
+    cell_wait_ms: int = _declare_setting(
+        SettingKind.DURATION,
+        250,
+        "with cells: how long that search waits for a cell",
+        low=1,
+        high=2_000,
+    )
+    links_max: int = _declare_setting(
+        SettingKind.COUNT,
+        TRANSPORT_LIMITS.links_max,
+        "maximum open connections to servers, per cell",
+        low=2,
     )
 
 
 @define(frozen=True)
 class LoggingSettings:
-    level: str = _key(
-        Kind.CHOICE, "info", "minimum log level", choices=("debug", "info", "warning", "error")
+    level: str = _declare_setting(
+        SettingKind.CHOICE,
+        "info",
+        "minimum log level",
+        choices=("debug", "info", "warning", "error"),
     )
-    form: str = _key(
-        Kind.CHOICE,
+    form: str = _declare_setting(
+        SettingKind.CHOICE,
         "human",
         "log format: text, or one JSON object per line",
         choices=("human", "json"),
@@ -323,18 +402,20 @@ class LoggingSettings:
 class KeySettings:
     """The access key, allowlist and encryption settings. `keys.py` reads the files."""
 
-    file: str = _key(
-        Kind.TEXT,
+    file: str = _declare_setting(
+        SettingKind.TEXT,
         "",
         "access key file of this process; without one, authentication and encryption are off",
     )
-    plain: bool = _key(
-        Kind.FLAG,
+    plain: bool = _declare_setting(
+        SettingKind.FLAG,
         False,
         "on a trusted network, let this server's traffic go unencrypted after the handshake",
     )
-    list: str = _key(
-        Kind.TEXT, "", "the directory's allowlist file; by default `allowed` next to its key file"
+    list: str = _declare_setting(
+        SettingKind.TEXT,
+        "",
+        "the directory's allowlist file; by default `allowed` next to its key file",
     )
 
 
@@ -342,18 +423,20 @@ class KeySettings:
 class StoreSettings:
     """Settings of a shared store: a folder or bucket that all nodes can access."""
 
-    path: Path | str = _key(
-        Kind.PATH, Path(), "folder that all nodes share, or `s3://BUCKET/PREFIX`"
+    path: Path | str = _declare_setting(
+        SettingKind.PATH, Path(), "folder that all nodes share, or `s3://BUCKET/PREFIX`"
     )
-    capacity_bytes: int = _key(Kind.SIZE, 2**30, "capacity of the shared store", low=SLOT_BYTES)
-    overflow: bool = _key(
-        Kind.FLAG, True, "full nodes spill to this store, unless directory.spill is false"
+    capacity_bytes: int = _declare_setting(
+        SettingKind.SIZE, 2**30, "capacity of the shared store", low=SLOT_BYTES
     )
-    compression: str = _key(
-        Kind.CHOICE, "none", "lossless compression of new objects", choices=("none", "zstd")
+    overflow: bool = _declare_setting(
+        SettingKind.FLAG, True, "full nodes spill to this store, unless directory.spill is false"
     )
-    scrub_ms: int = _key(
-        Kind.DURATION,
+    compression: str = _declare_setting(
+        SettingKind.CHOICE, "none", "lossless compression of new objects", choices=("none", "zstd")
+    )
+    scrub_ms: int = _declare_setting(
+        SettingKind.DURATION,
         30 * 86_400_000,
         "scrub interval per object; 0 disables it",
         high=365 * 86_400_000,
@@ -385,7 +468,7 @@ class Settings:
             StoreSpec(NodeName(name), store.capacity_bytes // SLOT_BYTES, store.overflow)
             for name, store in self.stores.items()
         )
-        quotas = quotas_of(self.directory.quotas, self.directory.shards)
+        quotas = parse_quotas(self.directory.quotas, self.directory.shards)
         return DirectoryConfig(stores=stores, quotas=quotas, **self.directory_limits)
 
     def node_config(self, address: Peer) -> NodeConfig:
@@ -398,7 +481,7 @@ class Settings:
         the guards of one that died.
         """
         node = self.node
-        rooms = tuple(
+        tiers = tuple(
             TierRoom(
                 tier,
                 size // SLOT_BYTES,
@@ -418,24 +501,26 @@ class Settings:
         stores = tuple(NodeName(name) for name in self.stores)
         group_bytes = node.group_bytes or node.group_slots * self.blocks.bytes
         limits = {
-            "group_slots": largest_group(group_bytes, rooms),
+            "group_slots": max_group_slots(group_bytes, tiers),
             "owners": (),
             "tenant": node.tenant,
             **self.node_limits,
         }
         limits["host"] = limits.get("host") or host_label()
-        return NodeConfig(NodeName(node.name), address, directories, rooms, stores, **limits)
+        return NodeConfig(NodeName(node.name), address, directories, tiers, stores, **limits)
 
     def directory_loop(self) -> directory_loop.Limits:
         """Return the limits of the directory's event loop."""
-        own = self.directory
-        return directory_loop.Limits(own.inbox_max, own.batch_max, own.restarts_max)
+        directory = self.directory
+        return directory_loop.Limits(
+            directory.inbox_max, directory.batch_max, directory.restarts_max
+        )
 
     def node_loop(self) -> node_loop.Limits:
         """Return the limits of the node's event loop."""
         return node_loop.Limits(self.node.stop_limit_ms, self.node.ephemeral)
 
-    def client_config(self, client: Peer, boot: str, **changes: Any) -> ClientConfig:
+    def client_config(self, client: Peer, boot: str, **overrides: Any) -> ClientConfig:
         """Return the client state machine's configuration.
 
         `overrides`, such as a session name or a lease, take precedence over the settings.
@@ -446,46 +531,48 @@ class Settings:
             "directories": directories,
             "boot": boot,
             **self.client_limits,
-            **changes,
+            **overrides,
         }
         values["host"] = values.get("host") or host_label()
         return ClientConfig(**values)
 
 
-def wire_limits(own: DirectorySettings | NodeSettings) -> Limits:
-    return attrs.evolve(WIRE, clients_max=own.clients_max, links_max=own.links_max)
+def make_transport_limits(server: DirectorySettings | NodeSettings) -> Limits:
+    return attrs.evolve(
+        TRANSPORT_LIMITS, clients_max=server.clients_max, links_max=server.links_max
+    )
 
 
-def quotas_of(texts: tuple[str, ...], shards: int = 1) -> tuple[tuple[str, int], ...]:
+def parse_quotas(texts: tuple[str, ...], shards: int = 1) -> tuple[tuple[str, int], ...]:
     """Parse `TENANT=SIZE` entries into each tenant's quota per shard, in slots.
 
     Raises ValueError with a user-facing message.
     """
-    found: dict[str, int] = {}
+    quotas: dict[str, int] = {}
     for text in texts:
         tenant, _, size = (part.strip() for part in text.rpartition("="))
-        if tenant in found:
+        if tenant in quotas:
             raise ValueError(f"tenant {tenant!r} has two quotas")
         slots = parse_size_bytes(size) // shards // SLOT_BYTES if tenant else 0
         if not slots:
             raise ValueError(f"invalid quota {text!r}: expected TENANT=SIZE, such as chat=200GiB")
-        found[tenant] = slots
-    return tuple(found.items())
+        quotas[tenant] = slots
+    return tuple(quotas.items())
 
 
 GROUP_BYTES: Final = 512 * 2**20
 """256 blocks of 2 MiB."""
 
 
-def largest_group(told_bytes: int, rooms: tuple[TierRoom, ...]) -> int:
+def max_group_slots(configured_bytes: int, tiers: tuple[TierRoom, ...]) -> int:
     """Return the maximum group size in slots.
 
     If `configured_bytes` is 0, choose the size whose reserve costs the node a sixteenth of its
     capacity. A node with a single tier needs no reserve.
     """
-    slots = [room.slots for room in rooms]
-    if told_bytes:
-        return max(1, told_bytes // SLOT_BYTES)
+    slots = [tier.slots for tier in tiers]
+    if configured_bytes:
+        return max(1, configured_bytes // SLOT_BYTES)
     share = max(8, sum(slots) // 16) if len(slots) > 1 else slots[0]
     return min(GROUP_BYTES // SLOT_BYTES, max(slots), share)
 
@@ -500,7 +587,7 @@ SECTIONS: Final[dict[str, type]] = {
     "etcd": EtcdSettings,
 }
 
-LIMITS: Final[dict[str, type]] = {
+CORE_CONFIGS: Final[dict[str, type]] = {
     "directory": DirectoryConfig,
     "node": NodeConfig,
     "client": ClientConfig,
@@ -509,7 +596,7 @@ LIMITS: Final[dict[str, type]] = {
 which the process fills in.
 """
 
-FILLED_IN: Final = frozenset(
+PROCESS_FIELDS: Final = frozenset(
     {
         "stores",
         "quotas",
@@ -530,7 +617,7 @@ FILLED_IN: Final = frozenset(
     }
 )
 
-ZERO_MEANS_SOMETHING: Final = frozenset(
+ZERO_ALLOWED: Final = frozenset(
     {
         "grace_ms",
         "retry_after_ms",
@@ -551,73 +638,81 @@ CHOICES: Final[dict[str, Collection[str]]] = {
     "degradation": tuple(each.name.lower() for each in Degradation),
 }
 
-HIGHEST: Final[dict[str, int]] = {"high": 1_000, "low": 1_000, "session_lease_ms_max": 86_400_000}
+UPPER_BOUNDS: Final[dict[str, int]] = {
+    "high": 1_000,
+    "low": 1_000,
+    "session_lease_ms_max": 86_400_000,
+}
 """Watermarks are in per mille."""
 
 
-def plain_name(name: str) -> str:
+def strip_unit_suffix(name: str) -> str:
     """Return a setting's name: its field name without the unit."""
     return name.replace("_ms", "").removesuffix("_bytes") if name != "bytes" else name
 
 
-def _declared(section: str, attribute: Any) -> Key:
-    return Key(
+def _make_process_setting(section: str, attribute: Any) -> SettingSpec:
+    return SettingSpec(
         section,
-        plain_name(attribute.name),
+        strip_unit_suffix(attribute.name),
         attribute.name,
         default=attribute.default,
         **attribute.metadata["pinfold"],
     )
 
 
-def _limit(section: str, attribute: Any) -> Key:
+def _make_core_setting(section: str, attribute: Any) -> SettingSpec:
     name, default = attribute.name, attribute.default
-    low = 0 if name in ZERO_MEANS_SOMETHING or name.startswith("weight_") else 1
-    high = HIGHEST.get(name, MANY)
-    kind, choices = Kind.COUNT, CHOICES.get(name, ())
+    low = 0 if name in ZERO_ALLOWED or name.startswith("weight_") else 1
+    high = UPPER_BOUNDS.get(name, COUNT_MAX)
+    kind, choices = SettingKind.COUNT, CHOICES.get(name, ())
     if choices:
-        kind = Kind.CHOICE
+        kind = SettingKind.CHOICE
         default = default.name.lower() if isinstance(default, IntEnum) else default
     elif isinstance(default, bool):
-        kind = Kind.FLAG
+        kind = SettingKind.FLAG
     elif isinstance(default, str):
-        kind = Kind.TEXT
+        kind = SettingKind.TEXT
     elif "_ms" in name:
-        kind, high = Kind.DURATION, min(high, DAY_MS)
+        kind, high = SettingKind.DURATION, min(high, DAY_MS)
     elif name.endswith("_bytes"):
-        kind = Kind.SIZE
-    return Key(section, plain_name(name), name, kind, default, low, high, choices)
+        kind = SettingKind.SIZE
+    return SettingSpec(section, strip_unit_suffix(name), name, kind, default, low, high, choices)
 
 
-def keys_of(section: str) -> dict[str, Key]:
+def build_section_schema(section: str) -> dict[str, SettingSpec]:
     """Return the definition of every setting in a section, by name."""
-    keys = [_declared(section, attribute) for attribute in attrs.fields(SECTIONS[section])]
-    limits = LIMITS.get(section)
-    if limits is not None:
-        keys += [
-            _limit(section, attribute)
-            for attribute in attrs.fields(limits)
-            if attribute.name not in FILLED_IN
+    specs = [
+        _make_process_setting(section, attribute) for attribute in attrs.fields(SECTIONS[section])
+    ]
+    core_config = CORE_CONFIGS.get(section)
+    if core_config is not None:
+        specs += [
+            _make_core_setting(section, attribute)
+            for attribute in attrs.fields(core_config)
+            if attribute.name not in PROCESS_FIELDS
         ]
-    return {key.name: key for key in keys}
+    return {spec.name: spec for spec in specs}
 
 
-KEYS: Final[dict[str, dict[str, Key]]] = {section: keys_of(section) for section in SECTIONS}
-STORE_KEYS: Final[dict[str, Key]] = {
-    plain_name(attribute.name): _declared("stores", attribute)
+SCHEMA: Final[dict[str, dict[str, SettingSpec]]] = {
+    section: build_section_schema(section) for section in SECTIONS
+}
+STORE_SCHEMA: Final[dict[str, SettingSpec]] = {
+    strip_unit_suffix(attribute.name): _make_process_setting("stores", attribute)
     for attribute in attrs.fields(StoreSettings)
 }
 
 WATERMARKS: Final = (("directory.low", "directory.high"), ("node.low_percent", "node.high_percent"))
 
 
-def derive_defaults(values: dict[str, Any], given: Collection[str]) -> None:
+def derive_defaults(values: dict[str, Any], explicit: Collection[str]) -> None:
     """Adjust the defaults that depend on other settings."""
-    if "directory.spill" not in given:
+    if "directory.spill" not in explicit:
         values["directory.spill"] = any(
             value for path, value in values.items() if path.endswith(".overflow")
         )
-    defaults = {key.path: key.default for keys in KEYS.values() for key in keys.values()}
+    defaults = {spec.path: spec.default for specs in SCHEMA.values() for spec in specs.values()}
     for low, high in WATERMARKS:
-        if low not in given and values[low] >= values[high]:
+        if low not in explicit and values[low] >= values[high]:
             values[low] = max(0, values[high] - (defaults[high] - defaults[low]))

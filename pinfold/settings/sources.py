@@ -35,38 +35,38 @@ from attrs import define
 from pinfold.core.client.state import Degradation
 from pinfold.core.errors import PinfoldError
 from pinfold.core.ids import SLOT_BYTES
-from pinfold.settings.addresses import PATHS, canonical, expected
+from pinfold.settings.addresses import ADDRESS_SETTINGS, describe_address_format, normalize_address
 from pinfold.settings.addresses import PORT_MAX as PORT_MAX
 from pinfold.settings.files import read_toml
 from pinfold.settings.schema import (
-    KEYS,
-    LIMITS,
+    CORE_CONFIGS,
+    SCHEMA,
     SECTIONS,
-    STORE_KEYS,
+    STORE_SCHEMA,
     WATERMARKS,
-    Key,
-    Kind,
+    SettingKind,
     Settings,
+    SettingSpec,
     StoreSettings,
     derive_defaults,
-    quotas_of,
+    parse_quotas,
 )
-from pinfold.settings.stores import location
+from pinfold.settings.stores import parse_store_location
 from pinfold.settings.units import (
     DURATION_HINT,
     SIZE_HINT,
-    Unclear,
+    ParseError,
+    format_duration,
+    format_size,
     parse_duration_ms,
     parse_size_bytes,
-    show_duration,
-    show_size,
 )
 
 CONFIG_NAME: Final = "pinfold.toml"
 PREFIX: Final = "PINFOLD_"
 FILE_VARIABLE: Final = "PINFOLD_CONFIG"
 STORES_VARIABLE: Final = "PINFOLD_STORES"
-OTHER_VARIABLES: Final = frozenset({FILE_VARIABLE, STORES_VARIABLE, "PINFOLD_TRACES"})
+NON_SETTING_VARIABLES: Final = frozenset({FILE_VARIABLE, STORES_VARIABLE, "PINFOLD_TRACES"})
 
 SERVICE_LINK: Final = re.compile(
     r".*_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_\w+)?)?)"
@@ -76,10 +76,10 @@ SERVICE_LINK: Final = re.compile(
 They start with `PINFOLD_` if a service's name begins with `pinfold`.
 """
 
-NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
+NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 """A valid node or store name. Names become parts of file names, flags and log lines."""
 TEXT_MAX: Final = 4_096
-FLAGS: Final = {
+BOOLEANS: Final = {
     "true": True,
     "1": True,
     "yes": True,
@@ -101,7 +101,7 @@ class ConfigError(PinfoldError):
 
 
 @define(frozen=True)
-class Row:
+class SettingEntry:
     """One setting's path, its effective value as text, and the origin of that value."""
 
     key: str
@@ -117,143 +117,159 @@ class Config:
     origins: dict[str, str]
     """Each value's origin by path: `default`, a `PINFOLD_*` variable, a flag, or a file."""
 
-    def rows(self) -> list[Row]:
+    def list_settings(self) -> list[SettingEntry]:
         """Return every setting in schema order, with the shared stores last."""
-        rows = []
+        entries = []
         for path, value in self.values.items():
-            rows.append(Row(path, show(key_at(path), value), self.origins[path]))
-        return rows
+            entries.append(
+                SettingEntry(path, format_setting(setting_spec_at(path), value), self.origins[path])
+            )
+        return entries
 
-    def toml(self, *, only_set: bool = True) -> str:
+    def to_toml(self, *, only_set: bool = True) -> str:
         """Return TOML from which `load` reads the same values.
 
         With `only_set`, omit the settings that were not set explicitly.
         """
-        return dump(self.given if only_set else self.values)
+        return format_toml(self.explicit_values if only_set else self.values)
 
     @property
-    def given(self) -> dict[str, Any]:
+    def explicit_values(self) -> dict[str, Any]:
         """The values that were set by a flag, a variable or the file."""
         return {
             path: value for path, value in self.values.items() if self.origins[path] != "default"
         }
 
 
-def key_at(path: str) -> Key:
+def setting_spec_at(path: str) -> SettingSpec:
     """Return the definition of the setting at a path of `Config.values`."""
     section, _, name = path.rpartition(".")
-    return STORE_KEYS[name] if section.startswith("stores.") else KEYS[section][name]
+    return STORE_SCHEMA[name] if section.startswith("stores.") else SCHEMA[section][name]
 
 
-def show(key: Key, value: Any) -> str:
+def format_setting(spec: SettingSpec, value: Any) -> str:
     """Format a setting's value as a user would write it."""
-    if key.kind is Kind.DURATION:
-        return show_duration(value)
-    if key.kind is Kind.SIZE:
-        return show_size(value)
-    if key.kind is Kind.FLAG:
+    if spec.kind is SettingKind.DURATION:
+        return format_duration(value)
+    if spec.kind is SettingKind.SIZE:
+        return format_size(value)
+    if spec.kind is SettingKind.FLAG:
         return "true" if value else "false"
-    if key.kind is Kind.LIST:
+    if spec.kind is SettingKind.LIST:
         return ",".join(value)
     return str(value)
 
 
-def _expected(key: Key) -> str:
-    if key.path in PATHS:
-        return expected(key.path)
-    if key.kind is Kind.CHOICE:
-        return "one of " + ", ".join(key.choices)
+def _describe_expected_value(spec: SettingSpec) -> str:
+    if spec.path in ADDRESS_SETTINGS:
+        return describe_address_format(spec.path)
+    if spec.kind is SettingKind.CHOICE:
+        return "one of " + ", ".join(spec.choices)
     return (
         DURATION_HINT
-        if key.kind is Kind.DURATION
+        if spec.kind is SettingKind.DURATION
         else SIZE_HINT
-        if key.kind is Kind.SIZE
-        else str(key.kind.value)
+        if spec.kind is SettingKind.SIZE
+        else str(spec.kind.value)
     )
 
 
-def _text_to_plain(key: Key, text: str) -> Any:
+def _text_to_toml_value(spec: SettingSpec, text: str) -> Any:
     """Convert the text of a flag or variable to the equivalent TOML value. Raises ValueError."""
     text = text.removeprefix("\ufeff").strip()
-    if key.kind is Kind.COUNT:
+    if spec.kind is SettingKind.COUNT:
         return int(text.replace("_", ""))
-    if key.kind is Kind.FLAG:
-        return FLAGS[text.lower()]
-    if key.kind is Kind.LIST:
+    if spec.kind is SettingKind.FLAG:
+        return BOOLEANS[text.lower()]
+    if spec.kind is SettingKind.LIST:
         return [part.strip() for part in text.split(",") if part.strip()]
-    return text if text in key.choices or not key.choices else text.lower()
+    return text if text in spec.choices or not spec.choices else text.lower()
 
 
-def _plain_to_value(key: Key, plain: Any) -> Any:
+def _convert_toml_value(spec: SettingSpec, raw: Any) -> Any:
     """Convert a TOML value to the setting's type. Raises ValueError, possibly without a message."""
-    kind, plain = key.kind, _text_to_plain(key, plain) if isinstance(plain, str) else plain
-    if kind in (Kind.DURATION, Kind.SIZE) and type(plain) in (str, int, float):
-        return (parse_duration_ms if kind is Kind.DURATION else parse_size_bytes)(str(plain))
-    fits = type(plain) is {Kind.COUNT: int, Kind.FLAG: bool, Kind.LIST: list}.get(kind, str)
-    if not fits:
+    kind, raw = spec.kind, _text_to_toml_value(spec, raw) if isinstance(raw, str) else raw
+    if kind in (SettingKind.DURATION, SettingKind.SIZE) and type(raw) in (str, int, float):
+        return (parse_duration_ms if kind is SettingKind.DURATION else parse_size_bytes)(str(raw))
+    has_expected_type = type(raw) is {
+        SettingKind.COUNT: int,
+        SettingKind.FLAG: bool,
+        SettingKind.LIST: list,
+    }.get(kind, str)
+    if not has_expected_type:
         raise ValueError
-    if kind is Kind.LIST:
-        if not all(isinstance(item, str) and item for item in plain) or (key.default and not plain):
+    if kind is SettingKind.LIST:
+        if not all(isinstance(item, str) and item for item in raw) or (spec.default and not raw):
             raise ValueError
-        return tuple([_text(key, item) for item in plain])
-    if (kind is Kind.CHOICE and plain not in key.choices) or (kind is Kind.PATH and not plain):
+        return tuple([_normalize_text(spec, item) for item in raw])
+    if (kind is SettingKind.CHOICE and raw not in spec.choices) or (
+        kind is SettingKind.PATH and not raw
+    ):
         raise ValueError
-    plain = _text(key, plain) if isinstance(plain, str) else plain
-    if key is STORE_KEYS["path"]:
-        return location(plain)
-    return Path(os.path.expanduser(plain)) if kind is Kind.PATH else plain
+    raw = _normalize_text(spec, raw) if isinstance(raw, str) else raw
+    if spec is STORE_SCHEMA["path"]:
+        return parse_store_location(raw)
+    return Path(os.path.expanduser(raw)) if kind is SettingKind.PATH else raw
 
 
-def _text(key: Key, text: str) -> str:
-    limit = 255 if key.name == "host" else TEXT_MAX
+def _normalize_text(spec: SettingSpec, text: str) -> str:
+    limit = 255 if spec.name == "host" else TEXT_MAX
     if len(text) > limit or re.search(r"[\x00-\x1f]", text):
-        raise Unclear(text, "text", f"the limit is {limit} characters, without control characters")
-    return canonical(text, key.path) if key.path in PATHS else text
+        raise ParseError(
+            text, "text", f"the limit is {limit} characters, without control characters"
+        )
+    return normalize_address(text, spec.path) if spec.path in ADDRESS_SETTINGS else text
 
 
-def name_of(text: str) -> str:
+def normalize_name(text: str) -> str:
     """Normalize a setting or section name: ignore case and outer spaces, and read `-` as `_`."""
     return text.strip().lower().replace("-", "_")
 
 
-def read(key: Key, plain: Any, where: str, *, text: bool = True) -> Any:
+def parse_setting(spec: SettingSpec, raw: Any, origin: str, *, is_text: bool = True) -> Any:
     """Parse and validate a setting's value, given as text or as a TOML value.
 
     Raises ConfigError, whose message names `origin` as the source of the value.
     """
     try:
-        value = _plain_to_value(key, str(plain) if text else plain)
+        value = _convert_toml_value(spec, str(raw) if is_text else raw)
     except (ValueError, KeyError) as error:
-        nearest = difflib.get_close_matches(str(plain), key.choices, 1) if key.choices else []
+        nearest = difflib.get_close_matches(str(raw), spec.choices, 1) if spec.choices else []
         hint = f"; did you mean {nearest[0]!r}?" if nearest else getattr(error, "cause", "")
         raise ConfigError(
-            f"{where}: {key.path} must be {_expected(key)}, not {_quote(plain)}{hint}"
+            f"{origin}: {spec.path} must be {_describe_expected_value(spec)}, not "
+            f"{_quote_value(raw)}{hint}"
         ) from None
-    if key.kind in (Kind.COUNT, Kind.DURATION, Kind.SIZE) and not key.low <= value <= key.high:
+    if (
+        spec.kind in (SettingKind.COUNT, SettingKind.DURATION, SettingKind.SIZE)
+        and not spec.low <= value <= spec.high
+    ):
         limits = (
-            f"at least {show(key, key.low)}"
-            if value < key.low
-            else f"at most {show(key, key.high)}"
+            f"at least {format_setting(spec, spec.low)}"
+            if value < spec.low
+            else f"at most {format_setting(spec, spec.high)}"
         )
-        raise ConfigError(f"{where}: {key.path} must be {limits}, not {_quote(plain)}")
+        raise ConfigError(f"{origin}: {spec.path} must be {limits}, not {_quote_value(raw)}")
     return value
 
 
-def _quote(plain: Any) -> str:
-    if isinstance(plain, str | int | float | bool | list):
-        return json.dumps(plain, ensure_ascii=False, default=str)[:80]
-    return "a table" if isinstance(plain, dict) else str(plain)[:80]
+def _quote_value(raw: Any) -> str:
+    if isinstance(raw, str | int | float | bool | list):
+        return json.dumps(raw, ensure_ascii=False, default=str)[:80]
+    return "a table" if isinstance(raw, dict) else str(raw)[:80]
 
 
-def unknown(where: str, what: str, name: str, known: Iterable[str]) -> ConfigError:
+def make_unknown_name_error(
+    origin: str, category: str, name: str, candidates: Iterable[str]
+) -> ConfigError:
     """Return the error for an unknown name, with the closest known name as a suggestion."""
-    names = list(known)
-    near = difflib.get_close_matches(name, names, 1, 0.5)
-    hint = f"; did you mean {near[0]!r}?" if near else f"; choose one of {', '.join(names)}"
-    return ConfigError(f"{where}: unknown {what} {name!r}{hint}")
+    names = list(candidates)
+    closest = difflib.get_close_matches(name, names, 1, 0.5)
+    hint = f"; did you mean {closest[0]!r}?" if closest else f"; choose one of {', '.join(names)}"
+    return ConfigError(f"{origin}: unknown {category} {name!r}{hint}")
 
 
-class _Gathered:
+class _CollectedSettings:
     """The values and origins collected so far. The first source to set a value wins."""
 
     def __init__(self) -> None:
@@ -261,34 +277,36 @@ class _Gathered:
         self.origins: dict[str, str] = {}
         self.stores: dict[str, None] = {}
 
-    def say(self, path: str, value: Any, origin: str) -> None:
+    def set_value(self, path: str, value: Any, origin: str) -> None:
         if self.origins.get(path) == origin and self.values[path] != value:
             raise ConfigError(f"{origin}: {path} is set twice")
         if path not in self.values:
             self.values[path] = value
             self.origins[path] = origin
 
-    def store(self, name: str, table: Mapping[str, Any], origin: str, *, text: bool) -> None:
-        if not NAME.fullmatch(name):
+    def add_store(self, name: str, table: Mapping[str, Any], origin: str, *, is_text: bool) -> None:
+        if not NAME_PATTERN.fullmatch(name):
             raise ConfigError(
                 f"{origin}: invalid store name {name!r}: use letters, digits, '-', '_' and '.'"
             )
         self.stores[name] = None
-        for key_name, plain in table.items():
-            key = STORE_KEYS.get(name_of(key_name))
-            if key is None:
-                raise unknown(f"{origin} [stores.{name}]", "key", key_name, STORE_KEYS)
-            self.say(
-                f"stores.{name}.{key.name}",
-                read(key, plain, f"{origin} [stores.{name}]", text=text),
+        for setting_name, raw in table.items():
+            spec = STORE_SCHEMA.get(normalize_name(setting_name))
+            if spec is None:
+                raise make_unknown_name_error(
+                    f"{origin} [stores.{name}]", "key", setting_name, STORE_SCHEMA
+                )
+            self.set_value(
+                f"stores.{name}.{spec.name}",
+                parse_setting(spec, raw, f"{origin} [stores.{name}]", is_text=is_text),
                 origin,
             )
 
-    def store_texts(self, text: str, origin: str) -> None:
+    def parse_stores(self, text: str, origin: str) -> None:
         for part in filter(None, (part.strip() for part in text.split(";"))):
-            name, _, rest = part.partition("=")
-            rest, compressed = re.subn(r"(?i),\s*zstd$", "", rest)
-            path, _, capacity = rest.partition(",")
+            name, _, definition = part.partition("=")
+            definition, compressed = re.subn(r"(?i),\s*zstd$", "", definition)
+            path, _, capacity = definition.partition(",")
             if not name or not path or re.search(r"(?i)[a-z]\s*,", capacity):
                 forms = "name=path or name=path,capacity or name=path,capacity,zstd"
                 raise ConfigError(f"{origin}: a store is written as {forms}, not {part!r}")
@@ -297,81 +315,85 @@ class _Gathered:
                 "capacity": capacity,
                 "compression": "zstd" if compressed else "",
             }
-            self.store(
+            self.add_store(
                 name.strip(),
-                {key: value for key, value in table.items() if value},
+                {spec: value for spec, value in table.items() if value},
                 origin,
-                text=True,
+                is_text=True,
             )
 
 
-def _take_flags(
-    gathered: _Gathered, flags: Mapping[str, str | None], names: Mapping[str, str]
+def _collect_flags(
+    collected: _CollectedSettings, flags: Mapping[str, str | None], names: Mapping[str, str]
 ) -> None:
     for path, text in flags.items():
         if text is None:
             continue
         origin = names.get(path, "--" + path.rpartition(".")[2].replace("_", "-"))
         if path == "stores":
-            gathered.store_texts(text, origin)
+            collected.parse_stores(text, origin)
             continue
-        section, _, name = name_of(path).partition(".")
-        key = KEYS.get(section, {}).get(name)
-        if key is None:
-            raise unknown(
+        section, _, name = normalize_name(path).partition(".")
+        spec = SCHEMA.get(section, {}).get(name)
+        if spec is None:
+            raise make_unknown_name_error(
                 origin,
                 "key",
                 path,
-                [known.path for keys in KEYS.values() for known in keys.values()],
+                [candidate.path for specs in SCHEMA.values() for candidate in specs.values()],
             )
-        gathered.say(key.path, read(key, text, origin, text=True), origin)
+        collected.set_value(spec.path, parse_setting(spec, text, origin, is_text=True), origin)
 
 
-def _take_environment(gathered: _Gathered, environment: Mapping[str, str]) -> None:
-    known = {key.variable: key for keys in KEYS.values() for key in keys.values()}
+def _collect_environment(collected: _CollectedSettings, environment: Mapping[str, str]) -> None:
+    by_variable = {spec.env_variable: spec for specs in SCHEMA.values() for spec in specs.values()}
     for variable, text in sorted(environment.items()):
-        key = known.get(variable.upper())
-        if key is not None:
-            gathered.say(key.path, read(key, text, variable, text=True), variable)
+        spec = by_variable.get(variable.upper())
+        if spec is not None:
+            collected.set_value(
+                spec.path, parse_setting(spec, text, variable, is_text=True), variable
+            )
         elif variable == STORES_VARIABLE:
-            gathered.store_texts(text, variable)
+            collected.parse_stores(text, variable)
         elif (
             variable.startswith(PREFIX)
-            and variable not in OTHER_VARIABLES
+            and variable not in NON_SETTING_VARIABLES
             and not SERVICE_LINK.fullmatch(variable)
         ):
             section = variable.removeprefix(PREFIX).partition("_")[0].lower()
-            if section in KEYS or difflib.get_close_matches(variable, known, 1, 0.8):
-                raise unknown("the environment", "variable", variable, known)
+            if section in SCHEMA or difflib.get_close_matches(variable, by_variable, 1, 0.8):
+                raise make_unknown_name_error("the environment", "variable", variable, by_variable)
 
 
-def _take_file(gathered: _Gathered, file: Path) -> None:
+def _collect_file(collected: _CollectedSettings, file: Path) -> None:
     try:
         tables = read_toml(file)
     except OSError as error:
         raise ConfigError(f"cannot read the configuration {file}: {error.strerror}") from None
     except ValueError as error:
         raise ConfigError(f"{file} is not TOML: {error}") from None
-    for section, table in [(name_of(name), table) for name, table in tables.items()]:
-        if section != "stores" and section not in KEYS:
-            raise unknown(str(file), "section", section, [*KEYS, "stores"])
+    for section, table in [(normalize_name(name), table) for name, table in tables.items()]:
+        if section != "stores" and section not in SCHEMA:
+            raise make_unknown_name_error(str(file), "section", section, [*SCHEMA, "stores"])
         if not isinstance(table, dict):
             raise ConfigError(
-                f"{file}: {section} must be a table, [{section}], not {_quote(table)}"
+                f"{file}: {section} must be a table, [{section}], not {_quote_value(table)}"
             )
-        for name, plain in table.items():
+        for name, raw in table.items():
             if section == "stores":
-                if not isinstance(plain, dict):
+                if not isinstance(raw, dict):
                     raise ConfigError(
                         f"{file}: stores.{name} must be a table, [stores.{name}], not "
-                        f"{_quote(plain)}"
+                        f"{_quote_value(raw)}"
                     )
-                gathered.store(name, plain, str(file), text=False)
+                collected.add_store(name, raw, str(file), is_text=False)
                 continue
-            key = KEYS[section].get(name_of(name))
-            if key is None:
-                raise unknown(f"{file} [{section}]", "key", name, KEYS[section])
-            gathered.say(key.path, read(key, plain, f"{file} [{section}]", text=False), str(file))
+            spec = SCHEMA[section].get(normalize_name(name))
+            if spec is None:
+                raise make_unknown_name_error(f"{file} [{section}]", "key", name, SCHEMA[section])
+            collected.set_value(
+                spec.path, parse_setting(spec, raw, f"{file} [{section}]", is_text=False), str(file)
+            )
 
 
 def load(
@@ -388,30 +410,30 @@ def load(
 
     Raises ConfigError (exit code 2) with a one-line message.
     """
-    gathered = _Gathered()
+    collected = _CollectedSettings()
     environment = environment or {}
-    _take_flags(gathered, flags or {}, flag_names or {})
-    _take_environment(gathered, environment)
+    _collect_flags(collected, flags or {}, flag_names or {})
+    _collect_environment(collected, environment)
     file = file or environment.get(FILE_VARIABLE)
     if file:
-        _take_file(gathered, Path(os.path.expanduser(file)))
+        _collect_file(collected, Path(os.path.expanduser(file)))
     values, origins = {}, {}
-    for key in (key for keys in KEYS.values() for key in keys.values()):
-        values[key.path] = gathered.values.get(key.path, key.default)
-        origins[key.path] = gathered.origins.get(key.path, "default")
-    for name in gathered.stores:
-        for key in STORE_KEYS.values():
-            path = f"stores.{name}.{key.name}"
-            if key.name == "path" and path not in gathered.values:
+    for spec in (spec for specs in SCHEMA.values() for spec in specs.values()):
+        values[spec.path] = collected.values.get(spec.path, spec.default)
+        origins[spec.path] = collected.origins.get(spec.path, "default")
+    for name in collected.stores:
+        for spec in STORE_SCHEMA.values():
+            path = f"stores.{name}.{spec.name}"
+            if spec.name == "path" and path not in collected.values:
                 raise ConfigError(f"store {name!r} needs a path: set stores.{name}.path")
-            values[path] = gathered.values.get(path, key.default)
-            origins[path] = gathered.origins.get(path, "default")
-    derive_defaults(values, given=gathered.values)
-    _check(values, origins)
-    return Config(_build(values, list(gathered.stores)), values, origins)
+            values[path] = collected.values.get(path, spec.default)
+            origins[path] = collected.origins.get(path, "default")
+    derive_defaults(values, explicit=collected.values)
+    _check_consistency(values, origins)
+    return Config(_build_settings(values, list(collected.stores)), values, origins)
 
 
-_RISING: Final = (
+_ORDERED_PAIRS: Final = (
     *WATERMARKS,
     ("directory.session_lease_min", "directory.session_lease_max"),
     ("directory.shard", "directory.shards"),
@@ -421,18 +443,18 @@ _RISING: Final = (
 """Pairs of settings in which the first must be less than the second."""
 
 
-def _check(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
-    for low, high in _RISING:
+def _check_consistency(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
+    for low, high in _ORDERED_PAIRS:
         if values[low] >= values[high]:
-            where = origins[low] if origins[low] != "default" else origins[high]
-            texts = [show(key_at(path), values[path]) for path in (low, high)]
-            raise ConfigError(f"{where}: {low} ({texts[0]}) must be less than {high} ({texts[1]})")
+            origin = origins[low] if origins[low] != "default" else origins[high]
+            texts = [format_setting(setting_spec_at(path), values[path]) for path in (low, high)]
+            raise ConfigError(f"{origin}: {low} ({texts[0]}) must be less than {high} ({texts[1]})")
     try:
-        quotas_of(values["directory.quotas"])
+        parse_quotas(values["directory.quotas"])
     except ValueError as error:
         raise ConfigError(f"{origins['directory.quotas']}: directory.quotas: {error}") from None
     for path in ("node.name", "directory.cluster"):
-        if values[path] and not NAME.fullmatch(values[path]):
+        if values[path] and not NAME_PATTERN.fullmatch(values[path]):
             raise ConfigError(
                 f"{origins[path]}: {path} must be letters, digits, '-', '_' and '.', not "
                 f"{values[path]!r}"
@@ -441,60 +463,65 @@ def _check(values: Mapping[str, Any], origins: Mapping[str, str]) -> None:
         raise ConfigError("a node needs a tier: set node.dram or node.ssd above 0")
     for path in ("node.hbm", "node.dram", "node.ssd"):
         if 0 < values[path] < SLOT_BYTES:
-            text = show(key_at(path), values[path])
+            text = format_setting(setting_spec_at(path), values[path])
             raise ConfigError(
                 f"{origins[path]}: {path} ({text}) is below the minimum of one slot ({SLOT_BYTES} "
                 "bytes)"
             )
 
 
-def _build(values: Mapping[str, Any], stores: list[str]) -> Settings:
+def _build_settings(values: Mapping[str, Any], stores: list[str]) -> Settings:
     parts: dict[str, Any] = {}
-    for section, kind in SECTIONS.items():
-        own = {key.field for key in KEYS[section].values()} & {
-            attribute.name for attribute in kind.__attrs_attrs__
-        }  # type: ignore[attr-defined]
-        given = {key.field: values[key.path] for key in KEYS[section].values()}
-        parts[section] = kind(**{name: value for name, value in given.items() if name in own})
-        if section in LIMITS:
-            limits = {name: value for name, value in given.items() if name not in own}
+    for section, cls in SECTIONS.items():
+        process_fields = {spec.field for spec in SCHEMA[section].values()} & {
+            attribute.name
+            for attribute in cls.__attrs_attrs__  # type: ignore[attr-defined]
+        }
+        section_values = {spec.field: values[spec.path] for spec in SCHEMA[section].values()}
+        parts[section] = cls(
+            **{name: value for name, value in section_values.items() if name in process_fields}
+        )
+        if section in CORE_CONFIGS:
+            limits = {
+                name: value for name, value in section_values.items() if name not in process_fields
+            }
             if "degradation" in limits:
                 limits["degradation"] = Degradation[limits["degradation"].upper()]
             parts[f"{section}_limits"] = limits
     parts["stores"] = {
         name: StoreSettings(
-            **{key.field: values[f"stores.{name}.{key.name}"] for key in STORE_KEYS.values()}
+            **{spec.field: values[f"stores.{name}.{spec.name}"] for spec in STORE_SCHEMA.values()}
         )
         for name in stores
     }
     return Settings(**parts)
 
 
-def dump(values: Mapping[str, Any]) -> str:
+def format_toml(values: Mapping[str, Any]) -> str:
     """Format values, keyed by setting path, as TOML.
 
     Strings are quoted as JSON, which is valid TOML unless they contain surrogates.
     """
     lines: list[str] = []
-    last = ""
+    previous_section = ""
     sections = list(dict.fromkeys(path.rpartition(".")[0] for path in values))
     for path, value in sorted(
         values.items(), key=lambda item: sections.index(item[0].rpartition(".")[0])
     ):
         section, _, name = path.rpartition(".")
-        if section != last:
+        if section != previous_section:
             lines += [""] if lines else []
             table = ".".join(
                 part if "." not in part else json.dumps(part) for part in section.split(".", 1)
             )
             lines.append(f"[{table}]")
-            last = section
-        key = key_at(path)
-        if key.kind in (Kind.COUNT, Kind.FLAG):
-            text = show(key, value)
-        elif key.kind is Kind.LIST:
+            previous_section = section
+        spec = setting_spec_at(path)
+        if spec.kind in (SettingKind.COUNT, SettingKind.FLAG):
+            text = format_setting(spec, value)
+        elif spec.kind is SettingKind.LIST:
             text = json.dumps(list(value), ensure_ascii=False)
         else:
-            text = json.dumps(show(key, value), ensure_ascii=False)
+            text = json.dumps(format_setting(spec, value), ensure_ascii=False)
         lines.append(f"{name} = {text}")
     return "\n".join(lines) + "\n"

@@ -7,19 +7,19 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from pinfold.settings.units import Unclear
+from pinfold.settings.units import ParseError
 
 if TYPE_CHECKING:
     from pinfold.backends.tiers.shared import SharedStore
 
 
-def location(text: str) -> Path | str:
+def parse_store_location(text: str) -> Path | str:
     """Return a folder as a path, or a bucket as a canonical URL. Raises ValueError."""
     if not re.match(r"(?i)s3:|[a-z][a-z0-9+]*://", text):
         return Path(os.path.expanduser(text))
     match = re.fullmatch(r"(?ai)s3://([\w.-]{3,255}(/(?!\.\.?(/|$))[\w.=+@:-]+)*)/*", text)
     if match is None:
-        raise Unclear(
+        raise ParseError(
             text,
             "URL",
             "write a bucket as s3://BUCKET/PREFIX, in letters, digits and -_. and set "
@@ -28,12 +28,12 @@ def location(text: str) -> Path | str:
     return f"s3://{match[1]}"
 
 
-def open_shared(where: Path | str, *, compress: bool = False) -> SharedStore:
+def open_shared_store(path: Path | str, *, compress: bool = False) -> SharedStore:
     """Open the shared store in a folder or an S3 bucket. Raises TierError."""
-    if not str(where).startswith("s3://"):
+    if not str(path).startswith("s3://"):
         from pinfold.backends.tiers.remote import RemoteDirectoryStore
 
-        return RemoteDirectoryStore(Path(where), compress=compress)
+        return RemoteDirectoryStore(Path(path), compress=compress)
     from pinfold.backends.tiers.bucket import BucketStore
 
-    return BucketStore(str(where), compress=compress)
+    return BucketStore(str(path), compress=compress)

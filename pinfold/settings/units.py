@@ -46,10 +46,10 @@ are refused, because `64` probably means 64 GiB.
 """
 
 _TERM: Final = re.compile(r"(\d+(?:_\d+)*(?:\.\d*)?|\.\d+)(e[+-]?\d\d?)?\s*([a-zµμ]*)\s*")
-_BYTES: Final = {
+_BYTES_PER_UNIT: Final = {
     name: size for unit, size in SIZES.items() for name in (unit.lower(), unit.lower()[:-1])
 } | {"bytes": 1}
-_NAMES: Final = {
+_DURATION_ALIASES: Final = {
     "msec": "ms",
     "sec": "s",
     "second": "s",
@@ -59,16 +59,20 @@ _NAMES: Final = {
     "hour": "h",
     "day": "d",
 }
-_MS: Final[dict[str, int | Fraction]] = {
+_MS_PER_UNIT: Final[dict[str, int | Fraction]] = {
     **DURATIONS,
-    **{name + plural: DURATIONS[unit] for name, unit in _NAMES.items() for plural in ("", "s")},
+    **{
+        name + plural: DURATIONS[unit]
+        for name, unit in _DURATION_ALIASES.items()
+        for plural in ("", "s")
+    },
     **dict.fromkeys(("us", "µs", "μs"), Fraction(1, 10**3)),
     "ns": Fraction(1, 10**6),
     "": 0,
 }
 
 
-class Unclear(ValueError):
+class ParseError(ValueError):
     """A value cannot be parsed.
 
     `cause` holds only the reason, for callers that write their own message.
@@ -79,31 +83,33 @@ class Unclear(ValueError):
         super().__init__(f"{text[:80]!r} is not {expected}{self.cause}")
 
 
-def _terms(text: str, units: Collection[str], hint: str) -> list[tuple[Fraction, str]]:
-    plain = text.strip().lower().removeprefix("+")
-    if "," in plain:
-        raise Unclear(
+def _split_terms(text: str, units: Collection[str], hint: str) -> list[tuple[Fraction, str]]:
+    normalized = text.strip().lower().removeprefix("+")
+    if "," in normalized:
+        raise ParseError(
             text, hint, "a comma is ambiguous; use a decimal point and no thousands separator"
         )
-    if not 0 < len(plain) <= 64 or _TERM.sub("", plain):
-        raise Unclear(text, hint)
-    terms = [(Fraction(number + exponent), unit) for number, exponent, unit in _TERM.findall(plain)]
+    if not 0 < len(normalized) <= 64 or _TERM.sub("", normalized):
+        raise ParseError(text, hint)
+    terms = [
+        (Fraction(number + exponent), unit) for number, exponent, unit in _TERM.findall(normalized)
+    ]
     for _, unit in terms:
         if unit not in units:
-            raise Unclear(text, hint, f"unknown unit {unit!r}")
+            raise ParseError(text, hint, f"unknown unit {unit!r}")
     return terms
 
 
 def parse_duration_ms(text: str) -> int:
     """Parse a duration into milliseconds. Raises ValueError with a user-facing message."""
-    terms = _terms(text, _MS, DURATION_HINT)
+    terms = _split_terms(text, _MS_PER_UNIT, DURATION_HINT)
     if any(not unit and (number or len(terms) > 1) for number, unit in terms):
-        raise Unclear(text, DURATION_HINT, "the unit is missing")
+        raise ParseError(text, DURATION_HINT, "the unit is missing")
     if re.search(r"[\d.][eE]", text):
-        raise Unclear(text, DURATION_HINT, "a duration has no exponent")
-    ms = sum(number * _MS[unit] for number, unit in terms)
+        raise ParseError(text, DURATION_HINT, "a duration has no exponent")
+    ms = sum(number * _MS_PER_UNIT[unit] for number, unit in terms)
     if ms % 1 or ms > 2**53:
-        raise Unclear(
+        raise ParseError(
             text,
             DURATION_HINT,
             "it is not a whole number of milliseconds" if ms % 1 else "it is too long",
@@ -116,14 +122,16 @@ def parse_size_bytes(text: str) -> int:
 
     `G` and `GB` are 10^9, `Gi` and `GiB` 2^30. Raises ValueError with a user-facing message.
     """
-    (number, unit), *more = _terms(text, _BYTES, SIZE_HINT)
-    size = number * _BYTES[unit]
-    if more or size >= 2**63:
-        raise Unclear(text, SIZE_HINT, "it has more than one number" if more else "it is too large")
+    (number, unit), *extra_terms = _split_terms(text, _BYTES_PER_UNIT, SIZE_HINT)
+    size = number * _BYTES_PER_UNIT[unit]
+    if extra_terms or size >= 2**63:
+        raise ParseError(
+            text, SIZE_HINT, "it has more than one number" if extra_terms else "it is too large"
+        )
     if not unit and 0 < size < BARE_BYTES_MIN:
-        raise Unclear(text, SIZE_HINT, "the unit is missing")
-    if size % 1 and (size < 1 or _BYTES[unit] == 1):
-        raise Unclear(text, SIZE_HINT, "it is not a whole number of bytes")
+        raise ParseError(text, SIZE_HINT, "the unit is missing")
+    if size % 1 and (size < 1 or _BYTES_PER_UNIT[unit] == 1):
+        raise ParseError(text, SIZE_HINT, "it is not a whole number of bytes")
     return int(size)
 
 
@@ -131,13 +139,13 @@ def parse_rate(text: str) -> int:
     """Parse a size with an optional `/s` into bytes per second. Raises ValueError."""
     amount = re.sub(r"(?i)\s*(/\s*s(ec)?|ps)$", "", text.strip())
     if re.search("[KMGTkmgt]b$", amount):
-        raise Unclear(
+        raise ParseError(
             text, "a rate such as 200MiB/s", "a lowercase b usually means bits; write B for bytes"
         )
     return parse_size_bytes(amount)
 
 
-def show_duration(ms: int) -> str:
+def format_duration(ms: int) -> str:
     """Format a duration in the largest unit that divides it: `1500ms` for 1500, `1m` for 60000."""
     for unit in ("d", "h", "m", "s"):
         if ms and ms % DURATIONS[unit] == 0:
@@ -145,7 +153,7 @@ def show_duration(ms: int) -> str:
     return f"{ms}ms"
 
 
-def about_size(size: float) -> str:
+def format_rounded_size(size: float) -> str:
     """Format a size rounded for display: `32.7MiB` for 34254848."""
     for unit in ("B", "KiB", "MiB", "GiB", "TiB"):
         if size < 1_024:
@@ -154,7 +162,7 @@ def about_size(size: float) -> str:
     return f"{size:.1f}PiB"
 
 
-def about_time(us: float) -> str:
+def format_rounded_time(us: float) -> str:
     """Format microseconds rounded for display: `1.23ms` for 1234."""
     for unit, size in (("us", 1_000), ("ms", 1_000)):
         if us < size:
@@ -163,7 +171,7 @@ def about_time(us: float) -> str:
     return f"{us:.3g}s"
 
 
-def show_size(size: int) -> str:
+def format_size(size: int) -> str:
     """Format a size in the largest binary unit that divides it: `4KiB` for 4096, `1000B` for
     1000.
     """

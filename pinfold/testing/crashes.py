@@ -37,7 +37,7 @@ def fail_syncs_in_this_thread() -> None:
     calls = SYNC_CALLS.get(platform.machine(), ())
     rules = [
         (_LOAD_NUMBER, 0, 0, 0),
-        *[(_JUMP_IF_EQUAL, len(calls) - at, 0, call) for at, call in enumerate(calls)],
+        *[(_JUMP_IF_EQUAL, len(calls) - index, 0, call) for index, call in enumerate(calls)],
     ]
     rules += [(_RETURN, 0, 0, _ALLOW), (_RETURN, 0, 0, _ERRNO | errno.EIO)]
     code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *rule) for rule in rules))
@@ -49,18 +49,18 @@ def fail_syncs_in_this_thread() -> None:
         raise SkipTest("seccomp filters are not available on this host")
 
 
-def writable_files() -> dict[tuple[int, int], bool]:
+def list_writable_files() -> dict[tuple[int, int], bool]:
     """Return whether each writable regular file of this process is open with O_DSYNC.
 
     The keys are `(descriptor, inode)`.
     """
-    found = {}
+    files = {}
     for descriptor in [int(path.name) for path in Path("/proc/self/fd").glob("*")]:
         with suppress(OSError):
             flags, status = fcntl.fcntl(descriptor, fcntl.F_GETFL), os.fstat(descriptor)
             if stat.S_ISREG(status.st_mode) and flags & os.O_ACCMODE != os.O_RDONLY:
-                found[descriptor, status.st_ino] = bool(flags & os.O_DSYNC)
-    return found
+                files[descriptor, status.st_ino] = bool(flags & os.O_DSYNC)
+    return files
 
 
 def bytes_written_to_disk() -> int:
@@ -73,33 +73,33 @@ def bytes_written_to_disk() -> int:
         return 0
 
 
-def kill_during(steps: Callable[[], Iterator[None]], fraction: float) -> int:
+def kill_during_step(steps: Callable[[], Iterator[None]], fraction: float) -> int:
     """Run `steps` in a child process, and kill it about `fraction` of the way into its third step.
 
     Return the number of completed steps.
     """
-    reading, writing = os.pipe()
+    read_fd, write_fd = os.pipe()
     with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
         child = os.fork()
     if not child:
         try:
-            os.close(reading)
+            os.close(read_fd)
             for _ in steps():
-                os.write(writing, b".")
+                os.write(write_fd, b".")
         except BaseException:  # noqa: BLE001  the child must never return into the test runner
             traceback.print_exc()
         finally:
             os._exit(1)
-    os.close(writing)
-    with open(reading, "rb", buffering=0) as progress:
+    os.close(write_fd)
+    with open(read_fd, "rb", buffering=0) as progress:
         try:
             progress.read(1)
-            begun = time.monotonic()
+            started = time.monotonic()
             if not progress.read(1):
                 raise AssertionError(
                     "the writer failed in its own process: see its traceback on stderr"
                 )
-            time.sleep(fraction * (time.monotonic() - begun))
+            time.sleep(fraction * (time.monotonic() - started))
         finally:
             os.kill(child, signal.SIGKILL)
             os.waitpid(child, 0)

@@ -18,7 +18,7 @@ from pinfold.backends.tiers.files import Files
 
 
 @define(frozen=True)
-class Operation:
+class FileOperation:
     """One logged file operation.
 
     `kind` is create, write, sync, rename, sync_directory, remove, or mark (a note by the test).
@@ -37,40 +37,40 @@ class RecordingFiles(Files):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        self.log: list[Operation] = []
+        self.log: list[FileOperation] = []
 
     def mark(self, text: str) -> None:
         """Record an externally visible event.
 
         `crash_images` reports the marks that precede each crash.
         """
-        self.log.append(Operation("mark", text))
+        self.log.append(FileOperation("mark", text))
 
     def create(self, name: str, size: int) -> None:
         super().create(name, size)
-        self.log.append(Operation("create", name, size=size))
+        self.log.append(FileOperation("create", name, size=size))
 
     def write(self, name: str, offset: int, buffers: Sequence[memoryview]) -> None:
         super().write(name, offset, buffers)
-        self.log.append(Operation("write", name, offset=offset, data=b"".join(buffers)))
+        self.log.append(FileOperation("write", name, offset=offset, data=b"".join(buffers)))
 
     def sync(self, name: str) -> None:
         super().sync(name)
-        self.log.append(Operation("sync", name))
+        self.log.append(FileOperation("sync", name))
 
     def rename(self, old: str, new: str) -> None:
         super().rename(old, new)
-        self.log.append(Operation("rename", old, new))
+        self.log.append(FileOperation("rename", old, new))
 
     def sync_directory(self) -> None:
         super().sync_directory()
-        self.log.append(Operation("sync_directory"))
+        self.log.append(FileOperation("sync_directory"))
 
     def remove(self, name: str) -> bool:
-        there = super().remove(name)
-        if there:
-            self.log.append(Operation("remove", name))
-        return there
+        existed = super().remove(name)
+        if existed:
+            self.log.append(FileOperation("remove", name))
+        return existed
 
 
 class FailingFiles(RecordingFiles):
@@ -106,11 +106,11 @@ class CrashImage:
 
 
 @define(eq=False)
-class _File:
+class _SimulatedFile:
     current: bytearray
     durable: bytearray
 
-    def torn(self) -> bytes:
+    def torn_content(self) -> bytes:
         """Return the content if only the first half of the unsynced bytes reached the disk."""
         durable = self.durable.ljust(len(self.current), b"\0")  # the file may have grown
         changed = [
@@ -121,16 +121,18 @@ class _File:
 
 
 @define(eq=False)
-class _Disk:
-    names: dict[str, _File] = field(factory=dict)
-    durable_names: dict[str, _File] = field(factory=dict)
+class _SimulatedDisk:
+    names: dict[str, _SimulatedFile] = field(factory=dict)
+    durable_names: dict[str, _SimulatedFile] = field(factory=dict)
     marks: tuple[str, ...] = ()
 
-    def apply(self, operation: Operation) -> None:
+    def apply(self, operation: FileOperation) -> None:
         name = operation.name
         match operation.kind:
             case "create":
-                self.names[name] = _File(bytearray(operation.size), bytearray(operation.size))
+                self.names[name] = _SimulatedFile(
+                    bytearray(operation.size), bytearray(operation.size)
+                )
             case "write":
                 end = operation.offset + len(operation.data)
                 self.names[name].current[operation.offset : end] = operation.data
@@ -145,26 +147,30 @@ class _Disk:
             case _:
                 self.marks = (*self.marks, name)
 
-    def images(self, story: str) -> Iterator[CrashImage]:
-        for kept, names in (("old names", self.durable_names), ("new names", self.names)):
-            for how in ("synced bytes", "all bytes", "torn bytes"):
+    def make_crash_images(self, description: str) -> Iterator[CrashImage]:
+        for name_state, names in (("old names", self.durable_names), ("new names", self.names)):
+            for data_state in ("synced bytes", "all bytes", "torn bytes"):
                 files = {}
                 for name, file in sorted(names.items()):
-                    content = {"synced bytes": file.durable, "all bytes": file.current}.get(how)
-                    files[name] = file.torn() if content is None else bytes(content)
-                yield CrashImage(files, self.marks, f"{story}; {kept}, {how}")
+                    content = {"synced bytes": file.durable, "all bytes": file.current}.get(
+                        data_state
+                    )
+                    files[name] = file.torn_content() if content is None else bytes(content)
+                yield CrashImage(files, self.marks, f"{description}; {name_state}, {data_state}")
 
 
-def crash_images(log: Sequence[Operation]) -> Iterator[CrashImage]:
+def crash_images(log: Sequence[FileOperation]) -> Iterator[CrashImage]:
     """Yield the distinct crash images that are possible after each prefix of `log`.
 
     They combine synced or current names with synced, current or torn data.
     """
-    disk = _Disk()
+    disk = _SimulatedDisk()
     seen: set[tuple[object, ...]] = set()
     for number, operation in enumerate(log):
         disk.apply(operation)
-        for image in disk.images(f"after step {number} ({operation.kind} {operation.name})"):
+        for image in disk.make_crash_images(
+            f"after step {number} ({operation.kind} {operation.name})"
+        ):
             key = (tuple(sorted(image.files.items())), image.marks)
             if key not in seen:
                 seen.add(key)

@@ -37,20 +37,20 @@ class MemoryStoreKit(StoreConformance):
     @classmethod
     def over(cls, kind: type[MemoryStore]) -> Self:
         """Return an instance of the suite that tests stores of the class `kind`."""
-        kit = cls()
-        kit.kind = kind
-        return kit
+        suite = cls()
+        suite.kind = kind
+        return suite
 
     def make_store(self, schema: Mapping[str, Any]) -> MetadataStore:
         return self.kind(schema)
 
     def reopen(self, store: Any) -> MetadataStore:
         store.reopen()
-        return self._checked(store)
+        return self._check_store_type(store)
 
     def crash(self, store: Any) -> MetadataStore:
         store.crash()
-        return self._checked(store)
+        return self._check_store_type(store)
 
     def usurp(self, store: Any, term: int) -> None:
         store.rival().fence(term)
@@ -58,7 +58,7 @@ class MemoryStoreKit(StoreConformance):
     def inject(self, store: Any, fault: Fault) -> None:
         store.inject(fault)
 
-    def _checked(self, store: Any) -> MetadataStore:
+    def _check_store_type(self, store: Any) -> MetadataStore:
         assert isinstance(store, self.kind)
         return store
 
@@ -124,10 +124,10 @@ class JoinsKeys(BadStore):
 
     seen_by = ("test_keys_that_look_alike_stay_apart",)
 
-    def _freeze(self, writes: Sequence[Write]) -> Batch:
+    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
         first: dict[Any, bytes] = {}
         batch = []
-        for table, key, frozen in super()._freeze(writes):
+        for table, key, frozen in super()._freeze_writes(writes):
             name = decode_key(key)
             joined = "".join(map(str, name)) if isinstance(name, tuple) and len(name) == 2 else key
             batch.append((table, first.setdefault((table, joined), key), frozen))
@@ -139,13 +139,13 @@ class ForgetsTheTable(BadStore):
 
     seen_by = ("test_tables_stay_apart",)
 
-    def _freeze(self, writes: Sequence[Write]) -> Batch:
-        batch = super()._freeze(writes)
+    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
+        batch = super()._freeze_writes(writes)
         return batch + tuple(
-            (table, key, None) for key in self._deleted(batch) for table in self.tables
+            (table, key, None) for key in self._deleted_keys(batch) for table in self.tables
         )
 
-    def _deleted(self, batch: Batch) -> set[bytes]:
+    def _deleted_keys(self, batch: Batch) -> set[bytes]:
         return {key for _, key, frozen in batch if frozen is None} - {
             key for _, key, frozen in batch if frozen is not None
         }
@@ -167,10 +167,10 @@ class ScansInOrderOfArrival(BadStore):
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
         self._check_usable()
-        rows = [(table, list(self._medium.tables[table].items())) for table in self.tables]
+        records = [(table, list(self._medium.tables[table].items())) for table in self.tables]
         return (
-            (table, decode_key(key), self._shapes.thaw(table, frozen))
-            for table, items in rows
+            (table, decode_key(key), self._validator.thaw_record(table, frozen))
+            for table, items in records
             for key, frozen in items
         )
 
@@ -219,8 +219,8 @@ class SharesLoadedRecords(BadStore):
     seen_by = ("test_loaded_records_belong_to_the_caller",)
     cache: dict[str, dict[Any, Any]] | None = None
 
-    def _open(self) -> None:
-        super()._open()
+    def _reset_handle(self) -> None:
+        super()._reset_handle()
         self.cache = None
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
@@ -241,15 +241,15 @@ class ScansWhatIsThereNow(BadStore):
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
         self._check_usable()
-        return self._look_up(
+        return self._look_up_records(
             [(table, key) for table in self.tables for key in sorted(self._medium.tables[table])]
         )
 
-    def _look_up(self, keys: list[tuple[str, bytes]]) -> Iterator[tuple[str, Any, Any]]:
+    def _look_up_records(self, keys: list[tuple[str, bytes]]) -> Iterator[tuple[str, Any, Any]]:
         for table, key in keys:
             frozen = self._medium.tables[table].get(key)
             if frozen is not None:
-                yield table, decode_key(key), self._shapes.thaw(table, frozen)
+                yield table, decode_key(key), self._validator.thaw_record(table, frozen)
 
 
 class LoadsEverythingToScan(BadStore):
@@ -258,12 +258,12 @@ class LoadsEverythingToScan(BadStore):
     seen_by = ("test_a_scan_holds_a_bounded_part",)
 
     def scan(self) -> Iterator[tuple[str, Any, Any]]:
-        rows = list(super().scan())
-        for _, _, record in rows:
+        records = list(super().scan())
+        for _, _, record in records:
             if getattr(record, "data", b""):
                 # Allocate a new copy, as a read from disk would.
                 record.data = bytes(bytearray(record.data))
-        return iter(rows)
+        return iter(records)
 
 
 class TakesAnything(BadStore):
@@ -300,8 +300,8 @@ class ChangesItsIdentity(BadStore):
 
     seen_by = ("test_the_identity_stays",)
 
-    def _open(self) -> None:
-        super()._open()
+    def _reset_handle(self) -> None:
+        super()._reset_handle()
         self._medium.identity = MemoryStore({}).identity
 
 
@@ -322,11 +322,11 @@ class AppliesTheFirstWrite(BadStore):
         "test_deletes_and_puts_of_one_commit_keep_their_order",
     )
 
-    def _freeze(self, writes: Sequence[Write]) -> Batch:
-        kept: dict[tuple[str, bytes], Any] = {}
-        for table, key, frozen in super()._freeze(writes):
-            kept.setdefault((table, key), frozen)
-        return tuple((table, key, frozen) for (table, key), frozen in kept.items())
+    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
+        first_writes: dict[tuple[str, bytes], Any] = {}
+        for table, key, frozen in super()._freeze_writes(writes):
+            first_writes.setdefault((table, key), frozen)
+        return tuple((table, key, frozen) for (table, key), frozen in first_writes.items())
 
 
 class DeletesLast(BadStore):
@@ -334,8 +334,8 @@ class DeletesLast(BadStore):
 
     seen_by = ("test_deletes_and_puts_of_one_commit_keep_their_order",)
 
-    def _freeze(self, writes: Sequence[Write]) -> Batch:
-        return tuple(sorted(super()._freeze(writes), key=lambda write: write[2] is None))
+    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
+        return tuple(sorted(super()._freeze_writes(writes), key=lambda write: write[2] is None))
 
 
 class ForgetsDeletes(BadStore):
@@ -347,26 +347,26 @@ class ForgetsDeletes(BadStore):
         "test_tables_stay_apart",
     )
 
-    def _freeze(self, writes: Sequence[Write]) -> Batch:
-        return tuple(write for write in super()._freeze(writes) if write[2] is not None)
+    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
+        return tuple(write for write in super()._freeze_writes(writes) if write[2] is not None)
 
 
 class DeletesUntilReopened(BadStore):
     """Deletes records only in memory, so that they return when the store is reopened."""
 
     seen_by = ("test_deleted_records_stay_gone",)
-    buried: Batch = ()
+    deleted_records: Batch = ()
 
-    def _open(self) -> None:
-        super()._open()
-        self._medium.apply(self.buried)
+    def _reset_handle(self) -> None:
+        super()._reset_handle()
+        self._medium.apply(self.deleted_records)
 
-    def _apply(self, batch: Batch) -> None:
+    def _apply_batch(self, batch: Batch) -> None:
         tables = self._medium.tables
-        self.buried += tuple(
+        self.deleted_records += tuple(
             (table, key, tables[table].get(key)) for table, key, frozen in batch if frozen is None
         )
-        super()._apply(batch)
+        super()._apply_batch(batch)
 
 
 class RefusesEmptyCommits(BadStore):
@@ -398,13 +398,13 @@ class AppliesUntilItFails(BadStore):
         "test_a_large_commit_is_one_commit",
     )
 
-    def _freeze(self, writes: Sequence[Write]) -> Batch:
+    def _freeze_writes(self, writes: Sequence[Write]) -> Batch:
         batch: list[Any] = []
         try:
             for write in writes:
-                batch.extend(super()._freeze([write]))
+                batch.extend(super()._freeze_writes([write]))
         except StoreError:
-            self._apply(tuple(batch))
+            self._apply_batch(tuple(batch))
             raise
         return tuple(batch)
 
@@ -443,15 +443,18 @@ class TearsCommits(BadStore):
     """Writes records in place, so that a crash leaves the last commit half applied."""
 
     seen_by = ("test_a_commit_is_whole_after_a_crash",)
-    last: Batch = ()
+    last_batch: Batch = ()
 
-    def _apply(self, batch: Batch) -> None:
-        self.last = batch
-        super()._apply(batch)
+    def _apply_batch(self, batch: Batch) -> None:
+        self.last_batch = batch
+        super()._apply_batch(batch)
 
     def crash(self, lost: int | None = None) -> None:
         self._medium.apply(
-            tuple((table, key, None) for table, key, _ in self.last[1 : 1 + len(self.last) // 2])
+            tuple(
+                (table, key, None)
+                for table, key, _ in self.last_batch[1 : 1 + len(self.last_batch) // 2]
+            )
         )
         super().crash(lost)
 
@@ -474,7 +477,7 @@ class LeavesHalfOfWhatFailed(BadStore):
     def commit(self, writes: Sequence[Write]) -> Outcome:
         outcome = super().commit(writes)
         if outcome is Outcome.NOT_DONE:
-            self._apply(self._freeze(writes)[: len(writes) // 2])
+            self._apply_batch(self._freeze_writes(writes)[: len(writes) // 2])
         return outcome
 
 
@@ -492,11 +495,11 @@ class KeepsItsOldFailure(BadStore):
     """Does not clear `failure` after a successful commit."""
 
     seen_by = ("test_after_a_commit_that_did_not_happen_the_same_writes_may_be_tried_again",)
-    first: StoreError | None = None
+    first_failure: StoreError | None = None
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
         outcome = super().commit(writes)
-        self.failure = self.first = self.first or self.failure
+        self.failure = self.first_failure = self.first_failure or self.failure
         return outcome
 
 
@@ -529,7 +532,7 @@ class TearsWhatIsUnknown(BadStore):
         torn = bool(self._faults) and self._faults[0] is Fault.UNKNOWN_LOST
         outcome = super().commit(writes)
         if torn and outcome is Outcome.UNKNOWN:
-            self._apply(self._freeze(writes)[: len(writes) // 2])
+            self._apply_batch(self._freeze_writes(writes)[: len(writes) // 2])
         return outcome
 
 

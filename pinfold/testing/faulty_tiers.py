@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from attrs import define, evolve
 
-from pinfold.backends.checksums import checksums
+from pinfold.backends.checksums import compute_checksums
 from pinfold.backends.tier import (
     ByteTier,
     FolderTier,
@@ -24,12 +24,12 @@ from pinfold.backends.tier import (
     TierLost,
     TierRefused,
 )
-from pinfold.backends.tiers.blockfile import Header, encode
+from pinfold.backends.tiers.blockfile import BlockFileHeader, encode_header
 from pinfold.backends.tiers.files import Files
-from pinfold.backends.tiers.filetier import Writing, partial_name, published_name
+from pinfold.backends.tiers.filetier import PendingFile, partial_file_name, published_file_name
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import SsdTier
-from pinfold.backends.tiers.volatile import Holding
+from pinfold.backends.tiers.volatile import StoredInstance
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Runs, manifest_hash
@@ -38,7 +38,7 @@ from pinfold.testing.disk import RecordingFiles
 from pinfold.testing.samples import Sample
 from pinfold.testing.tiers import FileTierConformance, TierConformance
 
-Loaded = tuple[tuple[int, ...], Payload]
+LoadResult = tuple[tuple[int, ...], Payload]
 
 
 class MemoryTierKit(TierConformance):
@@ -62,9 +62,9 @@ class SealsEarly(MemoryTier):
     """Seals an instance before all its blocks have arrived."""
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
-        holding = self._held.get((instance.copy, instance.slots))
-        if holding is not None and None in holding.checksums:
-            holding.sealed = manifest
+        stored = self._instances.get((instance.copy, instance.slots))
+        if stored is not None and None in stored.checksums:
+            stored.sealed_manifest = manifest
             return manifest
         return super().verify(instance, spec, manifest)
 
@@ -73,10 +73,10 @@ class SealsAnyManifest(MemoryTier):
     """Verifies the data against the writer's checksums, but not against the manifest."""
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
-        found = self._held.get((instance.copy, instance.slots))
-        if found is None or found.sealed or None in found.checksums:
+        stored = self._instances.get((instance.copy, instance.slots))
+        if stored is None or stored.sealed_manifest or None in stored.checksums:
             return super().verify(instance, spec, manifest)
-        announced = tuple([each for each in found.checksums if each is not None])
+        announced = tuple([each for each in stored.checksums if each is not None])
         super().verify(instance, spec, manifest_hash(spec.checksum, spec.sizes, announced))
         return manifest
 
@@ -84,41 +84,45 @@ class SealsAnyManifest(MemoryTier):
 class TrustsTheWriter(MemoryTier):
     """Verifies the writer's checksums without reading the stored data."""
 
-    def _sums(self, holding: Holding) -> tuple[int, ...]:
-        return tuple([announced for announced in holding.checksums if announced is not None])
+    def _compute_checksums(self, stored: StoredInstance) -> tuple[int, ...]:
+        return tuple([announced for announced in stored.checksums if announced is not None])
 
 
 class ReadsUnsealed(MemoryTier):
     """Lets unsealed blocks be read, which exposes torn writes."""
 
-    def _find_sealed(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> Holding:
-        holding = self._find(instance, spec)
-        if not holding.sealed and all(holding.checksums[block] is not None for block in blocks):
-            return holding
+    def _find_sealed(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> StoredInstance:
+        stored = self._find_instance(instance, spec)
+        if not stored.sealed_manifest and all(
+            stored.checksums[block] is not None for block in blocks
+        ):
+            return stored
         return super()._find_sealed(instance, spec, blocks)
 
 
 class OverwritesSealed(MemoryTier):
     """Accepts writes to a sealed instance."""
 
-    def _holding_for(self, instance: Instance, spec: Spec) -> Holding:
-        holding = self._held.get((instance.copy, instance.slots))
-        return super()._holding_for(instance, spec) if holding is None else holding
+    def _get_or_create_instance(self, instance: Instance, spec: Spec) -> StoredInstance:
+        stored = self._instances.get((instance.copy, instance.slots))
+        return super()._get_or_create_instance(instance, spec) if stored is None else stored
 
 
 class IgnoresChecksums(MemoryTier):
     """Computes the checksums of loaded blocks, but does not compare them with the sealed ones."""
 
-    def _checked(self, holding: Holding, blocks: Sequence[int], data: Payload) -> tuple[int, ...]:
-        return checksums(holding.spec.checksum, data)
+    def _verify_blocks(
+        self, stored: StoredInstance, blocks: Sequence[int], data: Payload
+    ) -> tuple[int, ...]:
+        return compute_checksums(stored.spec.checksum, data)
 
 
 class KeepsTheFirstWrite(MemoryTier):
     """Keeps a block's first data when the block is rewritten."""
 
-    def _put(self, instance: Instance, block: int, view: memoryview) -> None:
+    def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
         if (instance.copy, instance.slots, block) not in self._bytes:
-            super()._put(instance, block, view)
+            super()._write_block(instance, block, view)
 
 
 class TakesAnySize(MemoryTier):
@@ -143,7 +147,7 @@ class TakesAnySize(MemoryTier):
 class ReturnsInItsOwnOrder(MemoryTier):
     """Returns blocks in ascending order instead of the requested order."""
 
-    def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> Loaded:
+    def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> LoadResult:
         return super().load(instance, spec, sorted(blocks))
 
 
@@ -152,28 +156,32 @@ class BoundToItsThread(MemoryTier):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self._home = get_ident()
+        self._creator_thread = get_ident()
 
-    def _open(self) -> None:
-        super()._open()
-        if get_ident() != self._home:
+    def _check_open(self) -> None:
+        super()._check_open()
+        if get_ident() != self._creator_thread:
             raise TierRefused("this tier belongs to another thread")
 
 
 class ReadsAnotherCopy(MemoryTier):
     """Looks up data by block sizes, and so reads the older of two copies with equal sizes."""
 
-    def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> Loaded:
-        same = [h for h in self._held.values() if h.sealed and h.spec.sizes == spec.sizes]
-        if same and same[0].instance.copy < instance.copy:
-            return super().load(same[0].instance, same[0].spec, blocks)
+    def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> LoadResult:
+        same_size = [
+            each
+            for each in self._instances.values()
+            if each.sealed_manifest and each.spec.sizes == spec.sizes
+        ]
+        if same_size and same_size[0].instance.copy < instance.copy:
+            return super().load(same_size[0].instance, same_size[0].spec, blocks)
         return super().load(instance, spec, blocks)
 
 
 class KeepsGivenBuffers(MemoryTier):
     """Retains the caller's buffer instead of copying it."""
 
-    def _put(self, instance: Instance, block: int, view: memoryview) -> None:
+    def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
         self._bytes[(instance.copy, instance.slots, block)] = view  # type: ignore[assignment]
 
     def corrupt(self, copy: CopyId, block: int = 0) -> None:
@@ -188,20 +196,25 @@ class ReturnsViews(MemoryTier):
         super().__init__(**options)
         self._slab: dict[tuple[int, int], bytearray] = {}
 
-    def _put(self, instance: Instance, block: int, view: memoryview) -> None:
+    def _write_block(self, instance: Instance, block: int, view: memoryview) -> None:
         slot = self._slab.setdefault((instance.slots[0][0], block), bytearray(128))
         slot[: view.nbytes] = view
 
-    def _see(self, instance: Instance, block: int, size: int) -> Any:
+    def _view_block(self, instance: Instance, block: int, size: int) -> Any:
         return memoryview(self._slab[instance.slots[0][0], block])[:size]
 
-    def _take(self, instance: Instance, blocks: Sequence[int], sizes: Sequence[int]) -> Payload:
+    def _copy_blocks(
+        self, instance: Instance, blocks: Sequence[int], sizes: Sequence[int]
+    ) -> Payload:
         return tuple(
-            [self._see(instance, block, size) for block, size in zip(blocks, sizes, strict=True)]
+            [
+                self._view_block(instance, block, size)
+                for block, size in zip(blocks, sizes, strict=True)
+            ]
         )
 
     def corrupt(self, copy: CopyId, block: int = 0) -> None:
-        for held, slots in self._held:
+        for held, slots in self._instances:
             if held == copy:
                 self._slab[slots[0][0], block][0] ^= 1
 
@@ -211,18 +224,18 @@ class ReadsReleased(MemoryTier):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self._stale: dict[tuple[CopyId, Runs], Loaded] = {}
+        self._stale: dict[tuple[CopyId, Runs], LoadResult] = {}
 
     def release(self, instance: Instance) -> None:
-        holding = self._held.get((instance.copy, instance.slots))
-        if holding is not None and holding.sealed:
-            blocks = range(len(holding.spec.sizes))
+        stored = self._instances.get((instance.copy, instance.slots))
+        if stored is not None and stored.sealed_manifest:
+            blocks = range(len(stored.spec.sizes))
             self._stale[(instance.copy, instance.slots)] = super().load(
-                instance, holding.spec, blocks
+                instance, stored.spec, blocks
             )
         super().release(instance)
 
-    def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> Loaded:
+    def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> LoadResult:
         stale = self._stale.get((instance.copy, instance.slots))
         if stale is not None and not self._closed:
             return tuple([stale[0][block] for block in blocks]), tuple(
@@ -235,7 +248,7 @@ class ReleasesOnce(MemoryTier):
     """Raises an error when an instance is released twice."""
 
     def release(self, instance: Instance) -> None:
-        if not self._closed and instance.copy not in {copy for copy, _ in self._held}:
+        if not self._closed and instance.copy not in {copy for copy, _ in self._instances}:
             raise TierLost(f"{instance.copy} is not here")
         super().release(instance)
 
@@ -244,7 +257,11 @@ class ReleasesByCopy(MemoryTier):
     """Releases a copy's current instance, even if the call names its former slots."""
 
     def release(self, instance: Instance) -> None:
-        for held in [h.instance for h in self._held.values() if h.instance.copy == instance.copy]:
+        for held in [
+            each.instance
+            for each in self._instances.values()
+            if each.instance.copy == instance.copy
+        ]:
             super().release(held)
         super().release(instance)
 
@@ -254,7 +271,9 @@ class ReleasesNeighbours(MemoryTier):
 
     def release(self, instance: Instance) -> None:
         super().release(instance)
-        for held in [h.instance for h in self._held.values() if not h.sealed]:
+        for held in [
+            each.instance for each in self._instances.values() if not each.sealed_manifest
+        ]:
             super().release(held)
 
 
@@ -264,13 +283,13 @@ class ScanTellsUnsealed(MemoryTier):
     def scan(self) -> ScanReport:
         extra = [
             Found(
-                h.instance.copy,
-                h.spec,
-                manifest_hash(h.spec.checksum, h.spec.sizes, self._sums(h)),
-                self._sums(h),
+                each.instance.copy,
+                each.spec,
+                manifest_hash(each.spec.checksum, each.spec.sizes, self._compute_checksums(each)),
+                self._compute_checksums(each),
             )
-            for h in self._held.values()
-            if not h.sealed and None not in h.checksums
+            for each in self._instances.values()
+            if not each.sealed_manifest and None not in each.checksums
         ]
         return ScanReport((*super().scan().found, *extra))
 
@@ -279,14 +298,14 @@ class ListsSealedOnly(MemoryTier):
     """Omits unsealed copies from `copies`, so that a crashed writer's data is never collected."""
 
     def copies(self, sought: Sequence[CopyId] = ()) -> tuple[CopyId, ...]:
-        sealed = {copy for (copy, _), holding in self._held.items() if holding.sealed}
+        sealed = {copy for (copy, _), stored in self._instances.items() if stored.sealed_manifest}
         return tuple(copy for copy in super().copies() if copy in sealed)
 
 
 class LeaksRoom(MemoryTier):
     """Counts a write that failed for lack of space toward its used capacity."""
 
-    def _admit(self, instance: Instance, spec: Spec) -> None:
+    def _reserve_space(self, instance: Instance, spec: Spec) -> None:
         self.used_bytes += spec.size_bytes
         if self.capacity_bytes is not None and self.used_bytes > self.capacity_bytes:
             raise TierFull(f"no space for {instance.copy}")
@@ -331,19 +350,21 @@ class PublishesInOrder(SsdTier):
 
     steps: tuple[str, ...] = ("write", "sync", "rename", "sync_directory")
 
-    def _publish(self, copy: CopyId, writing: Writing, header: Header) -> None:
-        part, final = partial_name(copy), published_name(copy)
-        text = memoryview(encode(copy, header.spec, header.checksums, header.manifest))
+    def _publish_file(self, copy: CopyId, pending: PendingFile, header: BlockFileHeader) -> None:
+        part, final = partial_file_name(copy), published_file_name(copy)
+        header_data = memoryview(
+            encode_header(copy, header.spec, header.checksums, header.manifest)
+        )
         actions: dict[str, Callable[[], object]] = {
-            "write": lambda: self._files.write(part, 0, [text]),
+            "write": lambda: self._files.write(part, 0, [header_data]),
             "sync": lambda: self._files.sync(part),
             "rename": lambda: self._files.rename(part, final),
             "sync_directory": self._files.sync_directory,
         }
         for step in self.steps:
             actions[step]()
-        del self._writing[copy]
-        self._published(header)
+        del self._pending_files[copy]
+        self._on_published(header)
 
 
 class NeverSyncs(PublishesInOrder):
@@ -367,26 +388,26 @@ class ForgetsTheDirectory(PublishesInOrder):
 class WritesInPlace(SsdTier):
     """Creates the published name before writing the data, which exposes torn writes."""
 
-    def _publish(self, copy: CopyId, writing: Writing, header: Header) -> None:
-        part, final = partial_name(copy), published_name(copy)
-        body = self._files.read(part, 0, header.geometry.file_bytes)
-        text = encode(copy, header.spec, header.checksums, header.manifest)
+    def _publish_file(self, copy: CopyId, pending: PendingFile, header: BlockFileHeader) -> None:
+        part, final = partial_file_name(copy), published_file_name(copy)
+        body = self._files.read(part, 0, header.layout.file_bytes)
+        header_data = encode_header(copy, header.spec, header.checksums, header.manifest)
         self._files.create(final, len(body))
-        self._files.write(final, 0, [memoryview(text + body[len(text) :])])
+        self._files.write(final, 0, [memoryview(header_data + body[len(header_data) :])])
         self._files.sync(final)
         self._files.rename(final, final)
         self._files.sync_directory()
         self._files.remove(part)
-        del self._writing[copy]
-        self._published(header)
+        del self._pending_files[copy]
+        self._on_published(header)
 
 
 class LetsEverybodyRead(SsdTier):
     """Makes published files readable by all users of the host."""
 
-    def _published(self, header: Header) -> None:
-        super()._published(header)
-        (self._files.directory / published_name(header.copy)).chmod(0o644)
+    def _on_published(self, header: BlockFileHeader) -> None:
+        super()._on_published(header)
+        (self._files.directory / published_file_name(header.copy)).chmod(0o644)
 
 
 class TakesAbsenceForLoss(SsdTier):
@@ -425,29 +446,31 @@ class ResurrectsUnpublished(SsdTier):
         data: Payload,
     ) -> None:
         super().write(instance, spec, blocks, checksums, data)
-        writing = self._writing[instance.copy]
-        sums = tuple([each for each in writing.checksums if each is not None])
+        pending = self._pending_files[instance.copy]
+        sums = tuple([each for each in pending.checksums if each is not None])
         if len(sums) == len(spec.sizes):
-            text = encode(instance.copy, spec, sums, manifest_hash(spec.checksum, spec.sizes, sums))
-            self._files.write(partial_name(instance.copy), 0, [memoryview(text)])
+            header_data = encode_header(
+                instance.copy, spec, sums, manifest_hash(spec.checksum, spec.sizes, sums)
+            )
+            self._files.write(partial_file_name(instance.copy), 0, [memoryview(header_data)])
 
-    def _take_stock(self) -> None:
+    def _recover_files(self) -> None:
         for path in [path for path in self._files.directory.glob("*.part") if path.is_file()]:
             name = path.name
             final = path.rename(path.with_suffix(".blocks"))
             try:
                 header = self._read_header(CopyId(*map(int, name[1:-5].split("."))))
-                self._compare(
+                self._verify_file(
                     header.copy,
                     final.name,
-                    header.geometry,
+                    header.layout,
                     header.spec,
                     header.checksums,
                     header.manifest,
                 )
             except TierError:
                 final.unlink()
-        super()._take_stock()
+        super()._recover_files()
 
 
 class TrustsHeaders(SsdTier):
@@ -468,10 +491,10 @@ class TakesFailuresForDamage(SsdTier):
 class TakesNamesForFiles(SsdTier):
     """Deletes anything with the name of an unpublished copy, even a folder."""
 
-    def _take_stock(self) -> None:
+    def _recover_files(self) -> None:
         for path in self._files.directory.glob("*.part/"):
             path.rmdir()
-        super()._take_stock()
+        super()._recover_files()
 
 
 class SharesItsDirectory(SsdTier):
@@ -505,8 +528,8 @@ class DeletesStrangers(SsdTier):
         return report
 
 
-_POWER_LOSS: Final = "test_a_power_loss_at_any_point_leaves_whole_copies_or_none"
-_DAMAGE: Final = "test_scan_reports_damage_by_name_and_leaves_strangers_alone"
+_POWER_LOSS_TEST: Final = "test_a_power_loss_at_any_point_leaves_whole_copies_or_none"
+_DAMAGE_TEST: Final = "test_scan_reports_damage_by_name_and_leaves_strangers_alone"
 
 BAD_TIERS: Final = (
     BadTier(ReturnsInItsOwnOrder, MemoryTierKit, "test_what_was_written_is_what_is_loaded"),
@@ -546,12 +569,12 @@ BAD_TIERS: Final = (
     BadTier(
         ResurrectsUnpublished, SsdTierKit, "test_unsealed_copies_are_not_readable_after_reopening"
     ),
-    BadTier(NeverSyncs, SsdTierKit, _POWER_LOSS),
-    BadTier(SyncsBeforeHeader, SsdTierKit, _POWER_LOSS),
-    BadTier(ForgetsTheDirectory, SsdTierKit, _POWER_LOSS),
-    BadTier(WritesInPlace, SsdTierKit, _POWER_LOSS),
-    BadTier(TrustsHeaders, SsdTierKit, _DAMAGE),
-    BadTier(DeletesStrangers, SsdTierKit, _DAMAGE),
+    BadTier(NeverSyncs, SsdTierKit, _POWER_LOSS_TEST),
+    BadTier(SyncsBeforeHeader, SsdTierKit, _POWER_LOSS_TEST),
+    BadTier(ForgetsTheDirectory, SsdTierKit, _POWER_LOSS_TEST),
+    BadTier(WritesInPlace, SsdTierKit, _POWER_LOSS_TEST),
+    BadTier(TrustsHeaders, SsdTierKit, _DAMAGE_TEST),
+    BadTier(DeletesStrangers, SsdTierKit, _DAMAGE_TEST),
     BadTier(
         TakesFailuresForDamage,
         SsdTierKit,

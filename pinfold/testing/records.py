@@ -87,7 +87,7 @@ SAMPLES: Final[dict[Any, Sample]] = {
     "left": Sample("l", b"x", 1, 2.0, False, CopyId(0, 1, 0), (), b"", Left("why")),
 }
 
-DURABLE: Final[dict[Any, tuple[Any, ...]]] = {
+TUPLE_RECORDS: Final[dict[Any, tuple[Any, ...]]] = {
     "empty": (),
     "atoms": (0, 1, True, False, None, 1.0, "1", b"1", ""),
     "nested": ((1, (2, (3, ()))), ("a", (b"b", None))),

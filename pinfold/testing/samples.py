@@ -6,7 +6,7 @@ import hashlib
 
 from attrs import define
 
-from pinfold.backends.checksums import checksums
+from pinfold.backends.checksums import compute_checksums
 from pinfold.core.commands import Spec
 from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Key, Layout, Tier, group_id, manifest_hash
@@ -31,7 +31,7 @@ class Sample:
         return tuple(range(len(self.data)))
 
 
-def content(number: int, block: int, size: int) -> bytes:
+def make_block_data(number: int, block: int, size: int) -> bytes:
     """Return `size` pseudorandom bytes that depend on all three arguments."""
     return hashlib.shake_128(f"{number}/{block}/{size}".encode()).digest(size)
 
@@ -50,8 +50,8 @@ def make_sample(
     """
     sizes = sizes or (90 + number % 7, 0, 100, 41 + number % 11)
     key = Key("tenant", "model", "r1", Layout(), f"prefix-{number}", len(sizes))
-    data = tuple(content(number, block, size) for block, size in enumerate(sizes))
-    sums = checksums(checksum, data)
+    data = tuple(make_block_data(number, block, size) for block, size in enumerate(sizes))
+    sums = compute_checksums(checksum, data)
     return Sample(
         Instance(CopyId(0, number, 0), tier, tuple([(slot, 1) for slot in slots])),
         Spec(group_id(key), key, sizes, checksum=checksum),

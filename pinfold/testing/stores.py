@@ -21,6 +21,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import Any, Final
 from unittest import SkipTest
@@ -39,56 +40,59 @@ from pinfold.core.driver import Outcome
 from pinfold.core.ids import CopyId, Tier
 from pinfold.testing import crashes
 from pinfold.testing.records import (
-    DURABLE,
     INTEGERS,
     KEYS,
     KIT_SCHEMA,
     ORDERED_KEYS,
     SAMPLES,
+    TUPLE_RECORDS,
     Sample,
     Small,
 )
 
 
-def check(condition: bool, message: str) -> None:
+def assert_true(condition: bool, message: str) -> None:
     """Raise AssertionError unless `condition` is true, even under `python -O`."""
     if not condition:
         raise AssertionError(message)
 
 
-def same(got: Any, wanted: Any, what: str) -> None:
+def assert_identical(actual: Any, expected: Any, label: str) -> None:
     """Assert that two values are equal and have the same types at every level.
 
     For example, 1, 1.0 and True are equal but not identical.
     """
-    check(
-        got == wanted and typed(got) == typed(wanted),
-        f"{what}: {str(got)[:200]} instead of {str(wanted)[:200]}",
+    assert_true(
+        actual == expected and type_structure(actual) == type_structure(expected),
+        f"{label}: {str(actual)[:200]} instead of {str(expected)[:200]}",
     )
 
 
-def typed(value: Any) -> Any:
+def type_structure(value: Any) -> Any:
     """Return the structure of `value` with each leaf replaced by the name of its type.
 
     Named tuples and enums inside records keep their own type names.
     """
     if isinstance(value, dict):
-        return {(typed(key), key): typed(item) for key, item in value.items()}
+        return {(type_structure(key), key): type_structure(item) for key, item in value.items()}
     if isinstance(value, tuple | list):
-        return (type(value).__name__, tuple(typed(item) for item in value))
+        return (type(value).__name__, tuple(type_structure(item) for item in value))
     fields = getattr(type(value), "__attrs_attrs__", None)
     if fields is not None:
-        return (type(value).__name__, tuple(typed(getattr(value, field.name)) for field in fields))
+        return (
+            type(value).__name__,
+            tuple(type_structure(getattr(value, field.name)) for field in fields),
+        )
     return type(value).__name__
 
 
-def refused(call: Callable[[], Any], kind: type[Exception], what: str) -> None:
+def assert_raises(call: Callable[[], Any], error_type: type[Exception], label: str) -> None:
     """Assert that `call` raises `error_type`."""
     try:
-        got = call()
-    except kind:
+        result = call()
+    except error_type:
         return
-    raise AssertionError(f"{what}: returned {got!r} instead of raising {kind.__name__}")
+    raise AssertionError(f"{label}: returned {result!r} instead of raising {error_type.__name__}")
 
 
 def run_store_kit(kit: StoreKit) -> dict[str, str]:
@@ -145,7 +149,7 @@ class StoreKit(ABC):
         """
         with ThreadPoolExecutor(1) as thread:
             outcome = thread.submit(store.commit, list(writes)).result()
-        check(
+        assert_true(
             outcome is Outcome.DONE,
             f"a commit on a healthy store returned {outcome!r} ({store.failure})",
         )
@@ -156,13 +160,13 @@ class StoreKit(ABC):
 
     def holds(self, store: MetadataStore, table: str, wanted: Mapping[Any, Any], what: str) -> None:
         """Assert that `table` contains exactly the records `wanted`. `what` labels a failure."""
-        same(self.rows(store, table), dict(wanted), what)
+        assert_identical(self.rows(store, table), dict(wanted), what)
 
 
-LARGE_COMMIT: Final = 3000
+LARGE_COMMIT_WRITES: Final = 3000
 SCAN_RECORDS: Final = 1500
 SCAN_RECORD_BYTES: Final = 8192
-SCAN_SHARE: Final = 3
+SCAN_MEMORY_DIVISOR: Final = 3
 """A scan's peak memory must stay below the store's size divided by this."""
 
 
@@ -178,31 +182,33 @@ class StoreContents(StoreKit):
     def test_tuples_and_plain_types_come_back_exactly(self) -> None:
         """Tuples of plain values round-trip with their exact types."""
         with self.new() as store:
-            self.put(store, *(("facts", key, record) for key, record in DURABLE.items()))
-            self.holds(store, "facts", DURABLE, "after a commit")
+            self.put(store, *(("facts", key, record) for key, record in TUPLE_RECORDS.items()))
+            self.holds(store, "facts", TUPLE_RECORDS, "after a commit")
 
     def test_integers_of_63_bits_come_back(self) -> None:
         """Integers of up to 63 bits round-trip without rounding."""
         with self.new() as store:
             self.put(store, *(("small", n, Small(number)) for n, number in enumerate(INTEGERS)))
-            got = [record.value for _, _, record in store.scan()]
-            check(got == list(INTEGERS), f"{got} instead of {list(INTEGERS)}")
+            actual = [record.value for _, _, record in store.scan()]
+            assert_true(actual == list(INTEGERS), f"{actual} instead of {list(INTEGERS)}")
 
     def test_everything_is_there_after_reopening(self) -> None:
         """The records of all tables survive a clean close and reopen."""
         store = self.new()
         self.put(store, ("small", 1, Small(1)), ("others", 1, Small(2)))
-        with self.reopen(store) as again:
-            self.holds(again, "small", {1: Small(1)}, "after reopening")
-            self.holds(again, "others", {1: Small(2)}, "after reopening")
+        with self.reopen(store) as reopened:
+            self.holds(reopened, "small", {1: Small(1)}, "after reopening")
+            self.holds(reopened, "others", {1: Small(2)}, "after reopening")
 
     def test_keys_of_every_kind_come_back_with_their_types(self) -> None:
         """Keys of type str, bytes, int and tuple keep their types."""
         with self.new() as store:
             keys: tuple[Any, ...] = ("a", b"a", 5, (5, 6))
             self.put(store, *(("small", key, Small(1)) for key in keys))
-            got = {typed(key) for _, key, _ in store.scan()}
-            check(got == {typed(key) for key in keys}, f"keys came back as {got}")
+            actual = {type_structure(key) for _, key, _ in store.scan()}
+            assert_true(
+                actual == {type_structure(key) for key in keys}, f"keys came back as {actual}"
+            )
 
     def test_named_tuples_and_enums_as_keys_find_their_records(self) -> None:
         """A named tuple or enum key is stored as the equal tuple or int."""
@@ -219,10 +225,10 @@ class StoreContents(StoreKit):
         """Distinct keys with similar encodings do not collide."""
         with self.new() as store:
             self.put(store, *(("small", key, Small(number)) for number, key in enumerate(KEYS)))
-            got = sorted(record.value for _, _, record in store.scan())
-            check(
-                got == list(range(len(KEYS))),
-                f"{len(KEYS)} keys, and these records are left: {got}",
+            actual = sorted(record.value for _, _, record in store.scan())
+            assert_true(
+                actual == list(range(len(KEYS))),
+                f"{len(KEYS)} keys, and these records are left: {actual}",
             )
 
     def test_tables_stay_apart(self) -> None:
@@ -236,7 +242,7 @@ class StoreContents(StoreKit):
     def test_a_load_has_every_table(self) -> None:
         """`load` returns every table of the schema, even an empty one."""
         with self.new() as store:
-            check(
+            assert_true(
                 list(store.load()) == sorted(KIT_SCHEMA),
                 f"tables of an empty store: {list(store.load())}",
             )
@@ -248,9 +254,9 @@ class StoreContents(StoreKit):
             shuffled = sorted(range(len(keys)), key=lambda n: (n * 7919) % len(keys))
             self.put(store, *(("others", keys[n], Small(n)) for n in shuffled))
             self.put(store, *(("small", keys[n], Small(n)) for n in reversed(shuffled)))
-            got = [(table, record.value) for table, _, record in store.scan()]
+            actual = [(table, record.value) for table, _, record in store.scan()]
             wanted = [(table, n) for table in ("others", "small") for n in range(len(keys))]
-            check(got == wanted, f"order of a scan: {got}")
+            assert_true(actual == wanted, f"order of a scan: {actual}")
 
     def test_large_records_come_back(self) -> None:
         """A record of 1 MiB round-trips without truncation."""
@@ -282,7 +288,7 @@ class StoreContents(StoreKit):
         with self.new() as store:
             self.put(store, ("small", 1, Small(1)), ("small", 2, Small(2)))
             self.put(store, ("small", 1, None), ("small", 1, Small(3)))
-            check(
+            assert_true(
                 self.rows(store, "small").get(1) == Small(3),
                 "a put after a delete of the same key was lost",
             )
@@ -291,7 +297,7 @@ class StoreContents(StoreKit):
         with self.new() as store:
             self.put(store, ("others", 1, Small(1)), ("others", 2, Small(2)))
             self.put(store, ("others", 1, None))
-            check(1 not in self.rows(store, "others"), "a deleted record is still there")
+            assert_true(1 not in self.rows(store, "others"), "a deleted record is still there")
 
     def test_deleted_records_stay_gone(self) -> None:
         """A deletion survives both a reopen and a crash."""
@@ -299,23 +305,27 @@ class StoreContents(StoreKit):
         self.put(store, ("samples", 1, SAMPLES["full"]))
         self.put(store, ("samples", 1, None))
         store = self.reopen(store)
-        check(
+        assert_true(
             1 not in self.rows(store, "samples"),
             "a deleted record came back when the store was opened again",
         )
         with self.crash(store) as store:
-            check(1 not in self.rows(store, "samples"), "a deleted record came back after a crash")
+            assert_true(
+                1 not in self.rows(store, "samples"), "a deleted record came back after a crash"
+            )
 
     def test_a_large_commit_is_one_commit(self) -> None:
         """A commit of thousands of writes is atomic."""
         with self.new() as store:
-            writes = [("small", n, Small(n)) for n in range(LARGE_COMMIT)]
+            writes = [("small", n, Small(n)) for n in range(LARGE_COMMIT_WRITES)]
             with suppress(StoreError):
                 store.commit([*writes, ("small", -1, "no record")])
-            check(self.rows(store, "small") == {}, "a refused large commit was partly applied")
+            assert_true(
+                self.rows(store, "small") == {}, "a refused large commit was partly applied"
+            )
             self.put(store, *writes)
-            check(
-                len(self.rows(store, "small")) == LARGE_COMMIT,
+            assert_true(
+                len(self.rows(store, "small")) == LARGE_COMMIT_WRITES,
                 "a large commit was only partly applied",
             )
 
@@ -325,7 +335,7 @@ class StoreContents(StoreKit):
             record = Small(1)
             self.put(store, ("small", 1, record))
             record.value = 2
-            check(
+            assert_true(
                 self.rows(store, "small")[1].value == 1,
                 "changing a record after its commit changed the store",
             )
@@ -335,7 +345,7 @@ class StoreContents(StoreKit):
         with self.new() as store:
             self.put(store, ("others", 1, Small(1)))
             self.rows(store, "others")[1].value = 2
-            check(
+            assert_true(
                 self.rows(store, "others")[1].value == 1,
                 "changing a loaded record changed the store",
             )
@@ -345,15 +355,15 @@ class StoreContents(StoreKit):
         with self.new() as store:
             self.put(store, *(("small", n, Small(n)) for n in range(1000)))
             scan = store.scan()
-            got = [next(scan)[1]]
+            actual = [next(scan)[1]]
             self.put(
                 store, ("small", 999, None), ("small", 500, Small(-5)), ("small", 1001, Small(0))
             )
             with suppress(ScanInterrupted):
-                rest = [(key, record.value) for _, key, record in scan]
-                got += [key for key, _ in rest]
-                check(
-                    got == list(range(1000)) and (500, 500) in rest,
+                remaining = [(key, record.value) for _, key, record in scan]
+                actual += [key for key, _ in remaining]
+                assert_true(
+                    actual == list(range(1000)) and (500, 500) in remaining,
                     "a scan saw a concurrent commit",
                 )
 
@@ -361,24 +371,27 @@ class StoreContents(StoreKit):
         """A scan uses much less memory than the store's size."""
         with self.new() as store:
             for start in range(0, SCAN_RECORDS, 100):
-                self.put(store, *(("small", n, self._wide(n)) for n in range(start, start + 100)))
+                self.put(
+                    store,
+                    *(("small", n, self._make_wide_record(n)) for n in range(start, start + 100)),
+                )
             tracemalloc.start()
             try:
                 count = sum(1 for _ in store.scan())
                 peak = tracemalloc.get_traced_memory()[1]
             finally:
                 tracemalloc.stop()
-            check(count == SCAN_RECORDS, f"{count} of {SCAN_RECORDS} records")
-            limit = SCAN_RECORDS * SCAN_RECORD_BYTES // SCAN_SHARE
-            check(peak < limit, f"a scan took {peak} bytes at its peak, more than {limit}")
+            assert_true(count == SCAN_RECORDS, f"{count} of {SCAN_RECORDS} records")
+            limit = SCAN_RECORDS * SCAN_RECORD_BYTES // SCAN_MEMORY_DIVISOR
+            assert_true(peak < limit, f"a scan took {peak} bytes at its peak, more than {limit}")
 
-    def _wide(self, number: int) -> Small:
+    def _make_wide_record(self, number: int) -> Small:
         return Small(number, "", number.to_bytes(4, "big") * (SCAN_RECORD_BYTES // 4))
 
     def test_what_could_not_come_back_is_refused(self) -> None:
         """A write whose table, key or record would not round-trip raises StoreUnfit."""
         mutable: Any = bytearray()
-        wrong: Iterable[tuple[str, Any, Any]] = (
+        invalid_writes: Iterable[tuple[str, Any, Any]] = (
             ("nowhere", 1, Small(1)),
             ("small", True, Small(1)),
             ("small", 1.0, Small(1)),
@@ -398,17 +411,15 @@ class StoreContents(StoreKit):
             ("samples", 1, Sample("", b"", 0, 0.0, False, CopyId(0, 0, 0), [])),  # type: ignore[arg-type]
         )
         with self.new() as store:
-            for write in wrong:
-                refused(
-                    lambda write=write: store.commit([write]), StoreUnfit, f"committing {write}"
-                )  # type: ignore[misc]
+            for write in invalid_writes:
+                assert_raises(partial(store.commit, [write]), StoreUnfit, f"committing {write}")
 
     def test_a_write_that_does_not_fit_changes_nothing(self) -> None:
         """A commit with one invalid write applies none of its writes."""
         with self.new() as store:
             with suppress(StoreError):
                 store.commit([("others", 1, Small(1)), ("others", 2, (1,))])
-            check(self.rows(store, "others") == {}, "a refused commit changed the store")
+            assert_true(self.rows(store, "others") == {}, "a refused commit changed the store")
 
 
 __all__ = ["StoreConformance", "run_store_kit"]
@@ -431,7 +442,7 @@ class StoreConformance(StoreContents):
             self.put(store, ("small", n, Small(n)))
         with self.crash(store) as store:
             missing = {0, 1, 2, 3} - set(self.rows(store, "small"))
-            check(not missing, f"commits {missing} of 5 returned DONE but were lost")
+            assert_true(not missing, f"commits {missing} of 5 returned DONE but were lost")
 
     def test_each_commit_is_durable_when_it_is_answered(self) -> None:
         """A commit that returned DONE survives an immediate crash."""
@@ -439,7 +450,7 @@ class StoreConformance(StoreContents):
         for n in range(4):
             self.put(store, ("small", n, Small(n)))
             store = self.crash(store)
-            check(n in self.rows(store, "small"), f"commit {n} returned DONE but was lost")
+            assert_true(n in self.rows(store, "small"), f"commit {n} returned DONE but was lost")
         store.close()
 
     def test_a_commit_is_whole_after_a_crash(self) -> None:
@@ -447,20 +458,20 @@ class StoreConformance(StoreContents):
         store = self.new()
         self.put(store, *BATCH)
         with self.crash(store) as store:
-            self._whole(store, "after a crash")
+            self._assert_batch_atomic(store, "after a crash")
 
-    def _in_local_files(self) -> tuple[MetadataStore, bool]:
+    def _make_local_store(self) -> tuple[MetadataStore, bool]:
         """Create a store, and return it with whether all its files are open with O_DSYNC.
 
         Skips the test if the store writes no local file.
         """
-        before = crashes.writable_files()
+        before = crashes.list_writable_files()
         store = self.new()
         written = crashes.bytes_written_to_disk()
         store.commit([("others", 0, Small(0))])
         files = [
             synchronous
-            for file, synchronous in crashes.writable_files().items()
+            for file, synchronous in crashes.list_writable_files().items()
             if file not in before
         ]
         if not files and crashes.bytes_written_to_disk() == written:
@@ -472,18 +483,20 @@ class StoreConformance(StoreContents):
 
     def test_a_commit_is_not_done_without_a_sync(self) -> None:
         """A commit does not return DONE if all syncs fail, unless its files use O_DSYNC."""
-        store, synchronous = self._in_local_files()
+        store, synchronous = self._make_local_store()
         with store, ThreadPoolExecutor(1) as thread:
             thread.submit(crashes.fail_syncs_in_this_thread).result()
             commit = thread.submit(store.commit, BATCH)
             done = commit.exception() is None and commit.result() is Outcome.DONE
-            check(synchronous or not done, "a commit returned DONE although no sync succeeded")
+            assert_true(
+                synchronous or not done, "a commit returned DONE although no sync succeeded"
+            )
 
     def test_a_killed_writer_leaves_whole_commits(self) -> None:
         """SIGKILL during a commit neither tears that commit nor loses an earlier one."""
-        store, _ = self._in_local_files()
+        store, _ = self._make_local_store()
 
-        def commits() -> Iterator[None]:
+        def commit_forever() -> Iterator[None]:
             writer = self.reopen(store)
             for number in count(1):
                 writes = [
@@ -491,40 +504,42 @@ class StoreConformance(StoreContents):
                     for table in ("small", "others")
                     for key in range(KILLED_WRITES)
                 ]
-                check(writer.commit(writes) is Outcome.DONE, f"a commit failed: {writer.failure}")
+                assert_true(
+                    writer.commit(writes) is Outcome.DONE, f"a commit failed: {writer.failure}"
+                )
                 yield
 
         for kill in range(KILLS):
             store.close()
-            done = crashes.kill_during(commits, kill / KILLS)
+            done = crashes.kill_during_step(commit_forever, kill / KILLS)
             with self.reopen(store) as store:
                 found = {record.value for _, _, record in store.scan()}
-            check(
+            assert_true(
                 len(found) == 1,
                 f"a commit was torn by SIGKILL: records of commits {sorted(found)} are mixed",
             )
-            check(min(found) >= done, f"commit {done} returned DONE but was lost to SIGKILL")
+            assert_true(min(found) >= done, f"commit {done} returned DONE but was lost to SIGKILL")
 
-    def _whole(self, store: MetadataStore, when: str) -> bool:
+    def _assert_batch_atomic(self, store: MetadataStore, when: str) -> bool:
         """Assert that `BATCH` is applied fully or not at all, and return whether it is applied."""
-        found = len(self.rows(store, "small"))
-        check(
-            found in (0, len(BATCH)),
-            f"{found} of the {len(BATCH)} writes of one commit are there {when}",
+        applied = len(self.rows(store, "small"))
+        assert_true(
+            applied in (0, len(BATCH)),
+            f"{applied} of the {len(BATCH)} writes of one commit are there {when}",
         )
-        return found > 0
+        return applied > 0
 
     def test_a_commit_that_did_not_happen_has_left_nothing(self) -> None:
         """A commit that returns NOT_DONE has no effect, even after a reopen."""
         store = self.new()
         self.inject(store, Fault.REFUSED)
         if store.commit(BATCH) is Outcome.NOT_DONE:
-            check(
+            assert_true(
                 self.rows(store, "small") == {},
                 "the commit returned NOT_DONE but was partly applied",
             )
             with self.reopen(store) as store:
-                check(
+                assert_true(
                     self.rows(store, "small") == {},
                     "the commit returned NOT_DONE but is partly visible after reopening",
                 )
@@ -535,15 +550,17 @@ class StoreConformance(StoreContents):
             self.inject(store, Fault.REFUSED)
             store.commit(BATCH)
             self.put(store, *BATCH)
-            check(store.failure is None, "`failure` was not cleared by a successful commit")
+            assert_true(store.failure is None, "`failure` was not cleared by a successful commit")
 
     def test_a_failure_is_not_answered_done(self) -> None:
         """A failed commit does not return DONE, and sets `failure`."""
         with self.new() as store:
             self.inject(store, Fault.REFUSED)
             outcome = store.commit(BATCH)
-            check(outcome is not Outcome.DONE, "a failed commit returned DONE")
-            check(isinstance(store.failure, StoreError), "a failed commit did not set `failure`")
+            assert_true(outcome is not Outcome.DONE, "a failed commit returned DONE")
+            assert_true(
+                isinstance(store.failure, StoreError), "a failed commit did not set `failure`"
+            )
 
     def test_not_done_is_never_said_of_what_has_happened(self) -> None:
         """A commit that was applied never returns NOT_DONE."""
@@ -551,7 +568,7 @@ class StoreConformance(StoreContents):
         self.inject(store, Fault.UNKNOWN_DONE)
         outcome = store.commit(BATCH)
         with self.reopen(store) as store:
-            check(
+            assert_true(
                 outcome is not Outcome.NOT_DONE or not self.rows(store, "small"),
                 "returned NOT_DONE but was applied",
             )
@@ -562,7 +579,7 @@ class StoreConformance(StoreContents):
         self.inject(store, Fault.UNKNOWN_LOST)
         outcome = store.commit(BATCH)
         with self.reopen(store) as store:
-            check(
+            assert_true(
                 outcome is not Outcome.DONE or bool(self.rows(store, "small")),
                 "returned DONE but was not applied",
             )
@@ -574,7 +591,7 @@ class StoreConformance(StoreContents):
             self.inject(store, fault)
             store.commit(BATCH)
             with self.reopen(store) as store:
-                self._whole(store, "after an unknown outcome")
+                self._assert_batch_atomic(store, "after an unknown outcome")
 
     def test_after_an_unknown_outcome_nothing_is_served_until_the_store_is_opened_again(
         self,
@@ -583,24 +600,24 @@ class StoreConformance(StoreContents):
         store = self.new()
         self.inject(store, Fault.UNKNOWN_LOST)
         if store.commit(BATCH) is Outcome.UNKNOWN:
-            refused(
+            assert_raises(
                 lambda: store.commit(BATCH), StoreUncertain, "a commit after an unknown outcome"
             )
-            refused(store.load, StoreUncertain, "a load after an unknown outcome")
+            assert_raises(store.load, StoreUncertain, "a load after an unknown outcome")
             with self.reopen(store) as store:
                 self.put(store, *BATCH)
 
     def test_terms_only_rise(self) -> None:
         """`fence` rejects a lower term, and a term that another handle has claimed."""
         store = self.new()
-        check(store.term == 0, f"a new store has term {store.term}")
+        assert_true(store.term == 0, f"a new store has term {store.term}")
         store.fence(5)
         store.fence(5)
-        check(store.term == 5, f"term {store.term} instead of 5")
-        refused(lambda: store.fence(4), StoreFenced, "claiming a lower term")
+        assert_true(store.term == 5, f"term {store.term} instead of 5")
+        assert_raises(lambda: store.fence(4), StoreFenced, "claiming a lower term")
         with self.reopen(store) as store:
-            check(store.term >= 5, "the term decreased after reopening")
-            refused(
+            assert_true(store.term >= 5, "the term decreased after reopening")
+            assert_raises(
                 lambda: store.fence(5),
                 StoreFenced,
                 "claiming a term that another handle has claimed",
@@ -611,19 +628,19 @@ class StoreConformance(StoreContents):
         store = self.new()
         store.fence(7)
         with self.crash(store) as store:
-            check(store.term == 7, f"term {store.term} instead of 7 after a crash")
+            assert_true(store.term == 7, f"term {store.term} instead of 7 after a crash")
 
     def test_a_deposed_writer_cannot_commit(self) -> None:
         with self.new() as store:
             store.fence(1)
             self.put(store, ("others", 1, Small(1)))
             self.usurp(store, 2)
-            refused(
+            assert_raises(
                 lambda: store.commit([("others", 1, Small(2))]),
                 StoreFenced,
                 "a commit of an older term",
             )
-            check(
+            assert_true(
                 self.rows(store, "others") == {1: Small(1)},
                 "a refused commit of an older term has an effect",
             )
@@ -632,7 +649,7 @@ class StoreConformance(StoreContents):
         store = self.new()
         store.fence(1)
         with self.reopen(store) as store:
-            refused(
+            assert_raises(
                 lambda: store.commit([("others", 1, Small(1))]),
                 StoreFenced,
                 "a commit without a term",
@@ -646,25 +663,27 @@ class StoreConformance(StoreContents):
         store = self.new()
         identity = store.identity
         store = self.reopen(store)
-        check(
+        assert_true(
             store.identity == identity,
             f"{store.identity} instead of {identity} after opening again",
         )
         with self.crash(store) as store:
-            check(
+            assert_true(
                 store.identity == identity, f"{store.identity} instead of {identity} after a crash"
             )
 
     def test_no_two_stores_have_one_identity(self) -> None:
         """Two new stores have different store IDs."""
-        with self.new() as one, self.new() as two:
-            check(one.identity.store_id != two.identity.store_id, "two stores have the same id")
+        with self.new() as first, self.new() as second:
+            assert_true(
+                first.identity.store_id != second.identity.store_id, "two stores have the same id"
+            )
 
     def test_a_closed_store_refuses(self) -> None:
         """`close` is idempotent, and other calls then raise StoreClosed."""
         store = self.new()
         store.close()
         store.close()
-        refused(lambda: store.commit(BATCH), StoreClosed, "a commit after `close`")
-        refused(store.load, StoreClosed, "a load after `close`")
-        refused(lambda: store.fence(1), StoreClosed, "a claim after `close`")
+        assert_raises(lambda: store.commit(BATCH), StoreClosed, "a commit after `close`")
+        assert_raises(store.load, StoreClosed, "a load after `close`")
+        assert_raises(lambda: store.fence(1), StoreClosed, "a claim after `close`")

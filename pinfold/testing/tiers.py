@@ -25,7 +25,7 @@ from unittest import SkipTest
 
 from attrs import evolve
 
-from pinfold.backends.checksums import checksums
+from pinfold.backends.checksums import compute_checksums
 from pinfold.backends.tier import (
     ByteTier,
     FolderTier,
@@ -43,7 +43,7 @@ from pinfold.testing.disk import FailingFiles, RecordingFiles, crash_images
 from pinfold.testing.samples import Sample, make_sample
 
 
-def expect(
+def expect_error(
     error: type[TierError] | tuple[type[TierError], ...], call: Callable[..., Any], *args: Any
 ) -> TierError:
     """Assert that `call(*args)` raises `error`, and return the raised exception."""
@@ -89,15 +89,15 @@ class TierConformance:
         return None
 
     def setup_method(self) -> None:
-        self._temporary = tempfile.TemporaryDirectory(prefix="pinfold-kit-")
-        self.folder = Path(self._temporary.name)
-        self._opened: list[ByteTier] = []
-        self._slots_given = 0
+        self._temp_dir = tempfile.TemporaryDirectory(prefix="pinfold-kit-")
+        self.folder = Path(self._temp_dir.name)
+        self._open_tiers: list[ByteTier] = []
+        self._next_slot = 0
 
     def teardown_method(self) -> None:
-        for tier in self._opened:
+        for tier in self._open_tiers:
             tier.close()
-        self._temporary.cleanup()
+        self._temp_dir.cleanup()
 
     def fresh(self) -> ByteTier:
         """Open a tier with `open_tier`, and close it at the end of the test."""
@@ -105,7 +105,7 @@ class TierConformance:
 
     def keep(self, tier: ByteTier) -> ByteTier:
         """Register `tier` to be closed at the end of the test, and return it."""
-        self._opened.append(tier)
+        self._open_tiers.append(tier)
         return tier
 
     def sample(self, number: int, sizes: tuple[int, ...] = (), slots: Runs | None = None) -> Sample:
@@ -113,13 +113,13 @@ class TierConformance:
 
         If the tier has slots, the copy gets `slots`, or unused slots if that is None.
         """
-        made = make_sample(number, sizes, checksum=self.checksum, tier=self.tier)
+        sample = make_sample(number, sizes, checksum=self.checksum, tier=self.tier)
         if not self.slots:
-            return made
+            return sample
         if slots is None:
-            slots = tuple([(self._slots_given + slot, 1) for slot in range(made.spec.slots)])
-            self._slots_given += made.spec.slots
-        return evolve(made, instance=Instance(made.copy, self.tier, slots))
+            slots = tuple([(self._next_slot + slot, 1) for slot in range(sample.spec.slots)])
+            self._next_slot += sample.spec.slots
+        return evolve(sample, instance=Instance(sample.copy, self.tier, slots))
 
     @staticmethod
     def write(tier: ByteTier, sample: Sample, blocks: tuple[int, ...] | None = None) -> None:
@@ -143,29 +143,39 @@ class TierConformance:
 
     @staticmethod
     def assert_gone(tier: ByteTier, sample: Sample) -> None:
-        expect(TierLost, tier.load, sample.instance, sample.spec, sample.blocks)
-        expect(TierLost, tier.verify, sample.instance, sample.spec, sample.manifest)
+        expect_error(TierLost, tier.load, sample.instance, sample.spec, sample.blocks)
+        expect_error(TierLost, tier.verify, sample.instance, sample.spec, sample.manifest)
         assert sample.copy not in [found.copy for found in tier.scan().found]
         assert sample.copy not in tier.copies()
 
     def test_what_was_written_is_what_is_loaded(self) -> None:
         """`load` returns the written blocks and their checksums, in the requested order."""
-        tier, one = self.fresh(), self.sample(1)
-        self.write(tier, one, (2,))
-        self.write(tier, one, (3, 0, 1))
-        tier.verify(one.instance, one.spec, one.manifest)
-        self.assert_readable(tier, one)
-        sums, data = tier.load(one.instance, one.spec, (3, 0, 3))
-        assert [bytes(buffer) for buffer in data] == [one.data[3], one.data[0], one.data[3]]
-        assert tuple(sums) == (one.checksums[3], one.checksums[0], one.checksums[3])
-        assert tier.load(one.instance, one.spec, ()) == ((), ())
+        tier, sample = self.fresh(), self.sample(1)
+        self.write(tier, sample, (2,))
+        self.write(tier, sample, (3, 0, 1))
+        tier.verify(sample.instance, sample.spec, sample.manifest)
+        self.assert_readable(tier, sample)
+        sums, data = tier.load(sample.instance, sample.spec, (3, 0, 3))
+        assert [bytes(buffer) for buffer in data] == [
+            sample.data[3],
+            sample.data[0],
+            sample.data[3],
+        ]
+        assert tuple(sums) == (sample.checksums[3], sample.checksums[0], sample.checksums[3])
+        assert tier.load(sample.instance, sample.spec, ()) == ((), ())
 
     def test_a_block_written_again_before_sealing_is_replaced(self) -> None:
-        tier, one = self.fresh(), self.sample(1)
-        wrong = tuple(bytes(len(block)) for block in one.data)
-        tier.write(one.instance, one.spec, one.blocks, checksums(self.checksum, wrong), wrong)
-        self.put(tier, one)
-        self.assert_readable(tier, one)
+        tier, sample = self.fresh(), self.sample(1)
+        zeros = tuple(bytes(len(block)) for block in sample.data)
+        tier.write(
+            sample.instance,
+            sample.spec,
+            sample.blocks,
+            compute_checksums(self.checksum, zeros),
+            zeros,
+        )
+        self.put(tier, sample)
+        self.assert_readable(tier, sample)
 
     def test_copies_never_see_each_others_bytes(self) -> None:
         """Interleaved writes to copies with equal block sizes do not mix their data."""
@@ -182,29 +192,29 @@ class TierConformance:
 
     def test_given_buffers_are_not_kept(self) -> None:
         """Modifying a buffer after `write` does not change the stored data."""
-        tier, one = self.fresh(), self.sample(1)
-        lent = tuple(bytearray(block) for block in one.data)
-        tier.write(one.instance, one.spec, one.blocks, one.checksums, lent)
-        for buffer in lent:
+        tier, sample = self.fresh(), self.sample(1)
+        buffers = tuple(bytearray(block) for block in sample.data)
+        tier.write(sample.instance, sample.spec, sample.blocks, sample.checksums, buffers)
+        for buffer in buffers:
             buffer[:] = bytes(len(buffer))
-        tier.verify(one.instance, one.spec, one.manifest)
-        self.assert_readable(tier, one)
+        tier.verify(sample.instance, sample.spec, sample.manifest)
+        self.assert_readable(tier, sample)
 
     def test_returned_buffers_belong_to_the_caller(self) -> None:
         """Loaded buffers stay intact after the instance is released and its slots are reused."""
-        tier, one = self.fresh(), self.sample(1)
-        self.put(tier, one)
-        _, data = tier.load(one.instance, one.spec, one.blocks)
-        tier.release(one.instance)
-        self.put(tier, self.sample(8, slots=one.instance.slots))
-        assert [bytes(buffer) for buffer in data] == list(one.data)
+        tier, sample = self.fresh(), self.sample(1)
+        self.put(tier, sample)
+        _, data = tier.load(sample.instance, sample.spec, sample.blocks)
+        tier.release(sample.instance)
+        self.put(tier, self.sample(8, slots=sample.instance.slots))
+        assert [bytes(buffer) for buffer in data] == list(sample.data)
 
     def test_different_copies_may_be_used_from_different_threads(self) -> None:
         tier = self.fresh()
         samples = [self.sample(number) for number in range(1, 5)]
         failures: list[Exception] = []
 
-        def work(sample: Sample) -> None:
+        def put_read_and_release(sample: Sample) -> None:
             try:
                 for _ in range(5):
                     self.put(tier, sample)
@@ -214,7 +224,7 @@ class TierConformance:
             except Exception as error:  # noqa: BLE001
                 failures.append(error)
 
-        threads = [Thread(target=work, args=(sample,)) for sample in samples]
+        threads = [Thread(target=put_read_and_release, args=(sample,)) for sample in samples]
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -222,118 +232,118 @@ class TierConformance:
         assert failures == []
 
     def test_an_unsealed_copy_cannot_be_read(self) -> None:
-        tier, one = self.fresh(), self.sample(1)
-        expect(TierLost, tier.load, one.instance, one.spec, (0,))
-        self.write(tier, one)
-        expect(TierLost, tier.load, one.instance, one.spec, (0,))
+        tier, sample = self.fresh(), self.sample(1)
+        expect_error(TierLost, tier.load, sample.instance, sample.spec, (0,))
+        self.write(tier, sample)
+        expect_error(TierLost, tier.load, sample.instance, sample.spec, (0,))
 
     def test_a_copy_with_a_missing_block_is_not_sealed(self) -> None:
-        tier, one = self.fresh(), self.sample(1)
-        expect(TierLost, tier.verify, one.instance, one.spec, one.manifest)
-        self.write(tier, one, (0, 1, 2))
-        expect(TierLost, tier.verify, one.instance, one.spec, one.manifest)
-        self.write(tier, one, (3,))
-        tier.verify(one.instance, one.spec, one.manifest)
+        tier, sample = self.fresh(), self.sample(1)
+        expect_error(TierLost, tier.verify, sample.instance, sample.spec, sample.manifest)
+        self.write(tier, sample, (0, 1, 2))
+        expect_error(TierLost, tier.verify, sample.instance, sample.spec, sample.manifest)
+        self.write(tier, sample, (3,))
+        tier.verify(sample.instance, sample.spec, sample.manifest)
 
     def test_bytes_of_another_manifest_are_not_sealed(self) -> None:
         """`verify` raises TierCorrupt for the wrong manifest, and does not seal the instance."""
-        tier, one, other = self.fresh(), self.sample(1), self.sample(2)
-        self.write(tier, one)
-        expect(TierCorrupt, tier.verify, one.instance, one.spec, other.manifest)
-        self.put(tier, one)  # still unsealed, so it accepts writes
+        tier, sample, other = self.fresh(), self.sample(1), self.sample(2)
+        self.write(tier, sample)
+        expect_error(TierCorrupt, tier.verify, sample.instance, sample.spec, other.manifest)
+        self.put(tier, sample)  # still unsealed, so it accepts writes
 
     def test_verification_reads_what_is_there(self) -> None:
         """`verify` rereads the stored data, and detects a flipped bit before and after sealing."""
-        tier, one, two = self.fresh(), self.sample(1), self.sample(2)
-        self.write(tier, one)
-        self.turn_a_bit(tier, one, 2)
-        expect(TierCorrupt, tier.verify, one.instance, one.spec, one.manifest)
-        self.put(tier, two)
-        self.turn_a_bit(tier, two, 3)
-        expect(TierCorrupt, tier.verify, two.instance, two.spec, two.manifest)
+        tier, first, second = self.fresh(), self.sample(1), self.sample(2)
+        self.write(tier, first)
+        self.turn_a_bit(tier, first, 2)
+        expect_error(TierCorrupt, tier.verify, first.instance, first.spec, first.manifest)
+        self.put(tier, second)
+        self.turn_a_bit(tier, second, 3)
+        expect_error(TierCorrupt, tier.verify, second.instance, second.spec, second.manifest)
 
     def test_a_turned_bit_is_never_returned(self) -> None:
         """`load` raises TierCorrupt instead of returning a block with a flipped bit."""
-        tier, one = self.fresh(), self.sample(1)
-        self.put(tier, one)
-        self.turn_a_bit(tier, one, 2)
-        expect(TierCorrupt, tier.load, one.instance, one.spec, (2,))
-        expect(TierCorrupt, tier.load, one.instance, one.spec, one.blocks)
+        tier, sample = self.fresh(), self.sample(1)
+        self.put(tier, sample)
+        self.turn_a_bit(tier, sample, 2)
+        expect_error(TierCorrupt, tier.load, sample.instance, sample.spec, (2,))
+        expect_error(TierCorrupt, tier.load, sample.instance, sample.spec, sample.blocks)
 
     def test_a_sealed_copy_is_never_written_again(self) -> None:
-        tier, one = self.fresh(), self.sample(1)
-        self.put(tier, one)
-        wrong = tuple(bytes(len(block)) for block in one.data)
-        expect(
+        tier, sample = self.fresh(), self.sample(1)
+        self.put(tier, sample)
+        zeros = tuple(bytes(len(block)) for block in sample.data)
+        expect_error(
             TierError,
             tier.write,
-            one.instance,
-            one.spec,
-            one.blocks,
-            checksums(self.checksum, wrong),
-            wrong,
+            sample.instance,
+            sample.spec,
+            sample.blocks,
+            compute_checksums(self.checksum, zeros),
+            zeros,
         )
-        self.assert_readable(tier, one)
+        self.assert_readable(tier, sample)
 
     def test_a_malformed_request_is_refused_and_changes_nothing(self) -> None:
-        tier, one = self.fresh(), self.sample(1)
-        instance, spec, sums, data = one.instance, one.spec, one.checksums, one.data
-        expect(TierRefused, tier.write, instance, spec, (0,), sums[:1], (data[0] + b"x",))
-        expect(TierRefused, tier.write, instance, spec, (0,), sums[:1], (data[0][:-1],))
-        expect(TierRefused, tier.write, instance, spec, (0,), sums[:1], ())
-        expect(TierRefused, tier.write, instance, spec, (0, 2), sums[:1], (data[0], data[2]))
-        expect(TierRefused, tier.write, instance, spec, (4,), sums[:1], data[:1])
-        expect(TierRefused, tier.write, instance, spec, (-1,), sums[:1], data[3:])
-        expect(TierRefused, tier.write, instance, spec, (0,), sums[:1], ("text",))
+        tier, sample = self.fresh(), self.sample(1)
+        instance, spec, sums, data = sample.instance, sample.spec, sample.checksums, sample.data
+        expect_error(TierRefused, tier.write, instance, spec, (0,), sums[:1], (data[0] + b"x",))
+        expect_error(TierRefused, tier.write, instance, spec, (0,), sums[:1], (data[0][:-1],))
+        expect_error(TierRefused, tier.write, instance, spec, (0,), sums[:1], ())
+        expect_error(TierRefused, tier.write, instance, spec, (0, 2), sums[:1], (data[0], data[2]))
+        expect_error(TierRefused, tier.write, instance, spec, (4,), sums[:1], data[:1])
+        expect_error(TierRefused, tier.write, instance, spec, (-1,), sums[:1], data[3:])
+        expect_error(TierRefused, tier.write, instance, spec, (0,), sums[:1], ("text",))
         unknown = evolve(spec, checksum="no-such-sum")
-        expect(TierRefused, tier.write, instance, unknown, (0,), sums[:1], data[:1])
+        expect_error(TierRefused, tier.write, instance, unknown, (0,), sums[:1], data[:1])
         assert tier.copies() == ()
-        self.put(tier, one)
-        expect(TierRefused, tier.load, instance, spec, (4,))
-        expect(TierRefused, tier.load, instance, evolve(spec, sizes=(1, 2, 3, 4)), (0,))
-        self.assert_readable(tier, one)
+        self.put(tier, sample)
+        expect_error(TierRefused, tier.load, instance, spec, (4,))
+        expect_error(TierRefused, tier.load, instance, evolve(spec, sizes=(1, 2, 3, 4)), (0,))
+        self.assert_readable(tier, sample)
 
     def test_a_released_copy_is_gone(self) -> None:
-        tier, one, two = self.fresh(), self.sample(1), self.sample(2)
-        self.put(tier, one)
-        assert tier.find(one.copy, verify_bytes=False) == Found(
-            one.copy, one.spec, one.manifest, one.checksums
+        tier, first, second = self.fresh(), self.sample(1), self.sample(2)
+        self.put(tier, first)
+        assert tier.find(first.copy, verify_bytes=False) == Found(
+            first.copy, first.spec, first.manifest, first.checksums
         )
-        tier.release(one.instance)
-        expect(TierLost, tier.find, one.copy)
-        self.assert_gone(tier, one)
-        self.write(tier, two)
-        tier.release(two.instance)
-        self.assert_gone(tier, two)
+        tier.release(first.instance)
+        expect_error(TierLost, tier.find, first.copy)
+        self.assert_gone(tier, first)
+        self.write(tier, second)
+        tier.release(second.instance)
+        self.assert_gone(tier, second)
 
     def test_release_of_what_is_not_there_succeeds(self) -> None:
         """`release` is idempotent, and accepts an instance that does not exist."""
-        tier, one = self.fresh(), self.sample(1)
-        tier.release(one.instance)
-        self.put(tier, one)
-        tier.release(one.instance)
-        tier.release(one.instance)
+        tier, sample = self.fresh(), self.sample(1)
+        tier.release(sample.instance)
+        self.put(tier, sample)
+        tier.release(sample.instance)
+        tier.release(sample.instance)
 
     def test_release_leaves_other_copies_alone(self) -> None:
-        tier, one, two, three = self.fresh(), self.sample(1), self.sample(2), self.sample(3)
-        self.put(tier, one)
-        self.put(tier, two)
-        self.write(tier, three)
-        tier.release(two.instance)
-        self.assert_readable(tier, one)
-        tier.verify(three.instance, three.spec, three.manifest)
-        self.assert_readable(tier, three)
+        tier, first, second, third = self.fresh(), self.sample(1), self.sample(2), self.sample(3)
+        self.put(tier, first)
+        self.put(tier, second)
+        self.write(tier, third)
+        tier.release(second.instance)
+        self.assert_readable(tier, first)
+        tier.verify(third.instance, third.spec, third.manifest)
+        self.assert_readable(tier, third)
 
     def test_a_late_release_leaves_a_newer_instance_alone(self) -> None:
-        tier, one = self.fresh(), self.sample(1)
-        self.put(tier, one)
-        tier.release(one.instance)
-        again = self.sample(1)
-        self.put(tier, again)
+        tier, sample = self.fresh(), self.sample(1)
+        self.put(tier, sample)
+        tier.release(sample.instance)
+        newer = self.sample(1)
+        self.put(tier, newer)
         # Without slots the two instances are indistinguishable, and the node orders the calls.
         if self.slots:
-            tier.release(one.instance)
-        self.assert_readable(tier, again)
+            tier.release(sample.instance)
+        self.assert_readable(tier, newer)
 
     def test_scan_tells_every_sealed_copy_and_nothing_else(self) -> None:
         """`scan` reports exactly the sealed copies, in order of copy ID."""
@@ -366,33 +376,33 @@ class TierConformance:
         if tier is None:
             raise SkipTest("`open_small_tier` returned no tier, so capacity limits are not tested")
         self.keep(tier)
-        one, two, three = self.sample(1), self.sample(2), self.sample(3)
-        self.put(tier, one)
-        expect(TierFull, self.write, tier, two)
-        expect(TierLost, tier.verify, two.instance, two.spec, two.manifest)
-        self.assert_readable(tier, one)
-        tier.release(one.instance)
-        self.put(tier, three)
-        self.assert_readable(tier, three)
+        first, second, third = self.sample(1), self.sample(2), self.sample(3)
+        self.put(tier, first)
+        expect_error(TierFull, self.write, tier, second)
+        expect_error(TierLost, tier.verify, second.instance, second.spec, second.manifest)
+        self.assert_readable(tier, first)
+        tier.release(first.instance)
+        self.put(tier, third)
+        self.assert_readable(tier, third)
 
     def test_a_closed_tier_refuses_and_closes_twice(self) -> None:
         """`close` is idempotent, and other calls then raise TierRefused."""
-        tier, one = self.fresh(), self.sample(1)
-        self.put(tier, one)
+        tier, sample = self.fresh(), self.sample(1)
+        self.put(tier, sample)
         tier.close()
         tier.close()
-        expect(TierRefused, self.write, tier, self.sample(2))
-        expect(TierRefused, tier.load, one.instance, one.spec, (0,))
-        expect(TierRefused, tier.verify, one.instance, one.spec, one.manifest)
-        expect(TierRefused, tier.release, one.instance)
-        expect(TierRefused, tier.scan)
-        expect(TierRefused, tier.copies)
+        expect_error(TierRefused, self.write, tier, self.sample(2))
+        expect_error(TierRefused, tier.load, sample.instance, sample.spec, (0,))
+        expect_error(TierRefused, tier.verify, sample.instance, sample.spec, sample.manifest)
+        expect_error(TierRefused, tier.release, sample.instance)
+        expect_error(TierRefused, tier.scan)
+        expect_error(TierRefused, tier.copies)
 
 
-def kit_tests(kit: type[TierConformance]) -> list[str]:
+def list_suite_tests(suite: type[TierConformance]) -> list[str]:
     """Return the names of a suite's tests, in definition order."""
     names: dict[str, None] = {}
-    for base in reversed(kit.__mro__):
+    for base in reversed(suite.__mro__):
         names.update(dict.fromkeys(name for name in vars(base) if name.startswith("test_")))
     return list(names)
 
@@ -403,7 +413,7 @@ def run_kit(kit: type[TierConformance]) -> dict[str, Exception]:
     Returns the failed tests with their exceptions. Skipped tests are omitted.
     """
     failed: dict[str, Exception] = {}
-    for name in kit_tests(kit):
+    for name in list_suite_tests(kit):
         case = kit()
         case.setup_method()
         try:
@@ -441,9 +451,9 @@ class FolderTierConformance(TierConformance):
     def turn_a_bit(self, tier: ByteTier, sample: Sample, block: int) -> None:
         for path in filter(Path.is_file, (self.folder / "tier").rglob("*")):
             raw = bytearray(path.read_bytes())
-            at = raw.find(sample.data[block])
-            if at >= 0:
-                raw[at] ^= 4
+            offset = raw.find(sample.data[block])
+            if offset >= 0:
+                raw[offset] ^= 4
                 path.write_bytes(raw)
                 return
         raise AssertionError(
@@ -476,9 +486,9 @@ class FolderTierConformance(TierConformance):
 
     def test_no_other_user_may_read_the_bytes(self) -> None:
         """The folder and its files are accessible only to their owner."""
-        tier, one, two = self.fresh(), self.sample(1), self.sample(2)
-        self.put(tier, one)
-        self.write(tier, two)
+        tier, first, second = self.fresh(), self.sample(1), self.sample(2)
+        self.put(tier, first)
+        self.write(tier, second)
         open_to_others = [
             path.name for path in (self.folder / "tier").iterdir() if path.stat().st_mode & 0o077
         ]
@@ -487,18 +497,20 @@ class FolderTierConformance(TierConformance):
 
     def test_a_folder_that_is_away_is_not_an_empty_one(self) -> None:
         """While the folder is missing or unmounted, calls fail instead of reporting it as empty."""
-        tier, one, two = self.fresh(), self.sample(1), self.sample(2)
+        tier, first, second = self.fresh(), self.sample(1), self.sample(2)
         tier.claim("c1 pool", marked=False, used=False)
-        self.put(tier, one)
+        self.put(tier, first)
         for _ in self.outages():
-            expect((TierIo, TierRefused), tier.copies)
-            expect((TierIo, TierRefused), tier.scan)
-            expect((TierIo, TierRefused), tier.load, one.instance, one.spec, one.blocks)
-            expect((TierIo, TierRefused), tier.verify, one.instance, one.spec, one.manifest)
-            expect((TierIo, TierRefused), tier.release, one.instance)
-            expect((TierIo, TierRefused), self.write, tier, two)
-        assert tier.copies() == (one.copy,)
-        self.assert_readable(tier, one)
+            expect_error((TierIo, TierRefused), tier.copies)
+            expect_error((TierIo, TierRefused), tier.scan)
+            expect_error((TierIo, TierRefused), tier.load, first.instance, first.spec, first.blocks)
+            expect_error(
+                (TierIo, TierRefused), tier.verify, first.instance, first.spec, first.manifest
+            )
+            expect_error((TierIo, TierRefused), tier.release, first.instance)
+            expect_error((TierIo, TierRefused), self.write, tier, second)
+        assert tier.copies() == (first.copy,)
+        self.assert_readable(tier, first)
 
     def test_a_folder_of_somebody_else_is_refused_and_left_alone(self) -> None:
         """A folder with another owner's marker is refused and left unchanged."""
@@ -506,34 +518,34 @@ class FolderTierConformance(TierConformance):
         tier.claim("c1 pool", marked=False, used=False)
         tier.close()
         tier = self.fresh()
-        expect(TierRefused, lambda: tier.claim("c2 pool", marked=False, used=True))
-        expect(TierRefused, tier.copies)
+        expect_error(TierRefused, lambda: tier.claim("c2 pool", marked=False, used=True))
+        expect_error(TierRefused, tier.copies)
         tier.claim("c1 pool", marked=True, used=True)
         assert tier.copies() == ()
 
     def test_only_a_folder_that_is_new_or_from_before_marks_is_marked(self) -> None:
         """`claim` writes an ownership marker only if the folder is new or predates markers."""
-        tier, one = self.fresh(), self.sample(1)
-        expect(TierIo, lambda: tier.claim("c1 pool", marked=True, used=True))
+        tier, sample = self.fresh(), self.sample(1)
+        expect_error(TierIo, lambda: tier.claim("c1 pool", marked=True, used=True))
         tier.close()
         tier = self.fresh()
-        self.put(tier, one)
-        expect(TierIo, lambda: tier.claim("c1 pool", marked=False, used=False))
+        self.put(tier, sample)
+        expect_error(TierIo, lambda: tier.claim("c1 pool", marked=False, used=False))
         tier.claim("c1 pool", marked=False, used=True)
-        self.assert_readable(tier, one)
+        self.assert_readable(tier, sample)
         tier.claim("c1 pool", marked=True, used=True)
 
     def test_unsealed_copies_are_not_readable_after_reopening(self) -> None:
-        tier, one, two = self.fresh(), self.sample(1), self.sample(2)
-        self.write(tier, one)
-        self.write(tier, two, (0,))
+        tier, first, second = self.fresh(), self.sample(1), self.sample(2)
+        self.write(tier, first)
+        self.write(tier, second, (0,))
         tier.close()
         tier = self.fresh()
-        for sample in (one, two):
-            expect(TierLost, tier.load, sample.instance, sample.spec, (0,))
-            expect(TierLost, tier.verify, sample.instance, sample.spec, sample.manifest)
+        for sample in (first, second):
+            expect_error(TierLost, tier.load, sample.instance, sample.spec, (0,))
+            expect_error(TierLost, tier.verify, sample.instance, sample.spec, sample.manifest)
         assert tier.scan().found == ()
-        for sample in (one, two):
+        for sample in (first, second):
             tier.release(sample.instance)
         assert tier.copies() == ()
 
@@ -541,14 +553,14 @@ class FolderTierConformance(TierConformance):
         """An `exclusive` tier refuses a second open of its folder. Other tiers share the data."""
         tier = self.fresh()
         if self.exclusive:
-            expect(TierRefused, self.open_in, self.folder / "tier")
+            expect_error(TierRefused, self.open_in, self.folder / "tier")
             tier.close()
-        other, one = self.fresh(), self.sample(1)
-        self.put(other, one)
+        other, sample = self.fresh(), self.sample(1)
+        self.put(other, sample)
         if not self.exclusive:
-            self.assert_readable(tier, one)
-            tier.release(one.instance)
-            self.assert_gone(other, one)
+            self.assert_readable(tier, sample)
+            tier.release(sample.instance)
+            self.assert_gone(other, sample)
 
 
 class FileTierConformance(FolderTierConformance):
@@ -576,18 +588,18 @@ class FileTierConformance(FolderTierConformance):
         for number, image in enumerate(crash_images(files.log)):
             directory = self.folder / f"image-{number}"
             image.write_to(directory)
-            after = self.open_in(directory)
+            recovered = self.open_in(directory)
             try:
-                report = after.scan()
+                report = recovered.scan()
                 assert report.damaged == (), f"{image.story}: {report.damaged}"
-                told = {str(found.copy) for found in report.found}
-                assert told >= set(image.marks), (
+                found_ids = {str(found.copy) for found in report.found}
+                assert found_ids >= set(image.marks), (
                     f"{image.story}: a copy that was reported as sealed is lost"
                 )
                 for found in report.found:
-                    self.assert_readable(after, samples[found.copy])
+                    self.assert_readable(recovered, samples[found.copy])
             finally:
-                after.close()
+                recovered.close()
 
     def test_scan_reports_damage_by_name_and_leaves_strangers_alone(self) -> None:
         """`scan` reports corrupt copies by ID, and lists foreign files without deleting them."""
@@ -614,29 +626,29 @@ class FileTierConformance(FolderTierConformance):
     def test_a_scan_does_not_take_what_cannot_be_read_for_damaged(self) -> None:
         """`scan` reports a copy with a read error as `unread`, not as `damaged`."""
         files = FailingFiles(self.folder / "tier")
-        tier, one = self.open_in(self.folder / "tier", files), self.sample(1)
+        tier, sample = self.open_in(self.folder / "tier", files), self.sample(1)
         self.keep(tier)
-        self.put(tier, one)
+        self.put(tier, sample)
         files.failing = True
         report = tier.scan()
         assert (report.found, report.damaged, [damage.copy for damage in report.unread]) == (
             (),
             (),
-            [one.copy],
+            [sample.copy],
         )
-        expect(TierIo, tier.find, one.copy)
+        expect_error(TierIo, tier.find, sample.copy)
         files.failing = False
-        assert tier.scan().found == (tier.find(one.copy),)
+        assert tier.scan().found == (tier.find(sample.copy),)
 
     def test_a_folder_in_the_place_of_a_copy_is_left_alone(self) -> None:
         """A subfolder with the name of a copy's file is neither deleted nor reported as corrupt."""
-        one, two = self.sample(1), self.sample(2)
-        for name in (f"{one.copy}.blocks", f"{two.copy}.part"):
+        first, second = self.sample(1), self.sample(2)
+        for name in (f"{first.copy}.blocks", f"{second.copy}.part"):
             (self.folder / "tier" / name).mkdir(parents=True)
-        tier, three = self.fresh(), self.sample(3)
-        self.put(tier, three)
+        tier, third = self.fresh(), self.sample(3)
+        self.put(tier, third)
         report = tier.scan()
-        assert [found.copy for found in report.found] == [three.copy]
-        assert [damage.copy for damage in report.refused] == [one.copy]
+        assert [found.copy for found in report.found] == [third.copy]
+        assert [damage.copy for damage in report.refused] == [first.copy]
         assert report.damaged == report.unread == ()
         assert len(list((self.folder / "tier").glob("*/"))) == 2

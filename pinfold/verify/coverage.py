@@ -13,8 +13,8 @@ from pinfold.core import commands, events, orders, reports
 from pinfold.core.client import Client, calls
 from pinfold.core.directory import Directory
 from pinfold.core.directory.records import table
-from pinfold.core.directory.records.table import Check, Row
-from pinfold.core.directory.records.transitions import Known
+from pinfold.core.directory.records.table import Precondition, Transition
+from pinfold.core.directory.records.transitions import Facts
 from pinfold.core.directory.state import Copy, Group
 from pinfold.core.errors import REFUSALS, Refusal
 from pinfold.core.evolve import evolve
@@ -27,7 +27,7 @@ MACHINES: Final[dict[str, tuple[Any, Any]]] = {
 }
 """For each state machine: its class, and the union of the event types that it accepts."""
 
-INSIDE: Final[dict[Any, Any]] = {
+PAYLOAD_TYPES: Final[dict[Any, Any]] = {
     commands.Command: commands.Body | commands.Batch,
     orders.Order: orders.Instruction,
     reports.Report: reports.Fact,
@@ -36,9 +36,9 @@ INSIDE: Final[dict[Any, Any]] = {
 """Envelope events, each with its union of payload types. Coverage counts each payload type."""
 
 
-def _kinds(union: Any) -> list[type]:
+def _flatten_union(union: Any) -> list[type]:
     return (
-        [kind for one in get_args(union) for kind in _kinds(one)]
+        [kind for member in get_args(union) for kind in _flatten_union(member)]
         if isinstance(union, UnionType)
         else [union]
     )
@@ -46,19 +46,23 @@ def _kinds(union: Any) -> list[type]:
 
 def all_events() -> list[str]:
     """Return every state machine input, as `machine: Event` or `machine: Event Payload`."""
-    found = []
+    names = []
     for machine, (_, union) in MACHINES.items():
-        for kind in _kinds(union):
-            inner = _kinds(INSIDE[kind]) if kind in INSIDE else []
-            found += [f"{machine}: {kind.__name__} {one.__name__}" for one in inner] or [
+        for kind in _flatten_union(union):
+            inner = _flatten_union(PAYLOAD_TYPES[kind]) if kind in PAYLOAD_TYPES else []
+            names += [f"{machine}: {kind.__name__} {payload.__name__}" for payload in inner] or [
                 f"{machine}: {kind.__name__}"
             ]
-    return found
+    return names
 
 
-def all_checks() -> list[str]:
+def all_preconditions() -> list[str]:
     """Return every precondition of every transition, as `transition: precondition`."""
-    return [f"{row.name}: {check.name}" for row in table.ROWS for check in row.checks]
+    return [
+        f"{transition.name}: {check.name}"
+        for transition in table.TRANSITIONS
+        for check in transition.checks
+    ]
 
 
 @define
@@ -77,20 +81,22 @@ class Coverage:
     given: set[str] = field(factory=set)
     events: set[str] = field(factory=set)
 
-    def rows_never_taken(self) -> list[str]:
-        return [row.name for row in table.ROWS if row.name not in self.taken]
+    def untaken_transitions(self) -> list[str]:
+        return [
+            transition.name for transition in table.TRANSITIONS if transition.name not in self.taken
+        ]
 
-    def checks_never_refused(self) -> list[str]:
-        return [name for name in all_checks() if name not in self.refused]
+    def unfailed_preconditions(self) -> list[str]:
+        return [name for name in all_preconditions() if name not in self.refused]
 
-    def reasons_never_given(self) -> list[str]:
+    def unused_refusal_reasons(self) -> list[str]:
         given = {name.partition(": ")[2] for name in self.given}
         return [reason for reason in REFUSALS if reason not in given]
 
-    def events_never_taken(self) -> list[str]:
+    def unreceived_events(self) -> list[str]:
         return [name for name in all_events() if name not in self.events]
 
-    def join(self, other: Coverage) -> None:
+    def merge(self, other: Coverage) -> None:
         self.taken |= other.taken
         self.refused |= other.refused
         self.given |= other.given
@@ -98,59 +104,61 @@ class Coverage:
 
 
 @contextmanager
-def watched() -> Iterator[Coverage]:
+def record_coverage() -> Iterator[Coverage]:
     """Record the coverage of the transition table and the state machines within the block.
 
     Inject any mutant before entering the block.
     """
     coverage = Coverage()
-    stepping: list[str] = []
-    steps = {machine: owner.step for machine, (owner, _) in MACHINES.items()}
-    made_before = Refusal.__init__
-    before = dict(table.TABLE)
-    made: dict[int, Row] = {}
-    for key, row in before.items():
-        table.TABLE[key] = made.setdefault(id(row), _watched(coverage, row, stepping))
+    active_machines: list[str] = []
+    original_steps = {machine: owner.step for machine, (owner, _) in MACHINES.items()}
+    original_init = Refusal.__init__
+    original_table = dict(table.TABLE)
+    instrumented: dict[int, Transition] = {}
+    for key, transition in original_table.items():
+        table.TABLE[key] = instrumented.setdefault(
+            id(transition), _instrument_transition(coverage, transition, active_machines)
+        )
     for machine, (owner, _) in MACHINES.items():
-        owner.step = _stepping(coverage, machine, owner.step, stepping)
+        owner.step = _instrument_step(coverage, machine, owner.step, active_machines)
 
-    def making(refusal: Refusal, reason: str, *arguments: Any, **named: Any) -> None:
-        made_before(refusal, reason, *arguments, **named)
-        if stepping and stepping[-1]:
-            coverage.given.add(f"{stepping[-1]}: {reason}")
+    def recording_init(refusal: Refusal, reason: str, *args: Any, **kwargs: Any) -> None:
+        original_init(refusal, reason, *args, **kwargs)
+        if active_machines and active_machines[-1]:
+            coverage.given.add(f"{active_machines[-1]}: {reason}")
 
-    Refusal.__init__ = making  # type: ignore[method-assign,assignment]
+    Refusal.__init__ = recording_init  # type: ignore[method-assign,assignment]
     try:
         yield coverage
     finally:
-        Refusal.__init__ = made_before  # type: ignore[method-assign]
+        Refusal.__init__ = original_init  # type: ignore[method-assign]
         for machine, (owner, _) in MACHINES.items():
-            owner.step = steps[machine]
+            owner.step = original_steps[machine]
         table.TABLE.clear()
-        table.TABLE.update(before)
+        table.TABLE.update(original_table)
 
 
-def _stepping(
-    coverage: Coverage, machine: str, step: Callable[..., Any], stepping: list[str]
+def _instrument_step(
+    coverage: Coverage, machine: str, step: Callable[..., Any], active_machines: list[str]
 ) -> Callable[..., Any]:
-    def stepped(self: Any, event: Any, now: int) -> Any:
-        _note_event(coverage, machine, event)
+    def recording_step(self: Any, event: Any, now: int) -> Any:
+        _record_event(coverage, machine, event)
         # Explain evaluates preconditions as a dry run, so they do not count as coverage.
-        stepping.append("" if type(event) is commands.Explain else machine)
+        active_machines.append("" if type(event) is commands.Explain else machine)
         try:
             return step(self, event, now)
         finally:
-            stepping.pop()
+            active_machines.pop()
             if getattr(self.state, "halted", ""):
                 coverage.given.add(f"{machine}: {self.state.halted.partition(':')[0]}")
 
-    return stepped
+    return recording_step
 
 
-def _note_event(coverage: Coverage, machine: str, event: Any) -> None:
+def _record_event(coverage: Coverage, machine: str, event: Any) -> None:
     kind = type(event)
     name = f"{machine}: {kind.__name__}"
-    if kind not in INSIDE:
+    if kind not in PAYLOAD_TYPES:
         coverage.events.add(name)
     elif kind is reports.Report:
         coverage.events.update([f"{name} {type(fact).__name__}" for fact in event.facts])
@@ -159,28 +167,38 @@ def _note_event(coverage: Coverage, machine: str, event: Any) -> None:
         coverage.events.add(f"{name} {type(inner).__name__}")
 
 
-def _watched(coverage: Coverage, row: Row, stepping: list[str]) -> Row:
-    body = row.body
-    last = len(row.checks) - 1
+def _instrument_transition(
+    coverage: Coverage, transition: Transition, active_machines: list[str]
+) -> Transition:
+    body = transition.body
+    last = len(transition.checks) - 1
 
-    def noted(g: Group, c: Copy, k: Known) -> Any:
-        if stepping and stepping[-1]:
-            coverage.taken.add(row.name)
-        return body(g, c, k)
+    def recording_body(group: Group, copy: Copy, facts: Facts) -> Any:
+        if active_machines and active_machines[-1]:
+            coverage.taken.add(transition.name)
+        return body(group, copy, facts)
 
-    def asked(at: int, check: Check) -> Check:
-        def says(g: Group, c: Copy, k: Known) -> bool:
-            said = check.says(g, c, k)
-            if not stepping or not stepping[-1]:
-                return said
-            if not said:
-                coverage.refused.add(f"{row.name}: {check.name}")
-            elif at == last and row.on in (table.On.PIN, table.On.REF, table.On.DELETE):
-                coverage.taken.add(row.name)
-            return said
+    def instrument_check(index: int, check: Precondition) -> Precondition:
+        def recording_predicate(group: Group, copy: Copy, facts: Facts) -> bool:
+            passed = check.predicate(group, copy, facts)
+            if not active_machines or not active_machines[-1]:
+                return passed
+            if not passed:
+                coverage.refused.add(f"{transition.name}: {check.name}")
+            elif index == last and transition.event in (
+                table.On.PIN,
+                table.On.REF,
+                table.On.DELETE,
+            ):
+                coverage.taken.add(transition.name)
+            return passed
 
-        return evolve(check, says=says)
+        return evolve(check, predicate=recording_predicate)
 
     return evolve(
-        row, body=noted, checks=tuple(asked(at, check) for at, check in enumerate(row.checks))
+        transition,
+        body=recording_body,
+        checks=tuple(
+            instrument_check(index, check) for index, check in enumerate(transition.checks)
+        ),
     )

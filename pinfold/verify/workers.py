@@ -9,16 +9,16 @@ from multiprocessing import parent_process
 from typing import Any
 
 
-def workers(jobs: int, **more: Any) -> ProcessPoolExecutor:
+def make_worker_pool(jobs: int, **options: Any) -> ProcessPoolExecutor:
     """Return a pool of `jobs` processes. `options` are passed to `ProcessPoolExecutor`."""
-    return ProcessPoolExecutor(jobs, initializer=_end_with_parent, **more)
+    return ProcessPoolExecutor(jobs, initializer=_start_parent_watchdog, **options)
 
 
-def _end_with_parent() -> None:
-    threading.Thread(target=_watch, name="ends with its parent", daemon=True).start()
+def _start_parent_watchdog() -> None:
+    threading.Thread(target=_exit_with_parent, name="ends with its parent", daemon=True).start()
 
 
-def _watch() -> None:
+def _exit_with_parent() -> None:
     parent = parent_process()
     assert parent is not None
     parent.join()

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from pinfold.backends.metadata.lmdb import LmdbStore
-from pinfold.core.audit import Finding, audit, unrest
+from pinfold.core.audit import Finding, audit_cluster, find_unsettled
 from pinfold.core.directory import Directory
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES, DirectoryState
 from pinfold.core.errors import WorldError
@@ -27,18 +27,18 @@ from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.core.requests import CopiesListed, ListCopies
 from pinfold.processes.serving import clock_ms
 from pinfold.settings import Settings
-from pinfold.settings.keys import client_key
+from pinfold.settings.keys import load_client_key
 from pinfold.settings.sources import load
-from pinfold.settings.stores import open_shared
-from pinfold.transport.keys import KeyPair, without_key
+from pinfold.settings.stores import open_shared_store
+from pinfold.transport.keys import KeyPair, strip_key
 from pinfold.transport.zmq import ClientWire
 
-PAGE: Final = 500
-REPEAT_MS: Final = 500
-ANSWER_MS: Final = 10_000
+PAGE_ENTRIES: Final = 500
+RETRY_MS: Final = 500
+TIMEOUT_MS: Final = 10_000
 
 
-def stored_state(folder: Path) -> DirectoryState:
+def load_stored_state(folder: Path) -> DirectoryState:
     """Load a directory's state from its metadata store, even while the directory runs.
 
     Raises StoreError.
@@ -47,37 +47,37 @@ def stored_state(folder: Path) -> DirectoryState:
         return Directory.load(store.load())
 
 
-def inventory(endpoint: str, key: KeyPair | None = None) -> list[InventoryEntry]:
+def fetch_inventory(endpoint: str, key: KeyPair | None = None) -> list[InventoryEntry]:
     """Fetch all pages of a node's inventory. Raises WorldError if the node does not respond."""
     entries: list[InventoryEntry] = []
-    with ClientWire(f"client/audit-{clock_ms()}-{without_key(endpoint)[-5:]}", key=key) as wire:
+    with ClientWire(f"client/audit-{clock_ms()}-{strip_key(endpoint)[-5:]}", key=key) as wire:
         more, after = True, NO_COPY
         while more:
-            page = _page(wire, endpoint, after, f"page-{len(entries)}")
+            page = _fetch_page(wire, endpoint, after, f"page-{len(entries)}")
             entries += page.entries
             more = page.more
             after = page.entries[-1].copy if page.entries else after
     return entries
 
 
-def _page(wire: ClientWire, endpoint: str, after: CopyId, token: str) -> CopiesListed:
-    until, again = clock_ms() + ANSWER_MS, 0
-    while clock_ms() < until:
-        if clock_ms() >= again:
-            again = clock_ms() + REPEAT_MS
-            wire.send(endpoint, ListCopies(wire.name, token, after, PAGE))  # type: ignore[arg-type]
-        for _, message in wire.poll(REPEAT_MS):
+def _fetch_page(wire: ClientWire, endpoint: str, after: CopyId, token: str) -> CopiesListed:
+    deadline, retry_at = clock_ms() + TIMEOUT_MS, 0
+    while clock_ms() < deadline:
+        if clock_ms() >= retry_at:
+            retry_at = clock_ms() + RETRY_MS
+            wire.send(endpoint, ListCopies(wire.name, token, after, PAGE_ENTRIES))  # type: ignore[arg-type]
+        for _, message in wire.poll(RETRY_MS):
             if isinstance(message, CopiesListed) and message.token == token:
                 return message
     raise WorldError(f"the node at {endpoint} did not return its inventory")
 
 
-def objects(folder: Path | str) -> tuple[list[InventoryEntry], list[Finding]]:
+def scan_shared_store(folder: Path | str) -> tuple[list[InventoryEntry], list[Finding]]:
     """Verify every byte in a shared store. Return its objects, and findings for damaged ones."""
-    store = open_shared(folder)
+    store = open_shared_store(folder)
     try:
         report = store.scan()
-        whole = {
+        verified = {
             found.copy: InventoryEntry(
                 found.copy, Condition.VERIFIED, found.manifest, Tier.REMOTE_SSD, found.spec.slots
             )
@@ -86,53 +86,55 @@ def objects(folder: Path | str) -> tuple[list[InventoryEntry], list[Finding]]:
         unpublished = [
             InventoryEntry(copy, Condition.RESERVED, b"", Tier.REMOTE_SSD, 0)
             for copy in store.copies()
-            if copy not in whole
+            if copy not in verified
         ]
     finally:
         store.close()
-    bad = [
+    damaged = [
         Finding("violation", "BYTES-1", damage.sentence)
         for damage in (*report.damaged, *report.refused)
     ]
-    return [*whole.values(), *unpublished], bad
+    return [*verified.values(), *unpublished], damaged
 
 
-def restless(state: DirectoryState, stores: Mapping[str, Path]) -> list[str]:
+def list_unsettled(state: DirectoryState, stores: Mapping[str, Path]) -> list[str]:
     """List the sessions, holds, transitions and orphaned objects that prevent quiescence."""
-    found = [f"session {session.name or session.id} is open" for session in state.sessions.values()]
-    found += [finding.what for finding in unrest(state)]
+    unsettled = [
+        f"session {session.name or session.id} is open" for session in state.sessions.values()
+    ]
+    unsettled += [finding.what for finding in find_unsettled(state)]
     for name, folder in stores.items():
-        store = open_shared(folder)
+        store = open_shared_store(folder)
         listed = state.copies_at.get(NodeName(name), {})
-        found += [
+        unsettled += [
             f"object {copy} in {name} is orphaned" for copy in store.copies() if copy not in listed
         ]
         store.close()
-    return found
+    return unsettled
 
 
-def findings(settings: Settings, folder: Path, nodes: Mapping[str, str]) -> list[Finding]:
+def run_final_audit(settings: Settings, folder: Path, nodes: Mapping[str, str]) -> list[Finding]:
     """Audit a cluster and return all inconsistencies. An InvariantViolation propagates."""
-    state = stored_state(folder)
-    key = client_key(settings.keys.file) if settings.keys.file else None
-    places: dict[NodeName, Iterable[InventoryEntry]] = {
-        NodeName(name): inventory(at, key) for name, at in nodes.items()
+    state = load_stored_state(folder)
+    key = load_client_key(settings.keys.file) if settings.keys.file else None
+    inventories: dict[NodeName, Iterable[InventoryEntry]] = {
+        NodeName(name): fetch_inventory(endpoint, key) for name, endpoint in nodes.items()
     }
     found: list[Finding] = []
     for name, store in settings.stores.items():
-        places[NodeName(name)], bad = objects(store.path)
-        found += bad
+        inventories[NodeName(name)], damaged = scan_shared_store(store.path)
+        found += damaged
     found += [
         Finding("leaked_hold", "HOLD-2", f"session {session.name} is open")
         for session in state.sessions.values()
     ]
-    return found + audit(state, places, settings.directory_config())
+    return found + audit_cluster(state, inventories, settings.directory_config())
 
 
 def main() -> int:
-    asked: dict[str, Any] = json.load(sys.stdin)
-    settings = load({}, {}, asked["config"]).settings
-    found = findings(settings, Path(asked["data"]), asked["nodes"])
+    request: dict[str, Any] = json.load(sys.stdin)
+    settings = load({}, {}, request["config"]).settings
+    found = run_final_audit(settings, Path(request["data"]), request["nodes"])
     json.dump([[finding.kind, finding.invariant, finding.what] for finding in found], sys.stdout)
     return 0
 

@@ -23,8 +23,8 @@ from pinfold.core.errors import WorldError
 from pinfold.core.ids import GroupId, NodeName, Peer, Role
 from pinfold.metrics import DIRECTORY
 from pinfold.workloads import generator
-from pinfold.workloads.calls import Caller, Outcome
-from pinfold.workloads.client import CALL_MS, ClientJob, ReplayingClient, batches
+from pinfold.workloads.calls import Caller, CallResult
+from pinfold.workloads.client import CALL_MS, ReplayingClient, WorkerOptions, split_batches
 from pinfold.workloads.demo import NODES, STORE
 from pinfold.workloads.faults import RECOVER_S
 from pinfold.workloads.trace import TraceRequest
@@ -33,20 +33,20 @@ CALLS_PER_S: Final = 30
 TIMEOUT_MS: Final = 2_000
 SUCCESS_MIN: Final = 0.99
 SLOWDOWN_MAX: Final = 2.0
-HELD, RENEWED = 96, 8
+HELD_GROUPS, RENEWED_GROUPS = 96, 8
 """Pinned groups per node (more than fit in its DRAM), and how many are replaced per fault."""
 
 
-class Call(NamedTuple):
+class ScoredCall(NamedTuple):
     """A call that counts toward availability. `needs` names the one process that it depends on."""
 
     operation: str
     needs: str
-    outcome: Outcome
+    outcome: CallResult
 
 
 @define
-class Service:
+class ServiceScore:
     """The success count and latency of the calls that depended only on healthy components.
 
     `slowdown` is the median latency divided by the fault-free median, by operation. `named` lists
@@ -65,7 +65,7 @@ class Service:
             f"{', '.join(self.named) or 'none'}"
         )
 
-    def problems(self, sick: str = "") -> list[str]:
+    def list_problems(self, faulty: str = "") -> list[str]:
         """List the missed service targets. `status` must name `faulty`, unless it is ""."""
         found = [
             f"median {name} latency rose {ratio} times"
@@ -74,36 +74,38 @@ class Service:
         ]
         if self.succeeded < SUCCESS_MIN * max(1, self.calls):
             found.append(f"only {self.succeeded} of {self.calls} calls to healthy parts succeeded")
-        if sick and sick not in self.named:
-            found.append(f"status does not name {sick}")
+        if faulty and faulty not in self.named:
+            found.append(f"status does not name {faulty}")
         return found
 
 
-def score(calls: Sequence[Call], baseline: Sequence[Call], sick: Sequence[str]) -> Service:
+def score_service(
+    calls: Sequence[ScoredCall], baseline: Sequence[ScoredCall], faulty: Sequence[str]
+) -> ServiceScore:
     """Compare the calls that depended only on healthy components with the fault-free baseline."""
-    healthy = [call for call in calls if call.needs not in sick]
+    healthy = [call for call in calls if call.needs not in faulty]
     ratios = {}
     for operation in sorted({call.operation for call in healthy}):
-        now, before = (
-            median(call.outcome.ns for call in some if call.operation == operation)
-            for some in (healthy, baseline)
+        current, before = (
+            median(call.outcome.ns for call in sample if call.operation == operation)
+            for sample in (healthy, baseline)
         )
-        ratios[operation] = round(now / before, 2)
-    return Service(len(healthy), sum(call.outcome.refusal is None for call in healthy), ratios)
+        ratios[operation] = round(current / before, 2)
+    return ServiceScore(len(healthy), sum(call.outcome.refusal is None for call in healthy), ratios)
 
 
-class Load(ReplayingClient):
+class OpenLoopLoad(ReplayingClient):
     """An open-loop load that puts, reads and moves groups, and verifies every byte.
 
     `held` lists the pinned groups of each node, oldest first.
     """
 
-    def __init__(self, job: ClientJob, caller: Caller) -> None:
-        super().__init__(job, (), caller)
+    def __init__(self, options: WorkerOptions, caller: Caller) -> None:
+        super().__init__(options, (), caller)
         self.held: dict[str, list[PutDone]] = {node: [] for node in NODES}
         self.held_ever = 0
-        self._numbers = count(step=job.group_blocks)
-        self._draw = generator.Draw(job.seed)
+        self._numbers = count(step=options.group_blocks)
+        self._rng = generator.RandomStream(options.seed)
         self._recent: deque[GroupId] = deque(maxlen=1_000)
         self._steps = cycle(
             [
@@ -116,84 +118,89 @@ class Load(ReplayingClient):
             node: cycle([name for name in (*NODES, STORE) if name != node]) for node in NODES
         }
 
-    def fill(self, groups: int) -> None:
-        for batch in batches(range(groups)):
-            self._many("put", [self._new_put() for _ in batch], CALL_MS)
+    def fill_cache(self, groups: int) -> None:
+        for batch in split_batches(range(groups)):
+            self._call_all("put", [self._make_put() for _ in batch], CALL_MS)
 
-    def run(self, seconds: float, *, unscored_s: float = 0) -> list[Call]:
+    def run(self, seconds: float, *, unscored_s: float = 0) -> list[ScoredCall]:
         """Apply the load for a warm-up of `unscored_s`, then for `seconds`.
 
         Return the scored calls that started after the warm-up.
         """
-        scored: list[Call] = []
-        flying: dict[Future[Outcome], tuple[str, str, Any, bool]] = {}
-        begun = time.monotonic()
-        while (elapsed := time.monotonic() - begun) < unscored_s + seconds or flying:
+        scored: list[ScoredCall] = []
+        in_flight: dict[Future[CallResult], tuple[str, str, Any, bool]] = {}
+        started = time.monotonic()
+        while (elapsed := time.monotonic() - started) < unscored_s + seconds or in_flight:
             if elapsed < unscored_s + seconds:
                 step, node = next(self._steps)
-                op = self._op(step, node)
-                flying[self.caller.submit(op, TIMEOUT_MS)] = step, node, op, elapsed >= unscored_s
+                op = self._make_op(step, node)
+                in_flight[self.caller.submit(op, TIMEOUT_MS)] = (
+                    step,
+                    node,
+                    op,
+                    elapsed >= unscored_s,
+                )
             elif elapsed > unscored_s + seconds + RECOVER_S:
-                raise WorldError(f"ANSWER-1: {len(flying)} calls did not return")
+                raise WorldError(f"ANSWER-1: {len(in_flight)} calls did not return")
             time.sleep(1 / CALLS_PER_S)
-            for future in [future for future in flying if future.done()]:
-                (step, node, op, counts), outcome = flying.pop(future), future.result()
-                self._note(op, outcome)
+            for future in [future for future in in_flight if future.done()]:
+                (step, node, op, is_scored), outcome = in_flight.pop(future), future.result()
+                self._record_result(op, outcome)
                 if step == "move" and isinstance(outcome.value, PutDone):
                     self.caller.submit(
                         Do(Move(outcome.value.group, NodeName(next(self._targets[node])))),
                         TIMEOUT_MS,
                     )
-                if counts and step in ("put", "get"):
-                    scored.append(Call(step, DIRECTORY if step == "put" else node, outcome))
+                if is_scored and step in ("put", "get"):
+                    scored.append(ScoredCall(step, DIRECTORY if step == "put" else node, outcome))
         return scored
 
-    def _op(self, step: str, node: str) -> Op:
+    def _make_op(self, step: str, node: str) -> Op:
         if step == "get":
-            return GetGroup(self.held[node][self._draw.below(len(self.held[node]))].group)
+            return GetGroup(self.held[node][self._rng.below(len(self.held[node]))].group)
         if step == "sample":  # a recent group, which may have been moved, spilled or evicted
-            return GetGroup(self._recent[self._draw.below(len(self._recent))])
-        return self._new_put(node if step == "move" else "")
+            return GetGroup(self._recent[self._rng.below(len(self._recent))])
+        return self._make_put(node if step == "move" else "")
 
-    def _note(self, op: Op, outcome: Outcome) -> None:
+    def _record_result(self, op: Op, outcome: CallResult) -> None:
         self.tally.requests += 1
         self.tally.record("get" if isinstance(op, GetGroup) else "put", outcome.ns)
         if outcome.refusal is not None:
-            self.tally.refused(outcome.reason)
+            self.tally.record_refusal(outcome.reason)
         if isinstance(op, GetGroup):
-            self.tally.blocks += self.job.group_blocks
-            self.tally.hit_blocks += self.job.group_blocks * self._verify(
-                op.group, self.job.group_blocks, outcome
+            self.tally.blocks += self.options.group_blocks
+            self.tally.hit_blocks += self.options.group_blocks * self._verify_read(
+                op.group, self.options.group_blocks, outcome
             )
 
-    def _new_put(self, node: str = "", *, pin: bool = False) -> PutGroup:
-        first, blocks = next(self._numbers), self.job.group_blocks
-        members = generator.members(
-            TraceRequest(0, 0, 0, tuple(range(first, first + blocks))), blocks, self.family
+    def _make_put(self, node: str = "", *, pin: bool = False) -> PutGroup:
+        first, blocks = next(self._numbers), self.options.group_blocks
+        groups = generator.make_groups(
+            TraceRequest(0, 0, 0, tuple(range(first, first + blocks))), blocks, self.template
         )
-        [put] = generator.puts(members, request="", keep_pin=pin)
+        [put] = generator.make_puts(groups, request="", keep_pin=pin)
         self._recent.append(put.spec.group)
         return evolve(put, node=NodeName(node))
 
     def renew_holds(self) -> None:
         """Release each node's oldest pinned groups, and pin new ones until the node has enough."""
-        until = time.monotonic() + RECOVER_S
+        deadline = time.monotonic() + RECOVER_S
         for node, held in self.held.items():
-            self._unpin(held[:RENEWED])
-            del held[:RENEWED]
-            while len(held) < HELD:
-                if time.monotonic() > until:
+            self._unpin_groups(held[:RENEWED_GROUPS])
+            del held[:RENEWED_GROUPS]
+            while len(held) < HELD_GROUPS:
+                if time.monotonic() > deadline:
                     raise WorldError(f"{node} accepts no groups although no fault is active")
-                outcomes = self._many(
-                    "put", [self._new_put(node, pin=True) for _ in range(RENEWED)], CALL_MS
+                outcomes = self._call_all(
+                    "put", [self._make_put(node, pin=True) for _ in range(RENEWED_GROUPS)], CALL_MS
                 )
                 done = [outcome.value for outcome in outcomes if isinstance(outcome.value, PutDone)]
                 placed = [
                     put
-                    for put, record in zip(done, self._describe(done), strict=True)
+                    for put, record in zip(done, self._describe_groups(done), strict=True)
                     if _is_held(put, node, record)
                 ]
-                self._unpin([put for put in done if put not in placed])
+                self._unpin_groups([put for put in done if put not in placed])
                 held.extend(placed)
                 self.held_ever += len(placed)
                 time.sleep(0 if placed else 0.5)
@@ -204,33 +211,39 @@ class Load(ReplayingClient):
         Return the groups whose pin or copy is gone, and remove them from `held`.
         """
         lost: list[PutDone] = []
-        unsure, until = self.held[node], time.monotonic() + RECOVER_S
-        while unsure:
-            if time.monotonic() > until:
+        unverified, deadline = self.held[node], time.monotonic() + RECOVER_S
+        while unverified:
+            if time.monotonic() > deadline:
                 raise WorldError(
-                    f"LIVE-1: {len(unsure)} pinned groups of {node} stay unreadable after the fault"
+                    f"LIVE-1: {len(unverified)} pinned groups of {node} stay unreadable after the "
+                    "fault"
                 )
-            reads = self._many("get", [GetGroup(put.group) for put in unsure], CALL_MS)
-            asked, unsure = unsure, []
-            for put, read, record in zip(asked, reads, self._describe(asked), strict=True):
+            reads = self._call_all("get", [GetGroup(put.group) for put in unverified], CALL_MS)
+            batch, unverified = unverified, []
+            for put, read, record in zip(batch, reads, self._describe_groups(batch), strict=True):
                 if record.reason in ("", "UnknownGroup") and not _is_held(put, node, record):
                     lost.append(put)
-                elif not self._verify(put.group, self.job.group_blocks, read) or record.reason:
-                    unsure.append(put)
-            time.sleep(0.5 if unsure else 0)
+                elif (
+                    not self._verify_read(put.group, self.options.group_blocks, read)
+                    or record.reason
+                ):
+                    unverified.append(put)
+            time.sleep(0.5 if unverified else 0)
         self.held[node] = [put for put in self.held[node] if put not in lost]
         return lost
 
-    def _describe(self, puts: Sequence[PutDone]) -> list[Outcome]:
-        return self._many(
+    def _describe_groups(self, puts: Sequence[PutDone]) -> list[CallResult]:
+        return self._call_all(
             "describe", [Ask(Describe(Peer(""), "", put.group)) for put in puts], CALL_MS
         )
 
-    def _unpin(self, puts: Sequence[PutDone]) -> None:
-        self._many("unpin", [Do(Unpin(put.hold)) for put in puts if put.hold is not None], CALL_MS)
+    def _unpin_groups(self, puts: Sequence[PutDone]) -> None:
+        self._call_all(
+            "unpin", [Do(Unpin(put.hold)) for put in puts if put.hold is not None], CALL_MS
+        )
 
 
-def _is_held(put: PutDone, node: str, record: Outcome) -> bool:
+def _is_held(put: PutDone, node: str, record: CallResult) -> bool:
     found = record.value
     return (
         isinstance(found, Described)

@@ -23,12 +23,12 @@ from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.ids import GroupId
 
 
-def group_ids(chain: Iterable[Hashable]) -> list[GroupId]:
+def make_group_ids(chain: Iterable[Hashable]) -> list[GroupId]:
     """Return the group IDs for a sequence of chained block hashes."""
     return [GroupId(blake2b(repr(block).encode(), digest_size=16).digest()) for block in chain]
 
 
-def exact_lru(chains: Iterable[Sequence[Hashable]], capacity: int) -> Iterator[int]:
+def model_exact_lru(chains: Iterable[Sequence[Hashable]], capacity: int) -> Iterator[int]:
     """Yield each request's usable prefix length in an ideal LRU cache of `capacity` chunks.
 
     The cache evicts the tail of a chain before its head.
@@ -42,7 +42,7 @@ def exact_lru(chains: Iterable[Sequence[Hashable]], capacity: int) -> Iterator[i
             order.popitem(last=False)
 
 
-def usable_hits(
+def model_usable_hits(
     chains: Iterable[Sequence[GroupId]], capacity: int, policy: str = ADAPTIVE
 ) -> Iterator[int]:
     """Yield each request's usable prefix length in a cache of `capacity` chunks.
@@ -50,7 +50,8 @@ def usable_hits(
     The cache uses the default watermarks.
     """
     high, low = (
-        capacity * mark // 1000 for mark in (DirectoryConfig().high, DirectoryConfig().low)
+        capacity * watermark // 1000
+        for watermark in (DirectoryConfig().high, DirectoryConfig().low)
     )
     score, weights, model = POLICIES[policy], Weights(), ReuseModel()
     cached: dict[GroupId, Candidate] = {}
@@ -58,7 +59,7 @@ def usable_hits(
     leaves: list[tuple[Score, int, GroupId]] = []  # a heap; outdated entries are skipped
     clock = touches = 0
 
-    def offer(group: GroupId | None) -> None:
+    def push_if_leaf(group: GroupId | None) -> None:
         if group is not None and group in cached and not children[group]:
             heappush(
                 leaves,
@@ -68,27 +69,27 @@ def usable_hits(
     for now, chain in enumerate(chains):
         counts = [cached[group].accesses if group in cached else 0 for group in chain]
         yield counts.index(0) if 0 in counts else len(chain)
-        model.advance(clock, capacity)
+        model.advance_epoch(clock, capacity)
         values = (
-            model.observe(chain, counts)
+            model.observe_request(chain, counts)
             if policy == ADAPTIVE
             else [(0, count + 1) for count in counts]
         )
         touches += len(chain)
         parent = None
-        for at, (group, (bonus, count)) in enumerate(zip(chain, values, strict=True)):
+        for index, (group, (bonus, count)) in enumerate(zip(chain, values, strict=True)):
             if group not in cached:
                 cached[group] = Candidate(group, 1, 0, created=now, parent=parent)
                 children[parent] += 1
-            one, parent = cached[group], group
-            one.last_touch, one.last_access_ms, one.accesses, one.value = (
-                touches - at,
+            candidate, parent = cached[group], group
+            candidate.last_touch, candidate.last_access_ms, candidate.accesses, candidate.value = (
+                touches - index,
                 now,
                 count,
                 clock + bonus,
             )
         clock += counts.count(0)
-        offer(parent)
+        push_if_leaf(parent)
         limit = low if len(cached) > high else high
         while len(cached) > limit:
             _, touch, group = heappop(leaves)
@@ -96,4 +97,4 @@ def usable_hits(
                 del children[group]
                 parent = cached.pop(group).parent
                 children[parent] -= 1
-                offer(parent)
+                push_if_leaf(parent)

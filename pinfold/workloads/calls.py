@@ -18,24 +18,24 @@ from typing import Any, Final, Self
 
 from attrs import define
 
-from pinfold.client import start
+from pinfold.client import start_client_loop
 from pinfold.core.client.calls import Done, Op
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NodeName
-from pinfold.loops.client import Answer, CallFailed
+from pinfold.loops.client import CallFailed, CallFuture
 from pinfold.verify.history import History
 from pinfold.verify.history.record import Recorder
 
-LEAVE_MS: Final = 5_000
-QUICK: Final = {"lease_ms": 3_000, "node_attempt_ms": 500}
+CLOSE_TIMEOUT_MS: Final = 5_000
+SHORT_TIMEOUTS: Final = {"lease_ms": 3_000, "node_attempt_ms": 500}
 """Client settings that override the defaults, so that recovery from a fault takes seconds."""
-PART_MINUTES: Final = 10
+HISTORY_FILE_MINUTES: Final = 10
 """The time span of one history file. It bounds the checker's memory, about 1 KB per operation."""
 MINUTE_NS: Final = 60 * 10**9
 
 
 @define
-class Outcome:
+class CallResult:
     """The result of one call: a value or a refusal, and the latency.
 
     `definite` means that a refused call certainly had no effect.
@@ -73,9 +73,9 @@ class Caller:
         key: str | Path = "",
     ) -> None:
         config = {"seed": seed, "session_name": session, "near": NodeName(near)} | (
-            QUICK if quick else {}
+            SHORT_TIMEOUTS if quick else {}
         )
-        self._loop = start(endpoint, None, config, key)
+        self._loop = start_client_loop(endpoint, None, config, key)
         self._history = history
         self._recorder = Recorder(time.monotonic_ns)
         if history:
@@ -91,72 +91,72 @@ class Caller:
         trace: TracebackType | None,
     ) -> None:
         """Close the session, which releases its holds without waiting for the lease to expire."""
-        self._loop.close(end_session=True, timeout_ms=LEAVE_MS)
+        self._loop.close(end_session=True, timeout_ms=CLOSE_TIMEOUT_MS)
 
-    def write_down(self) -> None:
+    def flush_history(self) -> None:
         """Append the calls that finished since the last flush to the history file.
 
         A single write keeps the lines of different clients from interleaving.
         """
         # Skip the header line, which the file already has.
-        lines = islice(History(self._recorder.take()).lines(), 1, None)
+        lines = islice(History(self._recorder.take_completed()).format_lines(), 1, None)
         if self._history:
             with history_file(Path(self._history), time.monotonic_ns()).open(
                 "ab", buffering=0
             ) as file:
                 file.write("".join(f"{line}\n" for line in lines).encode())
 
-    def count(self, name: str) -> int:
+    def read_counter(self, name: str) -> int:
         """Return a counter of the client state machine, such as `retries` or `stale_routes`."""
         return self._loop.machine.state.counters.get(name, 0)
 
-    def calls(self, ops: Sequence[Op], timeout_ms: int) -> list[Outcome]:
+    def call_all(self, ops: Sequence[Op], timeout_ms: int) -> list[CallResult]:
         """Run `ops` concurrently and return their results in the same order.
 
         Raises WorldError if the client library fails to complete a call (ANSWER-1).
         """
-        begun_ns = time.perf_counter_ns()
-        ended_ns = [begun_ns] * len(ops)
+        started_ns = time.perf_counter_ns()
+        ended_ns = [started_ns] * len(ops)
         futures = self._loop.submit_all([(op, None) for op in ops], timeout_ms)
-        for place, future in enumerate(futures):
-            future.add_done_callback(_stamp(ended_ns, place))
+        for index, future in enumerate(futures):
+            future.add_done_callback(_make_end_recorder(ended_ns, index))
         return [
-            self._outcome(future, timeout_ms, ended_ns, place, begun_ns)
-            for place, future in enumerate(futures)
+            self._await_result(future, timeout_ms, ended_ns, index, started_ns)
+            for index, future in enumerate(futures)
         ]
 
-    def call(self, op: Op, timeout_ms: int) -> Outcome:
-        return self.calls([op], timeout_ms)[0]
+    def call(self, op: Op, timeout_ms: int) -> CallResult:
+        return self.call_all([op], timeout_ms)[0]
 
-    def submit(self, op: Op, timeout_ms: int) -> Future[Outcome]:
+    def submit(self, op: Op, timeout_ms: int) -> Future[CallResult]:
         """Start one call without waiting for it."""
-        outcome: Future[Outcome] = Future()
-        begun_ns = time.perf_counter_ns()
-        answer = self._loop.submit(op, timeout_ms)
-        answer.add_done_callback(
+        outcome: Future[CallResult] = Future()
+        started_ns = time.perf_counter_ns()
+        future = self._loop.submit(op, timeout_ms)
+        future.add_done_callback(
             lambda _: outcome.set_result(
-                self._outcome(answer, 0, [time.perf_counter_ns()], 0, begun_ns)
+                self._await_result(future, 0, [time.perf_counter_ns()], 0, started_ns)
             )
         )
         return outcome
 
-    def _outcome(
-        self, future: Answer, timeout_ms: int, ended_ns: list[int], place: int, begun_ns: int
-    ) -> Outcome:
+    def _await_result(
+        self, future: CallFuture, timeout_ms: int, ended_ns: list[int], index: int, started_ns: int
+    ) -> CallResult:
         try:
             value = self._loop.wait(future, timeout_ms).value
         except CallFailed as error:
-            return Outcome(None, error.refusal, error.definite, ended_ns[place] - begun_ns)
-        return Outcome(value, None, True, ended_ns[place] - begun_ns)
+            return CallResult(None, error.refusal, error.definite, ended_ns[index] - started_ns)
+        return CallResult(value, None, True, ended_ns[index] - started_ns)
 
 
 def history_file(folder: Path, at_ns: int) -> Path:
     """Return the history file for time `at_ns`. All clients share the host's monotonic clock."""
-    return folder / f"{at_ns // (PART_MINUTES * MINUTE_NS):08}.jsonl"
+    return folder / f"{at_ns // (HISTORY_FILE_MINUTES * MINUTE_NS):08}.jsonl"
 
 
-def _stamp(ended_ns: list[int], place: int) -> Callable[[Future[Done]], None]:
-    def stamp(_future: Future[Done]) -> None:
-        ended_ns[place] = time.perf_counter_ns()
+def _make_end_recorder(ended_ns: list[int], index: int) -> Callable[[Future[Done]], None]:
+    def record_end_time(_future: Future[Done]) -> None:
+        ended_ns[index] = time.perf_counter_ns()
 
-    return stamp
+    return record_end_time

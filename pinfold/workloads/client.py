@@ -27,18 +27,18 @@ from pinfold.core.client.calls import Do, GotGroup, PutDone
 from pinfold.core.commands import ReleaseRequest
 from pinfold.core.ids import GroupId
 from pinfold.workloads import generator
-from pinfold.workloads.calls import Caller, Outcome
+from pinfold.workloads.calls import Caller, CallResult
 from pinfold.workloads.report import Tally
 from pinfold.workloads.trace import TraceRequest
-from pinfold.workloads.workers import lines, load_requests, say
+from pinfold.workloads.workers import load_requests, read_parent_messages, send_to_parent
 
 T = TypeVar("T")
 CALL_MS: Final = 8_000
 READ_MS: Final = 5_000
-AT_ONCE: Final = 32
+PUTS_IN_FLIGHT_MAX: Final = 32
 """The most puts of one request that are in flight at once."""
 
-EXPLAINED: Final = frozenset(
+EXPECTED_REFUSALS: Final = frozenset(
     {
         "DeadlineReached",
         "Unreachable",
@@ -65,7 +65,7 @@ EXPLAINED: Final = frozenset(
 
 
 @define(frozen=True)
-class ClientJob:
+class WorkerOptions:
     """The settings that a worker process receives at startup.
 
     If `trace` is "", requests are generated from `seed`. `soak` selects the default timeouts and
@@ -83,7 +83,7 @@ class ClientJob:
     soak: bool = False
     history: str = ""
 
-    def caller(self) -> Caller:
+    def make_caller(self) -> Caller:
         return Caller(
             self.endpoint,
             self.name,
@@ -94,95 +94,107 @@ class ClientJob:
         )
 
     @property
-    def explained(self) -> frozenset[str]:
+    def expected_refusals(self) -> frozenset[str]:
         """The refusals that do not fail the run."""
-        return EXPLAINED | {"NotStored"} if self.soak else EXPLAINED
+        return EXPECTED_REFUSALS | {"NotStored"} if self.soak else EXPECTED_REFUSALS
 
 
 class ReplayingClient:
     """A client that replays trace requests, verifies the data and keeps statistics."""
 
-    def __init__(self, job: ClientJob, requests: Sequence[TraceRequest], caller: Caller) -> None:
-        self.job = job
+    def __init__(
+        self, options: WorkerOptions, requests: Sequence[TraceRequest], caller: Caller
+    ) -> None:
+        self.options = options
         self.requests = requests
         self.caller = caller
-        self.family = generator.Family(block_bytes=job.block_bytes)
+        self.template = generator.GroupTemplate(block_bytes=options.block_bytes)
         self.tally = Tally()
         self.problems: list[str] = []
-        self._noted = {"retries": 0, "stale_routes": 0}
+        self._last_counters = {"retries": 0, "stale_routes": 0}
         self._degraded = False
 
-    def serve(self, index: int) -> Iterator[list[str]]:
+    def serve_request(self, index: int) -> Iterator[list[str]]:
         """Serve request `index`, yielding its pinned group IDs (hex) before the release.
 
         After the last request, the trace repeats under a new model revision, so that all of its
         groups are new.
         """
-        over, place = divmod(index, len(self.requests))
-        request, name, tally = self.requests[place], f"r{index}", self.tally
-        found = generator.members(
-            request, self.job.group_blocks, evolve(self.family, model_revision=str(over + 1))
+        repetition, position = divmod(index, len(self.requests))
+        request, name, tally = self.requests[position], f"r{index}", self.tally
+        chain = generator.make_groups(
+            request,
+            self.options.group_blocks,
+            evolve(self.template, model_revision=str(repetition + 1)),
         )
         self._degraded = False
         tally.requests += 1
         tally.blocks += len(request.hash_ids)
-        run = self._find(found, name)
-        self._read(run)
-        written = self._put(found[len(run) :], name)
-        yield [group.hex() for group in (*(route.group for route in run), *written)]
-        self._one("unpin", Do(ReleaseRequest(name)), CALL_MS)
+        prefix = self._pin_prefix(chain, name)
+        self._read_prefix(prefix)
+        written = self._put_groups(chain[len(prefix) :], name)
+        yield [group.hex() for group in (*(route.group for route in prefix), *written)]
+        self._call_one("unpin", Do(ReleaseRequest(name)), CALL_MS)
         tally.degraded += self._degraded
-        for counter, before in self._noted.items():
-            now = self.caller.count(counter)
-            setattr(tally, counter, getattr(tally, counter) + now - before)
-            self._noted[counter] = now
+        for counter, before in self._last_counters.items():
+            current = self.caller.read_counter(counter)
+            setattr(tally, counter, getattr(tally, counter) + current - before)
+            self._last_counters[counter] = current
 
-    def _find(self, chain: Sequence[generator.Member], name: str) -> list[Route]:
-        run = generator.find_prefix(chain, name, lambda op: self._one("pin", op, CALL_MS).value)
-        for route in run:
+    def _pin_prefix(self, chain: Sequence[generator.PromptGroup], name: str) -> list[Route]:
+        prefix = generator.find_prefix(
+            chain, name, lambda op: self._call_one("pin", op, CALL_MS).value
+        )
+        for route in prefix:
             self.tally.hit_blocks += route.blocks
             tier = route.tier.name.lower()
             self.tally.hit_blocks_by_tier[tier] = (
                 self.tally.hit_blocks_by_tier.get(tier, 0) + route.blocks
             )
-        return run
+        return prefix
 
-    def _read(self, run: Sequence[Route]) -> None:
+    def _read_prefix(self, prefix: Sequence[Route]) -> None:
         """Read and verify a pinned prefix with the operations of `load_prefix`."""
-        loads = [load.op for load in chains.loads([route.group for route in run], None)]
-        for route, outcome in zip(run, self._many("get", loads, READ_MS), strict=True):
+        loads = [
+            load.op for load in chains.make_load_requests([route.group for route in prefix], None)
+        ]
+        for route, outcome in zip(prefix, self._call_all("get", loads, READ_MS), strict=True):
             if not route.address:  # restored from the shared store
                 self.tally.record_latency("bring", outcome.ns)
-            self._degraded |= not self._verify(route.group, route.blocks, outcome)
+            self._degraded |= not self._verify_read(route.group, route.blocks, outcome)
 
-    def _verify(self, group: GroupId, blocks: int, outcome: Outcome) -> bool:
+    def _verify_read(self, group: GroupId, blocks: int, outcome: CallResult) -> bool:
         """Verify every byte of a read's blocks. Return False if the read returned no data."""
-        got = outcome.value
-        if not isinstance(got, GotGroup):
+        result = outcome.value
+        if not isinstance(result, GotGroup):
             return False
-        size = self.job.block_bytes
-        if got.blocks != tuple(range(blocks)) or len(got.data) != len(got.blocks):
+        size = self.options.block_bytes
+        if result.blocks != tuple(range(blocks)) or len(result.data) != len(result.blocks):
             self.problems.append(
-                f"asked {got.route.node} for {blocks} blocks of {group.hex()}, got {len(got.data)}"
+                f"asked {result.route.node} for {blocks} blocks of {group.hex()}, got "
+                f"{len(result.data)}"
             )
-        for block, data in zip(got.blocks, got.data, strict=False):
-            if generator.verify(group, block, size, data):
+        for block, data in zip(result.blocks, result.data, strict=False):
+            if generator.is_valid_payload(group, block, size, data):
                 self.tally.bytes_verified += size
             else:
                 self.tally.wrong_bytes += size
-                what = f"block {block} of {group.hex()}, copy {got.route.copy} at {got.route.node}"
-                self.problems.append(f"BYTES-1: wrong bytes: {what}")
+                location = (
+                    f"block {block} of {group.hex()}, copy {result.route.copy} at "
+                    f"{result.route.node}"
+                )
+                self.problems.append(f"BYTES-1: wrong bytes: {location}")
         return True
 
-    def _put(self, missing: Sequence[generator.Member], name: str) -> list[GroupId]:
+    def _put_groups(self, missing: Sequence[generator.PromptGroup], name: str) -> list[GroupId]:
         """Put groups in order, and return the stored ones, which are pinned.
 
         Stop after a batch with a failure, because the later groups would be unusable.
         """
         written: list[GroupId] = []
-        for batch in batches(missing):
-            outcomes = self._many(
-                "put", generator.puts(batch, request=name, keep_pin=True), CALL_MS
+        for batch in split_batches(missing):
+            outcomes = self._call_all(
+                "put", generator.make_puts(batch, request=name, keep_pin=True), CALL_MS
             )
             written += [
                 outcome.value.group for outcome in outcomes if isinstance(outcome.value, PutDone)
@@ -191,49 +203,49 @@ class ReplayingClient:
                 break
         return written
 
-    def account(self) -> dict[str, Any]:
+    def take_report(self) -> dict[str, Any]:
         """Flush the history, and return and reset the statistics and problems for the runner."""
-        self.caller.write_down()
-        told = {"tally": self.tally.to_plain(), "problems": self.problems}
+        self.caller.flush_history()
+        report = {"tally": self.tally.to_plain(), "problems": self.problems}
         self.tally, self.problems = Tally(), []
-        return told
+        return report
 
-    def _one(self, operation: str, op: Any, timeout_ms: int) -> Outcome:
-        return self._many(operation, [op], timeout_ms)[0]
+    def _call_one(self, operation: str, op: Any, timeout_ms: int) -> CallResult:
+        return self._call_all(operation, [op], timeout_ms)[0]
 
-    def _many(self, operation: str, ops: Sequence[Any], timeout_ms: int) -> list[Outcome]:
-        outcomes = self.caller.calls(ops, timeout_ms)
+    def _call_all(self, operation: str, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
+        outcomes = self.caller.call_all(ops, timeout_ms)
         for outcome in outcomes:
             self.tally.record(operation, outcome.ns)
             if outcome.refusal is not None:
-                self.tally.refused(outcome.reason)
+                self.tally.record_refusal(outcome.reason)
                 self._degraded = True
-                if outcome.reason not in self.job.explained:
+                if outcome.reason not in self.options.expected_refusals:
                     self.problems.append(f"{operation} was unexpectedly refused: {outcome.refusal}")
         return outcomes
 
 
-def batches(items: Iterable[T], size: int = AT_ONCE) -> Iterator[list[T]]:
-    rest = iter(items)
-    while batch := list(islice(rest, size)):
+def split_batches(items: Iterable[T], size: int = PUTS_IN_FLIGHT_MAX) -> Iterator[list[T]]:
+    remaining = iter(items)
+    while batch := list(islice(remaining, size)):
         yield batch
 
 
 def main() -> int:
     """Read the options, serve requests until stdin closes, and close the session."""
-    said = lines()
-    job = ClientJob(**next(said))
-    requests = load_requests(job.trace, job.seed, job.requests)
-    with job.caller() as caller:
-        client = ReplayingClient(job, requests, caller)
-        say({"ready": job.name})
-        for line in said:
-            for groups in client.serve(line["serve"]):
-                if line.get("hold"):
-                    say({"holding": line["serve"], "groups": groups})
-                    if next(said, None) is None:
+    messages = read_parent_messages()
+    options = WorkerOptions(**next(messages))
+    requests = load_requests(options.trace, options.seed, options.requests)
+    with options.make_caller() as caller:
+        client = ReplayingClient(options, requests, caller)
+        send_to_parent({"ready": options.name})
+        for message in messages:
+            for groups in client.serve_request(message["serve"]):
+                if message.get("hold"):
+                    send_to_parent({"holding": message["serve"], "groups": groups})
+                    if next(messages, None) is None:
                         return 0
-            say({"done": line["serve"]} | client.account())
+            send_to_parent({"done": message["serve"]} | client.take_report())
     return 0
 
 

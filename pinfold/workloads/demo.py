@@ -34,26 +34,26 @@ from pinfold.core.errors import WorldError
 from pinfold.core.ids import SLOT_BYTES, GroupId, slots_of
 from pinfold.metrics import DIRECTORY
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.settings.units import show_size
-from pinfold.workloads.audit import restless, stored_state
-from pinfold.workloads.client import ClientJob
-from pinfold.workloads.faults import Faults, Held, Plan, Progress
+from pinfold.settings.units import format_size
+from pinfold.workloads.audit import list_unsettled, load_stored_state
+from pinfold.workloads.client import WorkerOptions
+from pinfold.workloads.faults import FaultInjector, FaultSchedule, PinHolder, Progress
 from pinfold.workloads.report import Report, Sample, Tally
-from pinfold.workloads.resource_usage import usage
-from pinfold.workloads.status_poller import Watch
-from pinfold.workloads.workers import Team, Worker, distinct_blocks, load_requests
+from pinfold.workloads.resource_usage import read_usage
+from pinfold.workloads.status_poller import StatusPoller
+from pinfold.workloads.workers import Worker, WorkerPool, count_distinct_blocks, load_requests
 
 NODES: Final = ("n1", "n2", "n3")
 STORE: Final = "shared"
 SAMPLES: Final = 200
-QUIET_S: Final = 30.0
-STUCK_S: Final = 90.0
+QUIESCE_TIMEOUT_S: Final = 30.0
+STALL_TIMEOUT_S: Final = 90.0
 """The run fails if no request completes for this long."""
 NODE_SLOTS_MIN: Final = 32
 
 
 @define(frozen=True)
-class JobOptions:
+class WorkloadOptions:
     """The options of a workload.
 
     - `trace`: the trace file, or "" for the built-in generator.
@@ -78,7 +78,7 @@ class JobOptions:
 
 
 @define(frozen=True)
-class Room:
+class TierCapacities:
     """The capacity in blocks of each node's tiers and of the shared store."""
 
     dram: int
@@ -86,7 +86,7 @@ class Room:
     store: int
 
     @classmethod
-    def for_capacity(cls, capacity: int, group_blocks: int) -> Room:
+    def for_capacity(cls, capacity: int, group_blocks: int) -> TierCapacities:
         """Split a total capacity among the nodes' tiers and the shared store.
 
         A third of a node is DRAM and the remainder is SSD. DRAM also gets the space that a node
@@ -101,18 +101,18 @@ class Room:
         )
 
 
-def room_of_a_block(block_bytes: int) -> int:
+def allocated_block_bytes(block_bytes: int) -> int:
     """Return the bytes that one block occupies, rounded up to whole slots."""
     return slots_of((block_bytes,)) * SLOT_BYTES
 
 
-def settings(options: JobOptions, room: Room) -> dict[str, str]:
+def make_settings(options: WorkloadOptions, capacities: TierCapacities) -> dict[str, str]:
     """Return the cluster's settings, with short leases so that recovery takes seconds."""
-    size = room_of_a_block(options.block_bytes)
+    size = allocated_block_bytes(options.block_bytes)
     return {
-        "node.dram": show_size(room.dram * size),
-        "node.ssd": show_size(room.ssd * size),
-        "node.group": show_size(options.group_blocks * size),
+        "node.dram": format_size(capacities.dram * size),
+        "node.ssd": format_size(capacities.ssd * size),
+        "node.group": format_size(options.group_blocks * size),
         "node.heartbeat": "300ms",
         "node.inventory": "2s",
         "directory.node_lease": "1500ms",
@@ -125,27 +125,27 @@ def settings(options: JobOptions, room: Room) -> dict[str, str]:
     }
 
 
-class JobRun:
+class WorkloadRun:
     """One run of a workload. `log` receives progress messages."""
 
     cluster_type: type[LocalCluster] = LocalCluster
-    quiet_s = QUIET_S
+    quiesce_timeout_s = QUIESCE_TIMEOUT_S
     """The time limit for the clients to exit, and then again for the cluster to quiesce."""
 
-    def __init__(self, options: JobOptions, say: Callable[[str], None]) -> None:
+    def __init__(self, options: WorkloadOptions, log: Callable[[str], None]) -> None:
         self.options = options
         self.requests = load_requests(options.trace, options.seed, options.requests)
         self.report = Report(options.job, seed=options.seed)
         self.data = Path()
-        self._say = say
+        self._log = log
         self._progress = Progress()
         self._todo: deque[int] = deque(range(len(self.requests)))
         self._done = 0
-        self._lives = 0
-        self._wanted: queue.Queue[None] = queue.Queue()
-        self._holders: queue.Queue[Held] = queue.Queue()
+        self._clients_started = 0
+        self._kill_requests: queue.Queue[None] = queue.Queue()
+        self._killed_holders: queue.Queue[PinHolder] = queue.Queue()
         self._holder_wanted = False
-        self._begun = self._moved_at = time.monotonic()
+        self._started_at = self._last_progress_at = time.monotonic()
 
     def run(self) -> Report:
         """Start the cluster, run the workload, audit the result and return the report.
@@ -156,106 +156,109 @@ class JobRun:
         with ExitStack() as stack:
             self.data = Path(tempfile.mkdtemp(prefix="pinfold-"))
             stack.callback(self._clean_up)
-            cluster = self.cluster_type(self._prepare())
+            cluster = self.cluster_type(self._prepare_cluster())
             stack.callback(cluster.stop)
             cluster.start()
             shown = ", ".join(f"{name} {value}" for name, value in self.report.settings.items())
-            self._say(f"cluster at {cluster.endpoint} in {self.data}: {shown}")
+            self._log(f"cluster at {cluster.endpoint} in {self.data}: {shown}")
             try:
-                self._work(cluster)
-                self._settle(cluster)
-                self._judge(cluster)
+                self._run_workload(cluster)
+                self._await_quiescence(cluster)
+                self._run_audit(cluster)
             except WorldError as error:
-                self._violated(str(error))
+                self._record_violation(str(error))
         return self.report
 
-    def _prepare(self) -> ClusterOptions:
+    def _prepare_cluster(self) -> ClusterOptions:
         """Return the options for the cluster, and record its settings in the report."""
         options, blocks, capacity = (
             self.options,
-            distinct_blocks(self.requests),
+            count_distinct_blocks(self.requests),
             self.options.capacity,
         )
         if capacity is None:
             capacity = 2 * sum(len(request.hash_ids) for request in self.requests)
         elif capacity == 0:
             capacity = blocks // 3
-        room = Room.for_capacity(capacity, options.group_blocks)
+        capacities = TierCapacities.for_capacity(capacity, options.group_blocks)
         self.report.settings = asdict(
-            options, filter=lambda a, _: a.name not in ("job", "seed", "keep", "minutes")
+            options,
+            filter=lambda attribute, _: attribute.name not in ("job", "seed", "keep", "minutes"),
         ) | {
             "trace": options.trace or "built-in",
             "requests": len(self.requests),
             "distinct_blocks": blocks,
             "capacity": capacity,
             "nodes": len(NODES),
-            "dram_slots": room.dram,
-            "ssd_slots": room.ssd,
-            "store_slots": room.store,
+            "dram_slots": capacities.dram,
+            "ssd_slots": capacities.ssd,
+            "store_slots": capacities.store,
         }
-        store_capacity = show_size(room.store * room_of_a_block(options.block_bytes))
+        store_capacity = format_size(capacities.store * allocated_block_bytes(options.block_bytes))
         return ClusterOptions(
             NODES,
             self.data,
-            settings(options, room),
+            make_settings(options, capacities),
             stores=(STORE,),
             store_capacity=store_capacity,
         )
 
-    def _violated(self, what: str) -> None:
+    def _record_violation(self, problem: str) -> None:
         self.report.violations += 1
-        self.report.problems.append(what)
+        self.report.problems.append(problem)
 
     def _clean_up(self) -> None:
         if self.options.keep or not self.report.ok:
-            self._say(f"the cluster's folder is {self.data}")
+            self._log(f"the cluster's folder is {self.data}")
         else:
             shutil.rmtree(self.data, ignore_errors=True)
 
-    def _work(self, cluster: LocalCluster) -> None:
-        options, team, watch = self.options, Team(), Watch(cluster.endpoint)
-        faults = self._faults(cluster, watch, team)
+    def _run_workload(self, cluster: LocalCluster) -> None:
+        options, pool, poller = self.options, WorkerPool(), StatusPoller(cluster.endpoint)
+        injector = self._make_injector(cluster, poller, pool)
         with ExitStack() as stack:
-            stack.callback(faults.abandon)
-            stack.callback(team.end)
-            stack.callback(watch.stop)
-            watch.look()
-            watch.start()
-            for place in range(options.clients):
-                self._start_client(team, cluster, place)
-            self._start_helpers(team, cluster)
-            self._await_all(team)
-            self._begun = self._moved_at = time.monotonic()
+            stack.callback(injector.abort)
+            stack.callback(pool.kill_all)
+            stack.callback(poller.stop)
+            poller.poll_status()
+            poller.start()
+            for index in range(options.clients):
+                self._start_client(pool, cluster, index)
+            self._start_helpers(pool, cluster)
+            self._await_workers_ready(pool)
+            self._started_at = self._last_progress_at = time.monotonic()
             if options.faults:
-                faults.start()
-            while self._share_done() < 1 or not faults.finished:
-                self._hand_out(team, faults)
-                self._hear(team, team.poll(0.1), cluster, watch)
-                faults.check()
-                self._look_for_the_dead(cluster, faults.down)
-            self.report.seconds = time.monotonic() - self._begun
-            faults.check()
-            for worker, line in team.dismiss(self.quiet_s):
-                self._take(worker, line)
-            watch.look()
-            self._count(watch, faults)
+                injector.start()
+            while self._fraction_done() < 1 or not injector.finished:
+                self._assign_requests(pool, injector)
+                self._handle_messages(pool, pool.poll(0.1), cluster, poller)
+                injector.raise_if_failed()
+                self._check_liveness(cluster, injector.down)
+            self.report.seconds = time.monotonic() - self._started_at
+            injector.raise_if_failed()
+            for worker, message in pool.shut_down(self.quiesce_timeout_s):
+                self._on_worker_message(worker, message)
+            poller.poll_status()
+            self._collect_counters(poller, injector)
 
-    def _faults(self, cluster: LocalCluster, watch: Watch, team: Team) -> Faults:
-        plan = Plan.draw(self.options.seed, len(self.requests), NODES)
-        return Faults(
-            plan, cluster, watch, self._progress, kill_holder=self._kill_holder, say=self._say
+    def _make_injector(
+        self, cluster: LocalCluster, poller: StatusPoller, pool: WorkerPool
+    ) -> FaultInjector:
+        plan = FaultSchedule.from_seed(self.options.seed, len(self.requests), NODES)
+        return FaultInjector(
+            plan, cluster, poller, self._progress, kill_holder=self._kill_pin_holder, log=self._log
         )
 
-    def _share_done(self) -> float:
+    def _fraction_done(self) -> float:
         """Return the completed fraction of the run, which reaches 1 at its end."""
         return self._done / len(self.requests)
 
-    def _client_job(self, cluster: LocalCluster, name: str, place: int) -> ClientJob:
+    def _make_worker_options(self, cluster: LocalCluster, name: str, index: int) -> WorkerOptions:
         options = self.options
-        return ClientJob(
+        return WorkerOptions(
             cluster.endpoint,
             name,
-            NODES[place % len(NODES)],
+            NODES[index % len(NODES)],
             options.seed,
             options.trace,
             len(self.requests),
@@ -263,178 +266,190 @@ class JobRun:
             options.block_bytes,
         )
 
-    def _start_client(self, team: Team, cluster: LocalCluster, place: int) -> None:
-        self._lives += 1
-        name = f"c{place}.{self._lives}"
-        job = asdict(self._client_job(cluster, name, place))
-        team.add(
-            Worker.start(name, "pinfold.workloads.client", job, self.data / "logs" / f"{name}.log")
+    def _start_client(self, pool: WorkerPool, cluster: LocalCluster, index: int) -> None:
+        self._clients_started += 1
+        name = f"c{index}.{self._clients_started}"
+        worker_options = asdict(self._make_worker_options(cluster, name, index))
+        pool.add(
+            Worker.start(
+                name, "pinfold.workloads.client", worker_options, self.data / "logs" / f"{name}.log"
+            )
         )
 
-    def _start_helpers(self, team: Team, cluster: LocalCluster) -> None:
-        job = {
-            "job": asdict(self._client_job(cluster, "mover", 0)),
+    def _start_helpers(self, pool: WorkerPool, cluster: LocalCluster) -> None:
+        worker_options = {
+            "job": asdict(self._make_worker_options(cluster, "mover", 0)),
             "nodes": NODES,
             "stores": (STORE,),
         }
-        team.add(
+        pool.add(
             Worker.start(
-                "mover", "pinfold.workloads.mover", job, self.data / "logs" / "mover.log", "moves"
+                "mover",
+                "pinfold.workloads.mover",
+                worker_options,
+                self.data / "logs" / "mover.log",
+                "moves",
             )
         )
 
-    def _await_all(self, team: Team) -> None:
-        until = time.monotonic() + QUIET_S
-        while not all(worker.ready for worker in team.workers):
-            if time.monotonic() > until:
+    def _await_workers_ready(self, pool: WorkerPool) -> None:
+        deadline = time.monotonic() + QUIESCE_TIMEOUT_S
+        while not all(worker.ready for worker in pool.workers):
+            if time.monotonic() > deadline:
                 raise WorldError("a client did not start")
-            for worker, line in team.poll(0.1):
-                self._take(worker, line)
+            for worker, message in pool.poll(0.1):
+                self._on_worker_message(worker, message)
 
-    def _hand_out(self, team: Team, faults: Faults) -> None:
+    def _assign_requests(self, pool: WorkerPool, injector: FaultInjector) -> None:
         """Assign a request to each idle client, up to the fault schedule's current limit."""
-        limit = faults.plan.limit(faults.over) if self.options.faults else None
-        for worker in team.workers:
+        limit = injector.schedule.request_limit(injector.completed) if self.options.faults else None
+        for worker in pool.workers:
             if worker.task or not worker.ready or worker.serving is not None or not self._todo:
                 continue
-            hold = not self._wanted.empty() and not self._holder_wanted
+            hold = not self._kill_requests.empty() and not self._holder_wanted
             if limit is not None and self._todo[0] >= limit and not hold:
                 return
             worker.serving = self._todo.popleft()
-            line: dict[str, Any] = {"serve": worker.serving}
+            message: dict[str, Any] = {"serve": worker.serving}
             if hold:
-                self._holder_wanted = line["hold"] = True
-            worker.tell(line)
+                self._holder_wanted = message["hold"] = True
+            worker.send_message(message)
 
-    def _hear(
+    def _handle_messages(
         self,
-        team: Team,
-        said: list[tuple[Worker, dict[str, Any] | None]],
+        pool: WorkerPool,
+        messages: list[tuple[Worker, dict[str, Any] | None]],
         cluster: LocalCluster,
-        watch: Watch,
+        poller: StatusPoller,
     ) -> None:
-        for worker, line in said:
-            self._take(worker, line)
-            if line is None:
+        for worker, message in messages:
+            self._on_worker_message(worker, message)
+            if message is None:
                 continue
-            if "holding" in line:
-                self._held(team, worker, line["groups"], cluster)
-            elif "done" in line:
+            if "holding" in message:
+                self._on_client_holding(pool, worker, message["groups"], cluster)
+            elif "done" in message:
                 self._done += 1
-                self._moved_at = time.monotonic()
-                self._progress.reach(self._done)
-                for helper in (one for one in team.workers if one.task):
-                    helper.help()
-                self._look(cluster, team, watch)
+                self._last_progress_at = time.monotonic()
+                self._progress.advance_to(self._done)
+                for helper in (each for each in pool.workers if each.task):
+                    helper.add_work()
+                self._sample_progress(cluster, pool, poller)
 
-    def _look(self, cluster: LocalCluster, team: Team, watch: Watch) -> None:
+    def _sample_progress(
+        self, cluster: LocalCluster, pool: WorkerPool, poller: StatusPoller
+    ) -> None:
         """Take a sample if one is due, and log the progress at every tenth of the run."""
-        share, samples, tally = self._share_done(), self.report.samples, self.report.tally
-        if int(share * SAMPLES) <= len(samples):
+        fraction, samples, tally = self._fraction_done(), self.report.samples, self.report.tally
+        if int(fraction * SAMPLES) <= len(samples):
             return
         pids = {member.name: member.pid for member in (cluster.directory, *cluster.nodes.values())}
-        pids |= {worker.name.partition(".")[0]: worker.process.pid for worker in team.workers}
+        pids |= {worker.name.partition(".")[0]: worker.process.pid for worker in pool.workers}
         samples.append(
-            Sample(self._done, tally.blocks, tally.hit_blocks, watch.fill(), usage(pids))
+            Sample(
+                self._done, tally.blocks, tally.hit_blocks, poller.tier_usage(), read_usage(pids)
+            )
         )
         if len(samples) % (SAMPLES // 10) == 0:
-            self._say(f"{share:.0%}: {self._done} requests, hit rate {tally.hit_rate:.3f}")
+            self._log(f"{fraction:.0%}: {self._done} requests, hit rate {tally.hit_rate:.3f}")
 
-    def _take(self, worker: Worker, line: dict[str, Any] | None) -> None:
+    def _on_worker_message(self, worker: Worker, message: dict[str, Any] | None) -> None:
         """Merge a worker's message into the report. None means that the worker exited."""
-        if line is None:
-            code = worker.process.wait(QUIET_S)
+        if message is None:
+            code = worker.process.wait(QUIESCE_TIMEOUT_S)
             if code != 0:
-                raise WorldError(f"{worker.name} exited with code {code}: {worker.last_words()}")
+                raise WorldError(f"{worker.name} exited with code {code}: {worker.stderr_tail()}")
             return
         worker.ready = True
-        if "tally" in line:
-            self.report.tally.merge(Tally.from_plain(line["tally"]))
-            self.report.problems += line["problems"]
+        if "tally" in message:
+            self.report.tally.merge(Tally.from_plain(message["tally"]))
+            self.report.problems += message["problems"]
             worker.serving = None
 
-    def _look_for_the_dead(self, cluster: LocalCluster, known: str = "") -> None:
+    def _check_liveness(self, cluster: LocalCluster, expected_down: str = "") -> None:
         """Raise WorldError if a server other than `expected_down` exited, or if the run stalled."""
-        for member in [member for member in cluster.ended() if member.name != known]:
+        for member in [member for member in cluster.ended() if member.name != expected_down]:
             raise WorldError(
                 f"{member.name} exited unexpectedly with code {member.exit_code}: "
-                f"{member.last_words()}"
+                f"{member.read_log_tail()}"
             )
-        if time.monotonic() - self._moved_at > STUCK_S:
+        if time.monotonic() - self._last_progress_at > STALL_TIMEOUT_S:
             raise WorldError(
-                f"no progress for {STUCK_S:.0f} s; {self._done} of {len(self.requests)} requests "
-                "completed"
+                f"no progress for {STALL_TIMEOUT_S:.0f} s; {self._done} of {len(self.requests)} "
+                "requests completed"
             )
 
-    def _kill_holder(self) -> Held | None:
+    def _kill_pin_holder(self) -> PinHolder | None:
         """Have the main thread kill a client that holds pins, and wait for the kill.
 
         Called from the fault thread. Return None if the run ends first.
         """
-        self._wanted.put(None)
+        self._kill_requests.put(None)
         while not self._progress.stopped:
             with suppress(queue.Empty):
-                return self._holders.get(timeout=0.2)
+                return self._killed_holders.get(timeout=0.2)
         return None
 
-    def _held(self, team: Team, worker: Worker, groups: list[str], cluster: LocalCluster) -> None:
+    def _on_client_holding(
+        self, pool: WorkerPool, worker: Worker, groups: list[str], cluster: LocalCluster
+    ) -> None:
         """Kill and replace a client that is waiting with pins.
 
         A client without pins is resumed instead, and another one is asked to wait.
         """
         self._holder_wanted = False
         if not groups:
-            worker.tell({"go": True})
+            worker.send_message({"go": True})
             return
-        self._wanted.get()
-        place = int(worker.name[1:].partition(".")[0])
-        team.kill(worker)
+        self._kill_requests.get()
+        index = int(worker.name[1:].partition(".")[0])
+        pool.kill(worker)
         assert worker.serving is not None
         self._todo.appendleft(worker.serving)
-        self._holders.put(
-            Held(worker.name, tuple(GroupId(bytes.fromhex(group)) for group in groups))
+        self._killed_holders.put(
+            PinHolder(worker.name, tuple(GroupId(bytes.fromhex(group)) for group in groups))
         )
-        self._start_client(team, cluster, place)
+        self._start_client(pool, cluster, index)
 
-    def _count(self, watch: Watch, faults: Faults) -> None:
-        report, counters = self.report, watch.counters()
+    def _collect_counters(self, poller: StatusPoller, injector: FaultInjector) -> None:
+        report, counters = self.report, poller.total_counters()
         report.evictions = counters.get("evictions", 0)
         report.demotions = counters.get("demotions", 0)
         report.moves_committed = counters.get("moves_committed", 0)
         report.moves_aborted = counters.get("moves_aborted", 0)
-        report.faults = list(faults.found)
-        report.kills, report.pauses = faults.kills, faults.pauses
+        report.faults = list(injector.injected)
+        report.kills, report.pauses = injector.kills, injector.pauses
 
-    def _settle(self, cluster: LocalCluster) -> None:
+    def _await_quiescence(self, cluster: LocalCluster) -> None:
         """Wait until the cluster is quiescent, and report a violation on timeout (LIVE-1)."""
         stores = {STORE: self.data / "stores" / STORE}
-        until = time.monotonic() + self.quiet_s
-        left = ["no status was received"]
-        while left and time.monotonic() < until:
+        deadline = time.monotonic() + self.quiesce_timeout_s
+        unsettled = ["no status was received"]
+        while unsettled and time.monotonic() < deadline:
             time.sleep(0.5)
-            left = restless(stored_state(cluster.store_folder), stores)
-        self._look_for_the_dead(cluster)
-        if left:
-            self._violated(
-                f"LIVE-1: not quiescent after {self.quiet_s:.0f} s: {'; '.join(left[:5])} "
-                f"({len(left)} in total)"
+            unsettled = list_unsettled(load_stored_state(cluster.store_folder), stores)
+        self._check_liveness(cluster)
+        if unsettled:
+            self._record_violation(
+                f"LIVE-1: not quiescent after {self.quiesce_timeout_s:.0f} s: "
+                f"{'; '.join(unsettled[:5])} ({len(unsettled)} in total)"
             )
 
-    def _judge(self, cluster: LocalCluster) -> None:
+    def _run_audit(self, cluster: LocalCluster) -> None:
         """Stop the directory to freeze its records, then audit them against the nodes."""
         code = cluster.terminate(DIRECTORY)
         if code != 0:
-            self._violated(
-                f"the directory exited with code {code}: {cluster.directory.last_words()}"
+            self._record_violation(
+                f"the directory exited with code {code}: {cluster.directory.read_log_tail()}"
             )
-        asked = {
+        request = {
             "config": str(cluster.config_file),
             "data": str(cluster.store_folder),
             "nodes": {name: member.endpoint for name, member in cluster.nodes.items()},
         }
         audit = subprocess.run(
             [sys.executable, "-P", "-m", "pinfold.workloads.audit"],
-            input=json.dumps(asked),
+            input=json.dumps(request),
             capture_output=True,
             text=True,
             timeout=120,
@@ -443,12 +458,12 @@ class JobRun:
         )
         report = self.report
         if audit.returncode != 0:
-            self._violated(
+            self._record_violation(
                 f"the audit exited with code {audit.returncode}: {audit.stderr.strip()[-2000:]}"
             )
             return
-        for kind, invariant, what in json.loads(audit.stdout):
-            report.problems.append(f"{invariant}: {what}")
+        for kind, invariant, description in json.loads(audit.stdout):
+            report.problems.append(f"{invariant}: {description}")
             if kind == "leaked_hold":
                 report.leaked_holds += 1
             elif kind in ("orphan_copy", "missing_copy"):

@@ -29,12 +29,12 @@ from pinfold.workloads.report import Report, Sample
 from pinfold.workloads.trace import TraceRequest
 
 CLIENT = Peer("client/replay")
-PUT_MS = 60
+PUT_TIMEOUT_MS = 60
 """The virtual time that a put may wait for free space: a few retries, each after an eviction."""
 
 
 @define(frozen=True)
-class EmbeddedJob:
+class EmbeddedOptions:
     """The options of an embedded replay.
 
     `capacity` is in blocks. None means enough for the whole trace, so that nothing is evicted.
@@ -58,106 +58,106 @@ class EmbeddedRun:
 
     def __init__(
         self,
-        job: EmbeddedJob,
+        options: EmbeddedOptions,
         requests: Iterable[TraceRequest],
         progress: Callable[[int], None] | None = None,
     ) -> None:
-        self.job = job
+        self.options = options
         self.requests = list(requests)
         self._progress = progress
         blocks = sum(len(request.hash_ids) for request in self.requests)
-        slots = job.capacity if job.capacity is not None else blocks * 2 + 1_024
-        each = slots_of((job.block_bytes,))
+        slots = options.capacity if options.capacity is not None else blocks * 2 + 1_024
+        block_slots = slots_of((options.block_bytes,))
         directory = DirectoryConfig(
-            eviction=job.policy,
-            high=job.high,
-            low=job.low,
-            group_blocks_max=max(4_096, job.group_blocks),
-            check_all_every=job.check_every,
+            eviction=options.policy,
+            high=options.high,
+            low=options.low,
+            group_blocks_max=max(4_096, options.group_blocks),
+            check_all_every=options.check_every,
             housekeeping_items=slots,
         )
         # Evict in a single batch. A request between two batches would cause slightly more evictions
         # than in the reference model.
         self.cluster = EmbeddedCluster(
             EmbeddedConfig(
-                tiers=((Tier.DRAM, slots * each),),
-                group_slots=job.group_blocks * each,
+                tiers=((Tier.DRAM, slots * block_slots),),
+                group_slots=options.group_blocks * block_slots,
                 directory=directory,
                 heartbeat_ms=1_000,
                 inventory_ms=1_000_000,
-                with_bytes=job.with_bytes,
-                through_codec=job.through_codec,
-                checks=bool(job.check_every),
+                with_bytes=options.with_bytes,
+                through_codec=options.through_codec,
+                checks=bool(options.check_every),
             )
         )
         self.cluster.settle()
         self.cluster.add_client(
             ClientConfig(CLIENT, (DIRECTORY,), "replay", lease_ms=600_000, routes_max=16)
         )
-        self.family = generator.Family(block_bytes=job.block_bytes)
+        self.template = generator.GroupTemplate(block_bytes=options.block_bytes)
         self.report = Report("replay --embedded", seed=None)
         self.skipped = 0
 
     def run(self) -> Report:
         """Serve every request, then check all invariants and that no hold remains."""
-        begun = perf_counter()
-        every = max(1, len(self.requests) // self.SAMPLES)
+        started = perf_counter()
+        interval = max(1, len(self.requests) // self.SAMPLES)
         for number, request in enumerate(self.requests):
-            self._serve(number, request)
-            if number % every == 0:
-                self._sample()
+            self._serve_request(number, request)
+            if number % interval == 0:
+                self._take_sample()
                 if self._progress is not None:
                     self._progress(number)
-        self.report.seconds = perf_counter() - begun
-        self._finish()
+        self.report.seconds = perf_counter() - started
+        self._audit_and_report()
         return self.report
 
-    def _serve(self, number: int, request: TraceRequest) -> None:
+    def _serve_request(self, number: int, request: TraceRequest) -> None:
         tally, name = self.report.tally, f"r{number}"
-        found = generator.members(request, self.job.group_blocks, self.family)
+        chain = generator.make_groups(request, self.options.group_blocks, self.template)
         tally.requests += 1
         tally.blocks += len(request.hash_ids)
-        run = generator.find_prefix(found, name, lambda op: self._call("pin", op))
-        for route in run:
+        prefix = generator.find_prefix(chain, name, lambda op: self._timed_call("pin", op))
+        for route in prefix:
             tally.hit_blocks += route.blocks
             tier = route.tier.name.lower()
             tally.hit_blocks_by_tier[tier] = tally.hit_blocks_by_tier.get(tier, 0) + route.blocks
-            self._read(route)
-        for at, member in enumerate(found[len(run) :]):
-            if not self._put(member, name):
-                self.skipped += len(found) - len(run) - at
+            self._read_group(route)
+        for offset, group in enumerate(chain[len(prefix) :]):
+            if not self._put_group(group, name):
+                self.skipped += len(chain) - len(prefix) - offset
                 break
-        self._call("unpin", Do(ReleaseRequest(name)))
+        self._timed_call("unpin", Do(ReleaseRequest(name)))
 
-    def _read(self, route: Route) -> None:
-        got = self._call("get", chains.loads([route.group], None)[0].op)
-        if not isinstance(got, GotGroup):
-            self.report.problems.append(f"a pinned copy {route.copy} could not be read: {got}")
+    def _read_group(self, route: Route) -> None:
+        result = self._timed_call("get", chains.make_load_requests([route.group], None)[0].op)
+        if not isinstance(result, GotGroup):
+            self.report.problems.append(f"a pinned copy {route.copy} could not be read: {result}")
             return
-        for block, data in zip(got.blocks, got.data, strict=False):
-            if generator.verify(route.group, block, self.job.block_bytes, data):
-                self.report.tally.bytes_verified += self.job.block_bytes
+        for block, data in zip(result.blocks, result.data, strict=False):
+            if generator.is_valid_payload(route.group, block, self.options.block_bytes, data):
+                self.report.tally.bytes_verified += self.options.block_bytes
             else:
-                self.report.tally.wrong_bytes += self.job.block_bytes
+                self.report.tally.wrong_bytes += self.options.block_bytes
 
-    def _put(self, member: generator.Member, name: str) -> bool:
-        [put] = generator.puts(
-            [member], with_bytes=self.job.with_bytes, request=name, keep_pin=True
+    def _put_group(self, group: generator.PromptGroup, name: str) -> bool:
+        [put] = generator.make_puts(
+            [group], with_bytes=self.options.with_bytes, request=name, keep_pin=True
         )
-        return isinstance(self._call("put", put, PUT_MS), PutDone)
+        return isinstance(self._timed_call("put", put, PUT_TIMEOUT_MS), PutDone)
 
-    def _call(self, operation: str, op: Any, timeout_ms: int = 60_000) -> Any:
+    def _timed_call(self, operation: str, op: Any, timeout_ms: int = 60_000) -> Any:
         """Make one call, and return its value or its refusal. Refusals are counted."""
-        begun = perf_counter_ns()
+        started = perf_counter_ns()
         outcome = self.cluster.call(CLIENT, op, timeout_ms)
-        self.report.tally.record(operation, perf_counter_ns() - begun)
+        self.report.tally.record(operation, perf_counter_ns() - started)
         if isinstance(outcome, Failed):
-            self.report.tally.refused(outcome.refusal.reason)
+            self.report.tally.record_refusal(outcome.refusal.reason)
             return outcome.refusal
         assert isinstance(outcome, Done)
         return outcome.value
 
-    def _sample(self) -> None:
+    def _take_sample(self) -> None:
         tally = self.report.tally
         capacity = max(1, self.cluster.node("n1").config.capacity)
         used = sum(self.cluster.state.used.values())
@@ -165,7 +165,7 @@ class EmbeddedRun:
             Sample(tally.requests, tally.blocks, tally.hit_blocks, {"dram": used / capacity})
         )
 
-    def _finish(self) -> None:
+    def _audit_and_report(self) -> None:
         report, cluster = self.report, self.cluster
         cluster.advance(5_000)
         invariants.check_all(cluster.state, cluster.config.directory)
@@ -180,12 +180,12 @@ class EmbeddedRun:
         report.evictions = counters.get("evictions", 0)
         report.moves_committed = counters.get("moves_committed", 0)
         report.moves_aborted = counters.get("moves_aborted", 0)
-        job = self.job
+        options = self.options
         report.settings = {
-            "group_blocks": job.group_blocks,
-            "capacity": job.capacity if job.capacity is not None else "unbounded",
-            "policy": job.policy,
-            "bytes": job.with_bytes,
+            "group_blocks": options.group_blocks,
+            "capacity": options.capacity if options.capacity is not None else "unbounded",
+            "policy": options.policy,
+            "bytes": options.with_bytes,
             "skipped_groups": self.skipped,
             "digest": self.digest(),
         }
@@ -193,17 +193,17 @@ class EmbeddedRun:
     def digest(self) -> str:
         """Return a digest of the directory's records and the counters, to compare runs (DET-1)."""
         state, tally = self.cluster.state, self.report.tally
-        found = blake2b(digest_size=16)
+        hasher = blake2b(digest_size=16)
         for group in state.groups.values():
-            found.update(ascii(pack(GroupRecord(group, state.copies[group.id]))).encode("ascii"))
+            hasher.update(ascii(pack(GroupRecord(group, state.copies[group.id]))).encode("ascii"))
         for table in (state.sessions, state.nodes, state.holds):
             for record in table.values():
-                found.update(ascii(pack(record)).encode("ascii"))
+                hasher.update(ascii(pack(record)).encode("ascii"))
         counted = (
             sorted(state.counters.items()),
             sorted(tally.refusals.items()),
             tally.hit_blocks,
             tally.bytes_verified,
         )
-        found.update(ascii((pack(state.meta), counted, self.skipped)).encode("ascii"))
-        return found.hexdigest()
+        hasher.update(ascii((pack(state.meta), counted, self.skipped)).encode("ascii"))
+        return hasher.hexdigest()

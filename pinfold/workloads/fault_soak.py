@@ -19,18 +19,18 @@ from attrs import asdict, evolve
 from pinfold.loops.roles import ADMIN
 from pinfold.metrics import DIRECTORY
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.settings.keys import file_of
+from pinfold.settings.keys import key_file_path
 from pinfold.testing.chaos.cluster import CLIENT, ChaosCluster
-from pinfold.workloads.availability import Call, Load, score
+from pinfold.workloads.availability import OpenLoopLoad, ScoredCall, score_service
 from pinfold.workloads.calls import Caller
-from pinfold.workloads.demo import NODES, STORE, JobOptions
+from pinfold.workloads.demo import NODES, STORE, WorkloadOptions
 from pinfold.workloads.faults import RECOVER_S
-from pinfold.workloads.report import Fault, Sample
-from pinfold.workloads.resource_usage import usage
-from pinfold.workloads.soak import KILLED, SoakRun, published
-from pinfold.workloads.status_poller import Watch
+from pinfold.workloads.report import FaultRecord, Sample
+from pinfold.workloads.resource_usage import read_usage
+from pinfold.workloads.soak import LOSS_NODE_KILLED, SoakRun, scan_disk_copies
+from pinfold.workloads.status_poller import StatusPoller
 
-VALUES: Final = {
+SETTINGS: Final = {
     "node.dram": "4MiB",
     "node.ssd": "16MiB",
     "node.group": "256KiB",
@@ -38,18 +38,18 @@ VALUES: Final = {
 }
 STORE_MIB, TOTAL_MIB = 16, 76
 BASELINE_S, MEASURED_S = 4, 8
-EXPIRED: Final = "held by a session that was cut off for longer than its lease"
+LOSS_LEASE_EXPIRED: Final = "held by a session that was cut off for longer than its lease"
 
 
-class Scenario(NamedTuple):
+class FaultScenario(NamedTuple):
     """A fault to inject, and the service that is expected during it.
 
     `location` and `faulty` may contain `{a}` and `{b}`, which stand for two random nodes.
     """
 
-    where: str
+    location: str
     inject: Callable[[ChaosCluster, str, str], object]
-    sick: str = "{a}"
+    faulty: str = "{a}"
     excused: bool = True
     """Whether calls that depend on the faulty component may fail."""
     detectable: bool = True
@@ -61,38 +61,50 @@ def _kill_with_slow_dns(cluster: ChaosCluster, node: str, _other: str) -> None:
     cluster.kill(node)  # the node's peers now resolve its address repeatedly
 
 
-def _both(inject: Callable[[ChaosCluster, str], object]) -> list[Scenario]:
+def _make_scenario_pair(inject: Callable[[ChaosCluster, str], object]) -> list[FaultScenario]:
     """Return two scenarios that apply `inject`: one to a node and one to the directory."""
     return [
-        Scenario("{a}", lambda c, a, _: inject(c, a)),
-        Scenario(DIRECTORY, lambda c, *_: inject(c, DIRECTORY), DIRECTORY),
+        FaultScenario("{a}", lambda cluster, a, _: inject(cluster, a)),
+        FaultScenario(DIRECTORY, lambda cluster, *_: inject(cluster, DIRECTORY), DIRECTORY),
     ]
 
 
-SCENARIOS: Final[dict[str, list[Scenario]]] = {
-    "kill": _both(ChaosCluster.kill),
-    "pause": _both(ChaosCluster.pause),
+SCENARIOS: Final[dict[str, list[FaultScenario]]] = {
+    "kill": _make_scenario_pair(ChaosCluster.kill),
+    "pause": _make_scenario_pair(ChaosCluster.pause),
     "partition": [
-        *_both(ChaosCluster.partition),
-        Scenario("{a} from {b}", lambda c, a, b: c.partition(a, b), excused=False),
-        Scenario("{a} from the client", lambda c, a, _: c.partition(a, CLIENT)),
+        *_make_scenario_pair(ChaosCluster.partition),
+        FaultScenario("{a} from {b}", lambda cluster, a, b: cluster.partition(a, b), excused=False),
+        FaultScenario("{a} from the client", lambda cluster, a, _: cluster.partition(a, CLIENT)),
     ],
     "one-way": [
-        Scenario("directory to {a}", lambda c, a, _: c.partition(DIRECTORY, a, one_way=True)),
-        Scenario("{a} to directory", lambda c, a, _: c.partition(a, DIRECTORY, one_way=True)),
-        Scenario("{a} to client", lambda c, a, _: c.partition(a, CLIENT, one_way=True)),
+        FaultScenario(
+            "directory to {a}", lambda cluster, a, _: cluster.partition(DIRECTORY, a, one_way=True)
+        ),
+        FaultScenario(
+            "{a} to directory", lambda cluster, a, _: cluster.partition(a, DIRECTORY, one_way=True)
+        ),
+        FaultScenario(
+            "{a} to client", lambda cluster, a, _: cluster.partition(a, CLIENT, one_way=True)
+        ),
     ],
-    "latency": [Scenario("{a}", lambda c, a, _: c.latency(a, ms=200))],
+    "latency": [FaultScenario("{a}", lambda cluster, a, _: cluster.latency(a, ms=200))],
     "bandwidth": [
-        Scenario("{a}", lambda c, a, _: c.limit_bandwidth(a, bytes_per_s=1e6), detectable=False)
+        FaultScenario(
+            "{a}",
+            lambda cluster, a, _: cluster.limit_bandwidth(a, bytes_per_s=1e6),
+            detectable=False,
+        )
     ],
-    "slow-disk": [Scenario("{a}", lambda c, a, _: c.slow_disk(a, ms=500))],
-    "hung-disk": _both(ChaosCluster.hang_disk),
-    "full-disk": _both(ChaosCluster.fill_disk),
-    "slow-store": [Scenario(STORE, lambda c, *_: c.slow_disk(STORE, ms=1_000), STORE)],
-    "hung-store": [Scenario(STORE, lambda c, *_: c.hang_disk(STORE), STORE)],
-    "full-store": [Scenario(STORE, lambda c, *_: c.fill_disk(STORE), STORE)],
-    "slow-dns": [Scenario("{a}, killed", _kill_with_slow_dns)],
+    "slow-disk": [FaultScenario("{a}", lambda cluster, a, _: cluster.slow_disk(a, ms=500))],
+    "hung-disk": _make_scenario_pair(ChaosCluster.hang_disk),
+    "full-disk": _make_scenario_pair(ChaosCluster.fill_disk),
+    "slow-store": [
+        FaultScenario(STORE, lambda cluster, *_: cluster.slow_disk(STORE, ms=1_000), STORE)
+    ],
+    "hung-store": [FaultScenario(STORE, lambda cluster, *_: cluster.hang_disk(STORE), STORE)],
+    "full-store": [FaultScenario(STORE, lambda cluster, *_: cluster.fill_disk(STORE), STORE)],
+    "slow-dns": [FaultScenario("{a}, killed", _kill_with_slow_dns)],
 }
 
 
@@ -113,96 +125,113 @@ class FaultSoak(SoakRun):
     cluster_type = ChaosCluster
 
     def __init__(
-        self, options: JobOptions, say: Callable[[str], None], kinds: Sequence[str]
+        self, options: WorkloadOptions, log: Callable[[str], None], kinds: Sequence[str]
     ) -> None:
-        super().__init__(evolve(options, clients=1, group_blocks=4, block_bytes=16 << 10), say)
-        self._deck = [(kind, scenario) for kind in kinds for scenario in SCENARIOS[kind]]
+        super().__init__(evolve(options, clients=1, group_blocks=4, block_bytes=16 << 10), log)
+        self._scenarios = [(kind, scenario) for kind in kinds for scenario in SCENARIOS[kind]]
         self._random = random.Random(options.seed)
-        self._baseline: list[Call] = []
+        self._baseline: list[ScoredCall] = []
 
-    def _prepare(self) -> ClusterOptions:
+    def _prepare_cluster(self) -> ClusterOptions:
         options = evolve(
-            super()._prepare(), values=VALUES, keys=True, store_capacity=f"{STORE_MIB}MiB"
+            super()._prepare_cluster(), values=SETTINGS, keys=True, store_capacity=f"{STORE_MIB}MiB"
         )
-        self.report.settings |= VALUES
-        self.report.losses = {"acknowledged and held": 0, KILLED: 0, EXPIRED: 0}
+        self.report.settings |= SETTINGS
+        self.report.losses = {
+            "acknowledged and held": 0,
+            LOSS_NODE_KILLED: 0,
+            LOSS_LEASE_EXPIRED: 0,
+        }
         return options
 
-    def _due(self) -> Iterator[tuple[str, Scenario]]:
+    def _shuffle_scenarios(self) -> Iterator[tuple[str, FaultScenario]]:
         while True:
-            for each in self._random.sample(self._deck, len(self._deck)):
-                if len(self.report.faults) >= len(self._deck) and self._share_done() >= 1:
+            for each in self._random.sample(self._scenarios, len(self._scenarios)):
+                if len(self.report.faults) >= len(self._scenarios) and self._fraction_done() >= 1:
                     return
                 yield each
 
-    def _work(self, cluster: LocalCluster) -> None:
+    def _run_workload(self, cluster: LocalCluster) -> None:
         assert isinstance(cluster, ChaosCluster)
-        job, key, report = (
-            self._client_job(cluster, CLIENT, 0),
-            file_of(cluster.keys_folder, ADMIN),
+        worker_options, key, report = (
+            self._make_worker_options(cluster, CLIENT, 0),
+            key_file_path(cluster.keys_folder, ADMIN),
             self.report,
         )
-        watch = Watch(cluster.endpoint, key)
+        poller = StatusPoller(cluster.endpoint, key)
         with Caller(
-            cluster.endpoint, CLIENT, seed=job.seed, quick=False, history=job.history, key=key
+            cluster.endpoint,
+            CLIENT,
+            seed=worker_options.seed,
+            quick=False,
+            history=worker_options.history,
+            key=key,
         ) as caller:
-            load = Load(job, caller)
+            load = OpenLoopLoad(worker_options, caller)
             load.tally = tally = report.tally
             load.problems = report.problems
             load.renew_holds()
-            load.fill((TOTAL_MIB << 20) // (job.group_blocks * job.block_bytes))
-            self._begun = time.monotonic()
-            for kind, scenario in self._due():
+            load.fill_cache(
+                (TOTAL_MIB << 20) // (worker_options.group_blocks * worker_options.block_bytes)
+            )
+            self._started_at = time.monotonic()
+            for kind, scenario in self._shuffle_scenarios():
                 self._baseline += load.run(BASELINE_S, unscored_s=1)
-                watch.look()
+                poller.poll_status()
                 pids = {name: cluster.member(name).pid for name in (DIRECTORY, *NODES)}
                 report.samples.append(
                     Sample(
-                        tally.requests, tally.blocks, tally.hit_blocks, watch.fill(), usage(pids)
+                        tally.requests,
+                        tally.blocks,
+                        tally.hit_blocks,
+                        poller.tier_usage(),
+                        read_usage(pids),
                     )
                 )
-                self._try(cluster, load, kind, scenario)
+                self._run_scenario(cluster, load, kind, scenario)
                 load.renew_holds()
-                caller.write_down()
-                self._moved_at = time.monotonic()
-                self._look_for_the_dead(cluster)
+                caller.flush_history()
+                self._last_progress_at = time.monotonic()
+                self._check_liveness(cluster)
                 report.seconds, report.losses["acknowledged and held"] = (
-                    self._moved_at - self._begun,
+                    self._last_progress_at - self._started_at,
                     load.held_ever,
                 )
-        watch.look()
+        poller.poll_status()
         for name in ("evictions", "demotions", "moves_committed", "moves_aborted"):
-            setattr(report, name, watch.counters().get(name, 0))
-        for problem in score(self._baseline, self._baseline, ()).problems():
-            self._violated(f"between faults: {problem}")
+            setattr(report, name, poller.total_counters().get(name, 0))
+        for problem in score_service(self._baseline, self._baseline, ()).list_problems():
+            self._record_violation(f"between faults: {problem}")
 
-    def _try(self, cluster: ChaosCluster, load: Load, kind: str, scenario: Scenario) -> None:
+    def _run_scenario(
+        self, cluster: ChaosCluster, load: OpenLoopLoad, kind: str, scenario: FaultScenario
+    ) -> None:
         a, b = self._random.sample(NODES, 2)
-        sick, fault = (
-            scenario.sick.format(a=a),
-            Fault(f"{kind} {scenario.where.format(a=a, b=b)}", load.tally.requests),
+        faulty, fault = (
+            scenario.faulty.format(a=a),
+            FaultRecord(f"{kind} {scenario.location.format(a=a, b=b)}", load.tally.requests),
         )
         self.report.faults.append(fault)
         scenario.inject(cluster, a, b)
         killed = [name for name in (DIRECTORY, *NODES) if not cluster.member(name).alive]
-        on_disk = published(self.data / a) if a in killed else {}
+        on_disk = scan_disk_copies(self.data / a) if a in killed else {}
         self.report.kills += len(killed)
         self.report.pauses += kind == "pause"
         calls = load.run(
             MEASURED_S,
             unscored_s=2 * cluster.config.settings.directory_config().node_lease_ms / 1_000,
         )
-        service = score(calls, self._baseline, [sick] if scenario.excused else [])
-        service.named = _unhealthy(cluster)
+        service = score_service(calls, self._baseline, [faulty] if scenario.excused else [])
+        service.named = _list_unhealthy(cluster)
         self.report.service.append({"fault": fault.name} | asdict(service))
-        self._say(f"{fault.name}: {service}")
-        for problem in service.problems(sick if scenario.detectable else ""):
-            self._violated(f"{fault.name}: {problem}")
+        self._log(f"{fault.name}: {service}")
+        for problem in service.list_problems(faulty if scenario.detectable else ""):
+            self._record_violation(f"{fault.name}: {problem}")
         healed = time.monotonic()
         cluster.heal()
         while any(line.symptoms for line in cluster.status().nodes):
             if time.monotonic() > healed + RECOVER_S:
-                self._violated(
+                self._record_violation(
                     f"{fault.name}: status still reports symptoms {RECOVER_S:.0f} s after the fault"
                 )
                 break
@@ -210,17 +239,17 @@ class FaultSoak(SoakRun):
         for node in NODES:
             for put in load.audit_holds(node):
                 if node in killed and put.copy not in on_disk:
-                    self.report.losses[KILLED] += 1
-                elif (kind, sick) == ("partition", DIRECTORY):
-                    self.report.losses[EXPIRED] += 1
+                    self.report.losses[LOSS_NODE_KILLED] += 1
+                elif (kind, faulty) == ("partition", DIRECTORY):
+                    self.report.losses[LOSS_LEASE_EXPIRED] += 1
                 else:
-                    self._violated(
+                    self._record_violation(
                         f"DUR-1: {fault.name}: the pin on {put.group.hex()} at {node} was lost"
                     )
         fault.recovery_s = time.monotonic() - healed
 
 
-def _unhealthy(cluster: ChaosCluster) -> list[str]:
+def _list_unhealthy(cluster: ChaosCluster) -> list[str]:
     """Return the components that `pinfold status` reports as unhealthy from the client's side."""
     command = [
         sys.executable,
@@ -234,9 +263,9 @@ def _unhealthy(cluster: ChaosCluster) -> list[str]:
         "--timeout",
         "3s",
     ]
-    done = subprocess.run(
+    process = subprocess.run(
         command, capture_output=True, text=True, check=False, env=cluster.environment()
     )
-    if done.returncode == 0:
-        return list(json.loads(done.stdout)["unhealthy"])
-    return [DIRECTORY] if cluster.endpoint in done.stdout + done.stderr else []
+    if process.returncode == 0:
+        return list(json.loads(process.stdout)["unhealthy"])
+    return [DIRECTORY] if cluster.endpoint in process.stdout + process.stderr else []

@@ -30,19 +30,19 @@ from pinfold.metrics import DIRECTORY
 from pinfold.processes import probe
 from pinfold.processes.cluster import LocalCluster
 from pinfold.workloads.calls import Caller
-from pinfold.workloads.generator import Draw
-from pinfold.workloads.report import Fault
-from pinfold.workloads.status_poller import Watch, line_of
+from pinfold.workloads.generator import RandomStream
+from pinfold.workloads.report import FaultRecord
+from pinfold.workloads.status_poller import StatusPoller, find_node_status
 
-Step = Callable[[], float]
+FaultStep = Callable[[], float]
 """A function that injects one fault, waits for recovery and returns the elapsed seconds."""
-NAMES: Final = ("node", "directory", "client", "pause")
+FAULT_NAMES: Final = ("node", "directory", "client", "pause")
 RECOVER_S: Final = 30.0
-LOOK_S: Final = 0.02
+POLL_S: Final = 0.02
 
 
 @define
-class Held:
+class PinHolder:
     """A client that holds pins: its session name and some of its pinned groups."""
 
     session: str
@@ -50,32 +50,32 @@ class Held:
 
 
 @define
-class Plan:
+class FaultSchedule:
     """The schedule of faults: fault `i` starts once `start_counts[i]` requests are done.
 
     `victims` are the target nodes of the faults `node` and `pause`.
     """
 
-    places: tuple[int, ...] = ()
+    start_counts: tuple[int, ...] = ()
     victims: tuple[str, str] = ("", "")
 
     @classmethod
-    def draw(cls, seed: int, requests: int, nodes: tuple[str, ...]) -> Plan:
+    def from_seed(cls, seed: int, requests: int, nodes: tuple[str, ...]) -> FaultSchedule:
         """Choose two distinct victims and four jittered starts, a fifth of the run apart."""
-        draw = Draw(seed ^ 0xFA017)
-        each = requests / (len(NAMES) + 1)
-        places = tuple(
-            int(each * (number + 0.6)) + draw.below(max(1, int(each / 4)))
-            for number in range(len(NAMES))
+        rng = RandomStream(seed ^ 0xFA017)
+        spacing = requests / (len(FAULT_NAMES) + 1)
+        start_counts = tuple(
+            int(spacing * (number + 0.6)) + rng.below(max(1, int(spacing / 4)))
+            for number in range(len(FAULT_NAMES))
         )
-        first = draw.below(len(nodes))
-        second = (first + 1 + draw.below(len(nodes) - 1)) % len(nodes)
-        return cls(places, (nodes[first], nodes[second]))
+        first = rng.below(len(nodes))
+        second = (first + 1 + rng.below(len(nodes) - 1)) % len(nodes)
+        return cls(start_counts, (nodes[first], nodes[second]))
 
-    def limit(self, over: int) -> int | None:
+    def request_limit(self, completed: int) -> int | None:
         """Return how many requests may be assigned after `completed` faults; None: all of them."""
-        following = over + 1
-        return self.places[following] if following < len(self.places) else None
+        following = completed + 1
+        return self.start_counts[following] if following < len(self.start_counts) else None
 
 
 @define
@@ -86,7 +86,7 @@ class Progress:
     stopped: bool = False
     condition: threading.Condition = field(factory=threading.Condition)
 
-    def reach(self, done: int) -> None:
+    def advance_to(self, done: int) -> None:
         with self.condition:
             self.done = done
             self.condition.notify_all()
@@ -104,7 +104,7 @@ class Progress:
             return not self.stopped
 
 
-class Faults:
+class FaultInjector:
     """A background thread that injects the scheduled faults.
 
     `kill_holder` asks the runner to kill one of its client processes that holds pins.
@@ -112,38 +112,38 @@ class Faults:
 
     def __init__(
         self,
-        plan: Plan,
+        schedule: FaultSchedule,
         cluster: LocalCluster,
-        watch: Watch,
+        poller: StatusPoller,
         progress: Progress,
         *,
-        kill_holder: Callable[[], Held | None],
-        say: Callable[[str], None],
+        kill_holder: Callable[[], PinHolder | None],
+        log: Callable[[str], None],
     ) -> None:
-        self.plan = plan
+        self.schedule = schedule
         self.cluster = cluster
-        self.watch = watch
+        self.poller = poller
         self.progress = progress
-        self.over = 0
+        self.completed = 0
         self.kills = 0
         self.pauses = 0
-        self.found: list[Fault] = []
+        self.injected: list[FaultRecord] = []
         self.down = ""
         """The server that was stopped on purpose, whose exit does not fail the run; "": none."""
         self._kill_holder = kill_holder
-        self._say = say
+        self._log = log
         self._executor = ThreadPoolExecutor(1, "faults")
-        self._end: Future[None] | None = None
+        self._future: Future[None] | None = None
 
     def start(self) -> None:
-        self._end = self._executor.submit(self._run)
+        self._future = self._executor.submit(self._run)
 
-    def check(self) -> None:
+    def raise_if_failed(self) -> None:
         """Raise the fault thread's exception, if it has failed."""
-        if self._end is not None and self._end.done():
-            self._end.result()
+        if self._future is not None and self._future.done():
+            self._future.result()
 
-    def abandon(self) -> None:
+    def abort(self) -> None:
         """Stop the fault thread, even in the middle of a fault."""
         self.progress.stop()
         self._executor.shutdown()
@@ -151,123 +151,125 @@ class Faults:
     @property
     def finished(self) -> bool:
         """Whether no further fault will be injected."""
-        return self._end is None or self._end.done()
+        return self._future is None or self._future.done()
 
-    def _due(self) -> Iterator[tuple[str, Step]]:
+    def _iter_due_faults(self) -> Iterator[tuple[str, FaultStep]]:
         """Yield each fault when its request count is reached, until the run ends."""
-        places, (first, second) = self.plan.places, self.plan.victims
-        more = max(1, (places[1] - places[0]) // 4)
+        start_counts, (first, second) = self.schedule.start_counts, self.schedule.victims
+        down_requests = max(1, (start_counts[1] - start_counts[0]) // 4)
         steps = (
-            lambda: self._node(first, more),
-            self._directory,
-            self._client,
-            lambda: self._pause(second),
+            lambda: self._crash_node(first, down_requests),
+            self._crash_directory,
+            self._crash_client,
+            lambda: self._pause_node(second),
         )
-        for place, name, step in zip(places, NAMES, steps, strict=True):
-            if not self.progress.wait_for(place):
+        for start_count, name, step in zip(start_counts, FAULT_NAMES, steps, strict=True):
+            if not self.progress.wait_for(start_count):
                 return
             yield name, step
 
     def _run(self) -> None:
-        for name, step in self._due():
-            fault = Fault(name, self.progress.done)
-            self.found.append(fault)
+        for name, step in self._iter_due_faults():
+            fault = FaultRecord(name, self.progress.done)
+            self.injected.append(fault)
             fault.recovery_s = step()
-            self.over += 1
-            self._say(f"{name}: recovered after {fault.recovery_s:.2f} s")
+            self.completed += 1
+            self._log(f"{name}: recovered after {fault.recovery_s:.2f} s")
 
-    def _node(self, name: str, more: int) -> float:
+    def _crash_node(self, name: str, down_requests: int) -> float:
         """Kill a node, which loses its memory, and restart it from disk after `down_requests`."""
-        self._say(f"killing node {name} after {self.progress.done} requests")
-        before = self._incarnation(name)
-        begun = time.monotonic()
-        self._kill(name)
-        if not self.progress.wait_for(self.progress.done + more):
+        self._log(f"killing node {name} after {self.progress.done} requests")
+        before = self._last_incarnation(name)
+        started = time.monotonic()
+        self._kill_server(name)
+        if not self.progress.wait_for(self.progress.done + down_requests):
             raise WorldError("the run ended while a node was down")
-        self._restart(name)
-        self._await_ready(name, incarnation_after=before)
-        return time.monotonic() - begun
+        self._restart_server(name)
+        self._await_node_ready(name, incarnation_after=before)
+        return time.monotonic() - started
 
-    def _directory(self) -> float:
+    def _crash_directory(self) -> float:
         """Kill and restart the directory. Its counters are not durable, so read them first."""
-        self._say(f"killing the directory after {self.progress.done} requests")
-        self.watch.look()
-        begun = time.monotonic()
-        self._kill(DIRECTORY)
-        self._restart(DIRECTORY)
-        self._await_first_words()
-        return time.monotonic() - begun
+        self._log(f"killing the directory after {self.progress.done} requests")
+        self.poller.poll_status()
+        started = time.monotonic()
+        self._kill_server(DIRECTORY)
+        self._restart_server(DIRECTORY)
+        self._await_directory_commit()
+        return time.monotonic() - started
 
-    def _client(self) -> float:
+    def _crash_client(self) -> float:
         """Kill a client that holds pins, and wait until its lease expiry releases them."""
-        held = self._kill_holder()
-        if held is None:
+        holder = self._kill_holder()
+        if holder is None:
             raise WorldError("the run ended before a client with pins could be killed")
         self.kills += 1
-        self._say(
-            f"client {held.session} was killed with pins on {len(held.groups)} groups, after "
+        self._log(
+            f"client {holder.session} was killed with pins on {len(holder.groups)} groups, after "
             f"{self.progress.done} requests"
         )
-        begun = time.monotonic()
-        while time.monotonic() - begun < RECOVER_S and not self.progress.stopped:
-            if not any(self._holds(held.session, group) for group in held.groups):
-                return time.monotonic() - begun
-            time.sleep(LOOK_S)
+        started = time.monotonic()
+        while time.monotonic() - started < RECOVER_S and not self.progress.stopped:
+            if not any(self._has_hold(holder.session, group) for group in holder.groups):
+                return time.monotonic() - started
+            time.sleep(POLL_S)
         raise WorldError(
-            f"holds of the dead session {held.session} remained after {RECOVER_S:.0f} s (HOLD-2)"
+            f"holds of the dead session {holder.session} remained after {RECOVER_S:.0f} s (HOLD-2)"
         )
 
-    def _holds(self, session: str, group: GroupId) -> bool:
-        told = probe.ask(
+    def _has_hold(self, session: str, group: GroupId) -> bool:
+        response = probe.query_directory(
             self.cluster.endpoint, lambda client, token: Describe(client, token, group), 5_000
         )
-        return isinstance(told.answer, Described) and any(
-            line.session_name == session for line in told.answer.holds
+        return isinstance(response.answer, Described) and any(
+            line.session_name == session for line in response.answer.holds
         )
 
-    def _pause(self, name: str) -> float:
+    def _pause_node(self, name: str) -> float:
         """Pause a node until its lease expires, then resume it and wait until it has rejoined."""
-        self._say(f"pausing node {name} after {self.progress.done} requests")
+        self._log(f"pausing node {name} after {self.progress.done} requests")
         self.pauses += 1
-        before = self._incarnation(name)
-        begun = time.monotonic()
+        before = self._last_incarnation(name)
+        started = time.monotonic()
         self.cluster.pause(name)
-        self._await_lapse(name)
+        self._await_lease_expiry(name)
         self.cluster.resume(name)
-        self._await_ready(name, incarnation_after=before)
-        return time.monotonic() - begun
+        self._await_node_ready(name, incarnation_after=before)
+        return time.monotonic() - started
 
-    def _kill(self, name: str) -> None:
+    def _kill_server(self, name: str) -> None:
         self.kills += 1
         self.down = name
         self.cluster.kill(name)
 
-    def _restart(self, name: str) -> None:
+    def _restart_server(self, name: str) -> None:
         self.cluster.restart(name)
         self.down = ""
 
-    def _incarnation(self, name: str) -> int:
+    def _last_incarnation(self, name: str) -> int:
         """Return the node's incarnation from the latest status, or 0 if it is unknown."""
-        line = line_of(self.watch.latest, name) if self.watch.latest is not None else None
+        line = (
+            find_node_status(self.poller.latest, name) if self.poller.latest is not None else None
+        )
         return 0 if line is None else line.incarnation
 
-    def _await_lapse(self, name: str) -> None:
-        def has_lapsed(status: StatusReport) -> bool:
-            line = line_of(status, name)
+    def _await_lease_expiry(self, name: str) -> None:
+        def has_expired(status: StatusReport) -> bool:
+            line = find_node_status(status, name)
             return line is not None and not line.alive
 
-        self.watch.wait_for(f"the lease of node {name} has expired", has_lapsed, RECOVER_S)
+        self.poller.wait_for(f"the lease of node {name} has expired", has_expired, RECOVER_S)
 
-    def _await_first_words(self) -> None:
+    def _await_directory_commit(self) -> None:
         """Wait until the directory accepts a command and commits it durably."""
         with Caller(self.cluster.endpoint, "first-words") as caller:
             outcome = caller.call(Do(ReleaseRequest("none")), int(RECOVER_S * 1_000))
             if outcome.refusal is not None:
                 raise WorldError(f"the directory did not recover: {outcome.refusal}")
 
-    def _await_ready(self, name: str, incarnation_after: int) -> None:
-        def ready(status: StatusReport) -> bool:
-            line = line_of(status, name)
+    def _await_node_ready(self, name: str, incarnation_after: int) -> None:
+        def is_ready(status: StatusReport) -> bool:
+            line = find_node_status(status, name)
             return (
                 line is not None
                 and line.alive
@@ -275,4 +277,4 @@ class Faults:
                 and line.incarnation > incarnation_after
             )
 
-        self.watch.wait_for(f"node {name} is registered again and ready", ready, RECOVER_S)
+        self.poller.wait_for(f"node {name} is registered again and ready", is_ready, RECOVER_S)

@@ -21,7 +21,7 @@ from pinfold.core.prng import GAMMA, splitmix64
 from pinfold.workloads.trace import BLOCK_TOKENS, TraceRequest
 
 
-class Draw:
+class RandomStream:
     """A seeded random number generator: splitmix64 applied to a counter."""
 
     def __init__(self, seed: int) -> None:
@@ -39,12 +39,12 @@ class Draw:
         """Return a random integer from `low` to `high`, inclusive."""
         return low + self.below(high - low + 1)
 
-    def skewed(self, low: int, high: int) -> int:
+    def skewed_between(self, low: int, high: int) -> int:
         """Return the smaller of two draws from `between`, which favors low values."""
         return min(self.between(low, high), self.between(low, high))
 
 
-def _at_least_one(instance: object, attribute: object, value: int) -> None:
+def _check_at_least_one(instance: object, attribute: object, value: int) -> None:
     if value < 1:
         raise ValueError(
             f"{getattr(attribute, 'name', 'a number')} must be at least 1, got {value}"
@@ -52,7 +52,7 @@ def _at_least_one(instance: object, attribute: object, value: int) -> None:
 
 
 @define(frozen=True)
-class Shape:
+class WorkloadShape:
     """The parameters of the built-in workload: growing conversations with shared system prompts.
 
     `sessions` conversations are open at a time. One that reaches `turns_max` turns or `context_max`
@@ -60,14 +60,14 @@ class Shape:
     small values. `gap_ms_max` is the longest time between two requests.
     """
 
-    sessions: int = field(default=24, validator=_at_least_one)
-    system_prompts: int = field(default=6, validator=_at_least_one)
-    system_tokens_max: int = field(default=8 * BLOCK_TOKENS, validator=_at_least_one)
-    user_tokens_max: int = field(default=16 * BLOCK_TOKENS, validator=_at_least_one)
-    output_tokens_max: int = field(default=2 * BLOCK_TOKENS, validator=_at_least_one)
-    turns_max: int = field(default=8, validator=_at_least_one)
-    context_max: int = field(default=64 * BLOCK_TOKENS, validator=_at_least_one)
-    gap_ms_max: int = field(default=400, validator=_at_least_one)
+    sessions: int = field(default=24, validator=_check_at_least_one)
+    system_prompts: int = field(default=6, validator=_check_at_least_one)
+    system_tokens_max: int = field(default=8 * BLOCK_TOKENS, validator=_check_at_least_one)
+    user_tokens_max: int = field(default=16 * BLOCK_TOKENS, validator=_check_at_least_one)
+    output_tokens_max: int = field(default=2 * BLOCK_TOKENS, validator=_check_at_least_one)
+    turns_max: int = field(default=8, validator=_check_at_least_one)
+    context_max: int = field(default=64 * BLOCK_TOKENS, validator=_check_at_least_one)
+    gap_ms_max: int = field(default=400, validator=_check_at_least_one)
 
 
 @define
@@ -79,54 +79,56 @@ class _Session:
     turns_left: int
 
 
-def generate(seed: int, requests: int, shape: Shape | None = None) -> Iterator[TraceRequest]:
+def generate_requests(
+    seed: int, requests: int, shape: WorkloadShape | None = None
+) -> Iterator[TraceRequest]:
     """Yield `requests` conversation requests, each of which repeats its whole earlier context.
 
     A block gets its ID once it is full. As in real traces, a prompt's partial last block has a
     unique ID that no later prompt repeats. IDs increase in order of first appearance.
     """
-    shape = shape or Shape()
-    draw = Draw(seed)
-    ids = _Ids()
+    shape = shape or WorkloadShape()
+    rng = RandomStream(seed)
+    ids = _IdAllocator()
     # System prompts get their block IDs on first use, so that IDs increase through the trace.
     prompts: list[tuple[int, list[int]]] = [
-        (draw.between(1, shape.system_tokens_max), []) for _ in range(shape.system_prompts)
+        (rng.between(1, shape.system_tokens_max), []) for _ in range(shape.system_prompts)
     ]
     open_sessions: list[_Session | None] = [None] * shape.sessions
     now_ms = 0
     for _ in range(requests):
-        place = draw.below(shape.sessions)
-        session = open_sessions[place]
+        index = rng.below(shape.sessions)
+        session = open_sessions[index]
         if session is None:
-            tokens, named = prompts[draw.skewed(0, shape.system_prompts - 1)]
-            ids.fill(named, tokens)
-            session = _Session(list(named), tokens, draw.between(1, shape.turns_max))
-        user = draw.skewed(1, shape.user_tokens_max)
-        output = draw.skewed(1, shape.output_tokens_max)
+            tokens, prompt_ids = prompts[rng.skewed_between(0, shape.system_prompts - 1)]
+            ids.assign_full_blocks(prompt_ids, tokens)
+            session = _Session(list(prompt_ids), tokens, rng.between(1, shape.turns_max))
+        user = rng.skewed_between(1, shape.user_tokens_max)
+        output = rng.skewed_between(1, shape.output_tokens_max)
         session.tokens += user
-        ids.fill(session.ids, session.tokens)
-        tail = [ids.new()] if session.tokens % BLOCK_TOKENS else []
+        ids.assign_full_blocks(session.ids, session.tokens)
+        tail = [ids.next_id()] if session.tokens % BLOCK_TOKENS else []
         yield TraceRequest(now_ms, session.tokens, output, (*session.ids, *tail))
         session.tokens += output
         session.turns_left -= 1
-        over = session.turns_left == 0 or session.tokens >= shape.context_max
-        open_sessions[place] = None if over else session
-        now_ms += draw.below(shape.gap_ms_max + 1)
+        is_finished = session.turns_left == 0 or session.tokens >= shape.context_max
+        open_sessions[index] = None if is_finished else session
+        now_ms += rng.below(shape.gap_ms_max + 1)
 
 
-class _Ids:
+class _IdAllocator:
     """An allocator of increasing block IDs."""
 
     def __init__(self) -> None:
         self._next = 0
 
-    def new(self) -> int:
+    def next_id(self) -> int:
         self._next += 1
         return self._next - 1
 
-    def fill(self, named: list[int], tokens: int) -> None:
+    def assign_full_blocks(self, ids: list[int], tokens: int) -> None:
         """Extend `ids` with a new ID for each full block of `tokens` that has none yet."""
-        named.extend(self.new() for _ in range(tokens // BLOCK_TOKENS - len(named)))
+        ids.extend(self.next_id() for _ in range(tokens // BLOCK_TOKENS - len(ids)))
 
 
 @define(frozen=True)
@@ -149,7 +151,7 @@ class Chunk:
         return (self.hash_ids[-1], len(self.hash_ids))
 
 
-def chunks(hash_ids: tuple[int, ...], group_blocks: int) -> list[Chunk]:
+def split_chunks(hash_ids: tuple[int, ...], group_blocks: int) -> list[Chunk]:
     """Split a request into chunks of `group_blocks` blocks, with a shorter last one if needed.
 
     The chunks are in order, so each one's parent is its predecessor.
@@ -163,7 +165,7 @@ def chunks(hash_ids: tuple[int, ...], group_blocks: int) -> list[Chunk]:
 
 
 @define(frozen=True)
-class Family:
+class GroupTemplate:
     """The tenant, model and block size that all groups of a run share."""
 
     tenant: str = "demo"
@@ -171,7 +173,7 @@ class Family:
     model_revision: str = "1"
     block_bytes: int = 4_096
 
-    def key(self, chunk: Chunk, root: str = "") -> Key:
+    def make_key(self, chunk: Chunk, root: str = "") -> Key:
         """Build a chunk's cache key from its last hash ID (in decimal) and its token range.
 
         `root` is the prefix of the first group in the chunk's chain.
@@ -191,7 +193,7 @@ class Family:
 
 
 @define(frozen=True)
-class Member:
+class PromptGroup:
     """One group of a request's prompt, with the fields that a `Spec` needs.
 
     `sizes` gives the bytes of each block. `parent` is None for the root of a chain.
@@ -204,60 +206,70 @@ class Member:
     hash_ids: tuple[int, ...]
 
 
-def members(request: TraceRequest, group_blocks: int, family: Family) -> list[Member]:
+def make_groups(
+    request: TraceRequest, group_blocks: int, template: GroupTemplate
+) -> list[PromptGroup]:
     """Return the groups of a request's prompt, in prefix order."""
-    found: list[Member] = []
+    groups: list[PromptGroup] = []
     parent: GroupId | None = None
-    for chunk in chunks(request.hash_ids, group_blocks):
-        key = family.key(chunk, found[0].key.prefix if found else "")
+    for chunk in split_chunks(request.hash_ids, group_blocks):
+        key = template.make_key(chunk, groups[0].key.prefix if groups else "")
         group = group_id(key)
-        found.append(
-            Member(group, key, (family.block_bytes,) * chunk.blocks, parent, chunk.hash_ids)
+        groups.append(
+            PromptGroup(group, key, (template.block_bytes,) * chunk.blocks, parent, chunk.hash_ids)
         )
         parent = group
-    return found
+    return groups
 
 
-def puts(chain: Sequence[Member], *, with_bytes: bool = True, **options: Any) -> list[PutGroup]:
+def make_puts(
+    chain: Sequence[PromptGroup], *, with_bytes: bool = True, **options: Any
+) -> list[PutGroup]:
     """Build the put operations that `store_chain` would issue for these groups.
 
     If `with_bytes` is False, the hash IDs stand in for checksums.
     """
     groups = [
         (
-            one.key,
+            group.key,
             [
-                payload(one.group, block, size) if with_bytes else b"x"
-                for block, size in enumerate(one.sizes)
+                make_payload(group.group, block, size) if with_bytes else b"x"
+                for block, size in enumerate(group.sizes)
             ],
         )
-        for one in chain
+        for group in chain
     ]
-    found = []
-    for one, request in zip(
-        chain, chains.puts(groups, [one.parent for one in chain], **options), strict=True
+    ops = []
+    for group, request in zip(
+        chain,
+        chains.make_put_requests(groups, [group.parent for group in chain], **options),
+        strict=True,
     ):
         op = request.op
         assert isinstance(op, PutGroup)
-        found.append(
+        ops.append(
             op
             if with_bytes
-            else evolve(op, spec=evolve(op.spec, sizes=one.sizes), checksums=one.hash_ids, data=())
+            else evolve(
+                op, spec=evolve(op.spec, sizes=group.sizes), checksums=group.hash_ids, data=()
+            )
         )
-    return found
+    return ops
 
 
-def find_prefix(chain: Sequence[Member], request: str, call: Callable[[Op], Any]) -> list[Route]:
+def find_prefix(
+    chain: Sequence[PromptGroup], request: str, call: Callable[[Op], Any]
+) -> list[Route]:
     """Run the operations of `find_prefix` through `call`, and return the pinned prefix's routes.
 
     A refusal ends the prefix.
     """
     routes: chains.Routes = []
-    for lookup in chains.lookups([one.group for one in chain], request, True):
-        answer = call(lookup.op)
-        if not isinstance(answer, PrefixPinned):
+    for lookup in chains.make_lookup_requests([group.group for group in chain], request, True):
+        response = call(lookup.op)
+        if not isinstance(response, PrefixPinned):
             break
-        routes += lookup.finish(answer)
+        routes += lookup.finish(response)
     return list(filter(None, routes[: chains.prefix_length(routes)]))
 
 
@@ -266,7 +278,7 @@ _COUNTER_BYTES = 8
 _BODY_BYTES = _PIECE_BYTES - _COUNTER_BYTES
 
 
-def payload(group: GroupId, block: int, block_bytes: int) -> bytes:
+def make_payload(group: GroupId, block: int, block_bytes: int) -> bytes:
     """Return the `block_bytes` bytes of one block, derived from its group ID and block index.
 
     Each 1 KiB piece has the same pseudorandom body, followed by a counter. A wrong group, a wrong
@@ -278,18 +290,20 @@ def payload(group: GroupId, block: int, block_bytes: int) -> bytes:
     seed = shake_128(b"pinfold-bytes-1" + block.to_bytes(8, "big") + group)
     if block_bytes <= _BODY_BYTES:
         return seed.digest(block_bytes)
-    return seed.digest(_BODY_BYTES).join(_counters(-(-block_bytes // _PIECE_BYTES)))[:block_bytes]
+    return seed.digest(_BODY_BYTES).join(_make_separators(-(-block_bytes // _PIECE_BYTES)))[
+        :block_bytes
+    ]
 
 
 @lru_cache(maxsize=16)
-def _counters(pieces: int) -> list[bytes]:
+def _make_separators(pieces: int) -> list[bytes]:
     """Return the separators for joining the bodies: an empty one, then one counter per piece."""
     return [b"", *(number.to_bytes(_COUNTER_BYTES, "little") for number in range(pieces))]
 
 
-def verify(group: GroupId, block: int, block_bytes: int, data: Any) -> bool:
+def is_valid_payload(group: GroupId, block: int, block_bytes: int, data: Any) -> bool:
     """Return whether `data`, any contiguous buffer, exactly equals the block's expected payload."""
     if not isinstance(data, bytes):
         # A memoryview is compared item by item, which costs several times as much as this copy.
         data = bytes(memoryview(data))
-    return bool(data == payload(group, block, block_bytes))
+    return bool(data == make_payload(group, block, block_bytes))

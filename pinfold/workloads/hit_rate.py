@@ -24,7 +24,7 @@ LAYOUT: Final = Layout()
 Chain = Sequence[Hashable]
 
 
-def keys_of(chain: Chain, tenant: str = "tenant") -> list[Key]:
+def make_keys(chain: Chain, tenant: str = "tenant") -> list[Key]:
     return [Key(tenant, "model", "1", LAYOUT, str(block), 1) for block in chain]
 
 
@@ -51,7 +51,7 @@ class EngineCluster(EmbeddedCluster):
         tiers = (TierRoom(Tier.DRAM, self.capacities[name]),)
         return evolve(super().node_config(name), tiers=tiers, host=name, **self.node_settings)
 
-    def serve(
+    def serve_request(
         self, chain: Chain, *, tenant: str = "tenant", step: int = 256, **options: Any
     ) -> int:
         """Find a request's prefix and store the remaining chunks, `step` at a time.
@@ -59,16 +59,18 @@ class EngineCluster(EmbeddedCluster):
         Return the number of usable hits.
         """
         self.advance(1)
-        keys = keys_of(chain, tenant)
+        keys = make_keys(chain, tenant)
         routes: chains.Routes = []
-        for lookup in chains.lookups(keys, "", True):
+        for lookup in chains.make_lookup_requests(keys, "", True):
             found = self.call(ENGINE, lookup.op)
             assert isinstance(found, Done), found
             routes += lookup.finish(found.value)
         hits = chains.prefix_length(routes)
         for start in range(hits, len(keys), step):
-            groups, parents = chains.linked(keys, [[b"x"]] * min(step, len(keys) - start), start)
-            self._call_all([put.op for put in chains.puts(groups, parents, **options)])
+            groups, parents = chains.link_chunks(
+                keys, [[b"x"]] * min(step, len(keys) - start), start
+            )
+            self._call_all([put.op for put in chains.make_put_requests(groups, parents, **options)])
         return hits
 
     def _call_all(self, ops: list[Op]) -> None:
@@ -82,10 +84,10 @@ class EngineCluster(EmbeddedCluster):
 
     def nodes_of(self, chain: Chain, tenant: str = "tenant") -> list[set[str]]:
         """Return the nodes with a readable copy of each chunk, without counting an access."""
-        copies = [self.state.copies.get(group_id(key), ()) for key in keys_of(chain, tenant)]
+        copies = [self.state.copies.get(group_id(key), ()) for key in make_keys(chain, tenant)]
         return [{copy.node for copy in each if is_readable(copy)} for each in copies]
 
-    def usable(self, chain: Chain, without: str = "") -> int:
+    def usable_prefix_length(self, chain: Chain, without: str = "") -> int:
         """Return the length of the readable prefix, assuming that the node `without` is lost."""
         return next(
             (at for at, nodes in enumerate(self.nodes_of(chain)) if not nodes - {without}),

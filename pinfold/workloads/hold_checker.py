@@ -22,24 +22,24 @@ from pinfold.core.client.calls import Ask, Do, GetGroup, PutDone
 from pinfold.core.commands import Describe, Ref, ReleaseRequest, Unref
 from pinfold.core.ids import GroupId, HoldId, NodeName, Peer, State
 from pinfold.workloads import generator
-from pinfold.workloads.calls import Caller, Outcome
-from pinfold.workloads.client import CALL_MS, READ_MS, ClientJob, ReplayingClient, batches
+from pinfold.workloads.calls import Caller, CallResult
+from pinfold.workloads.client import CALL_MS, READ_MS, ReplayingClient, WorkerOptions, split_batches
 from pinfold.workloads.trace import TraceRequest
-from pinfold.workloads.workers import lines, say
+from pinfold.workloads.workers import read_parent_messages, send_to_parent
 
-PUTS: Final = 16
+PUTS_PER_REQUEST: Final = 16
 """Groups to put and read per finished client request, which fills the default caches in minutes."""
-AT_ONCE: Final = 256
+CALLS_IN_FLIGHT_MAX: Final = 256
 """The most calls in flight, so that many share a commit. Also the most puts per round."""
-KEPT_MAX: Final = 3_000
+HELD_GROUPS_MAX: Final = 3_000
 """The most groups held at a time. The oldest is released for each new one."""
-PATIENCE_S: Final = 60.0
+UNREADABLE_LIMIT_S: Final = 60.0
 """How long an existing group may stay unreadable, which exceeds every soak fault's duration."""
-NEW: Final = "new"
+NEW_GROUPS_REQUEST: Final = "new"
 """The request ID of the pins that protect new groups until they have a ref."""
 
 
-class Keeper(ReplayingClient):
+class HoldChecker(ReplayingClient):
     """A client that holds refs on groups and rereads them to detect data loss.
 
     - `refs`: each group's ref, oldest first; None while the group has only the pin from its put.
@@ -48,101 +48,126 @@ class Keeper(ReplayingClient):
       every round.
     """
 
-    def __init__(self, job: ClientJob, caller: Caller) -> None:
-        super().__init__(job, (), caller)
-        self.family = generator.Family("kept", block_bytes=job.block_bytes)
-        self.kept: dict[GroupId, HoldId | None] = {}
-        self.unread: dict[GroupId, None] = {}
-        self.silent: dict[GroupId, float] = {}
+    def __init__(self, options: WorkerOptions, caller: Caller) -> None:
+        super().__init__(options, (), caller)
+        self.template = generator.GroupTemplate("kept", block_bytes=options.block_bytes)
+        self.refs: dict[GroupId, HoldId | None] = {}
+        self.read_order: dict[GroupId, None] = {}
+        self.unreadable_since: dict[GroupId, float] = {}
         self.lost: list[str] = []
         self._blocks = 0
 
-    def keep(self, count: int) -> int:
+    def put_and_hold(self, count: int) -> int:
         """Put `count` new groups, reread some older ones, and return the acknowledged put count."""
         puts = [
-            generator.puts([self._fresh()], request=NEW, keep_pin=True)[0] for _ in range(count)
+            generator.make_puts(
+                [self._make_new_group()], request=NEW_GROUPS_REQUEST, keep_pin=True
+            )[0]
+            for _ in range(count)
         ]
-        outcomes = self._many("put", puts, CALL_MS)
+        outcomes = self._call_all("put", puts, CALL_MS)
         acknowledged = [
             outcome.value.group for outcome in outcomes if isinstance(outcome.value, PutDone)
         ]
-        self.kept |= dict.fromkeys(acknowledged)
-        self.unread |= dict.fromkeys(acknowledged)
-        self._refer()
-        self.check(dict.fromkeys([*islice(self.silent, AT_ONCE), *islice(self.unread, count)]))
-        self._let_go(self.check(islice(self.kept, max(0, len(self.kept) - KEPT_MAX))))
+        self.refs |= dict.fromkeys(acknowledged)
+        self.read_order |= dict.fromkeys(acknowledged)
+        self._ref_new_groups()
+        self.verify_groups(
+            dict.fromkeys(
+                [
+                    *islice(self.unreadable_since, CALLS_IN_FLIGHT_MAX),
+                    *islice(self.read_order, count),
+                ]
+            )
+        )
+        self._release_groups(
+            self.verify_groups(islice(self.refs, max(0, len(self.refs) - HELD_GROUPS_MAX)))
+        )
         return len(acknowledged)
 
-    def check(self, groups: Iterable[GroupId]) -> list[GroupId]:
+    def verify_groups(self, groups: Iterable[GroupId]) -> list[GroupId]:
         """Read the groups and return those that are intact.
 
         The others are either lost or temporarily unreadable because of a fault.
         """
-        asked, now = list(groups), time.monotonic()
-        silent = [group for batch in batches(asked, AT_ONCE) for group in self._unread(batch)]
-        gone = self._gone(silent)
-        self.lost += [group.hex() for group in gone]
-        self._let_go(gone)
-        for group in [group for group in asked if group in self.kept]:
-            self.unread[group] = self.unread.pop(group)
-            since = self.silent.pop(group, now)
-            if group in silent:
-                self.silent[group] = since
-            if now - since > PATIENCE_S and group in silent:
+        requested, now = list(groups), time.monotonic()
+        unreadable = [
+            group
+            for batch in split_batches(requested, CALLS_IN_FLIGHT_MAX)
+            for group in self._find_unreadable(batch)
+        ]
+        lost = self._find_lost(unreadable)
+        self.lost += [group.hex() for group in lost]
+        self._release_groups(lost)
+        for group in [group for group in requested if group in self.refs]:
+            self.read_order[group] = self.read_order.pop(group)
+            since = self.unreadable_since.pop(group, now)
+            if group in unreadable:
+                self.unreadable_since[group] = since
+            if now - since > UNREADABLE_LIMIT_S and group in unreadable:
                 self.problems.append(
-                    f"LIVE-1: {group.hex()} exists but has been unreadable for {PATIENCE_S:.0f} s"
+                    f"LIVE-1: {group.hex()} exists but has been unreadable for "
+                    f"{UNREADABLE_LIMIT_S:.0f} s"
                 )
-                self._let_go([group])
-        return [group for group in asked if group in self.kept and group not in self.silent]
-
-    def _fresh(self) -> generator.Member:
-        first, self._blocks = self._blocks, self._blocks + self.job.group_blocks
-        [member] = generator.members(
-            TraceRequest(0, 0, 0, tuple(range(first, self._blocks))),
-            self.job.group_blocks,
-            self.family,
-        )
-        return member
-
-    def _refer(self) -> None:
-        """Take a ref on each new group, then release the pins, which allows the groups to move."""
-        new = [group for group, hold in self.kept.items() if hold is None]
-        for outcome in self._many("ref", [Do(Ref(group)) for group in new], CALL_MS):
-            if isinstance(outcome.value, Referred):
-                self.kept[outcome.value.group] = outcome.value.hold
-        if new and None not in self.kept.values():
-            self._one("unpin", Do(ReleaseRequest(NEW)), CALL_MS)
-
-    def _unread(self, asked: list[GroupId]) -> list[GroupId]:
-        ops = [GetGroup(group, near=NodeName(self.job.near)) for group in asked]
-        outcomes = self._many("get", ops, READ_MS)
-        blocks = self.job.group_blocks
+                self._release_groups([group])
         return [
             group
-            for group, outcome in zip(asked, outcomes, strict=True)
-            if not self._verify(group, blocks, outcome)
+            for group in requested
+            if group in self.refs and group not in self.unreadable_since
         ]
 
-    def _gone(self, groups: list[GroupId]) -> list[GroupId]:
-        outcomes = self._many(
+    def _make_new_group(self) -> generator.PromptGroup:
+        first, self._blocks = self._blocks, self._blocks + self.options.group_blocks
+        [group] = generator.make_groups(
+            TraceRequest(0, 0, 0, tuple(range(first, self._blocks))),
+            self.options.group_blocks,
+            self.template,
+        )
+        return group
+
+    def _ref_new_groups(self) -> None:
+        """Take a ref on each new group, then release the pins, which allows the groups to move."""
+        new = [group for group, hold in self.refs.items() if hold is None]
+        for outcome in self._call_all("ref", [Do(Ref(group)) for group in new], CALL_MS):
+            if isinstance(outcome.value, Referred):
+                self.refs[outcome.value.group] = outcome.value.hold
+        if new and None not in self.refs.values():
+            self._call_one("unpin", Do(ReleaseRequest(NEW_GROUPS_REQUEST)), CALL_MS)
+
+    def _find_unreadable(self, groups: list[GroupId]) -> list[GroupId]:
+        ops = [GetGroup(group, near=NodeName(self.options.near)) for group in groups]
+        outcomes = self._call_all("get", ops, READ_MS)
+        blocks = self.options.group_blocks
+        return [
+            group
+            for group, outcome in zip(groups, outcomes, strict=True)
+            if not self._verify_read(group, blocks, outcome)
+        ]
+
+    def _find_lost(self, groups: list[GroupId]) -> list[GroupId]:
+        outcomes = self._call_all(
             "describe", [Ask(Describe(Peer(""), "", group)) for group in groups], CALL_MS
         )
-        return [group for group, outcome in zip(groups, outcomes, strict=True) if _is_over(outcome)]
+        return [
+            group
+            for group, outcome in zip(groups, outcomes, strict=True)
+            if _is_group_gone(outcome)
+        ]
 
-    def _let_go(self, groups: list[GroupId]) -> None:
-        holds = [self.kept.pop(group) for group in groups]
+    def _release_groups(self, groups: list[GroupId]) -> None:
+        holds = [self.refs.pop(group) for group in groups]
         for group in groups:
-            del self.unread[group]
-            self.silent.pop(group, None)
-        self._many("unref", [Do(Unref(hold)) for hold in holds if hold is not None], CALL_MS)
+            del self.read_order[group]
+            self.unreadable_since.pop(group, None)
+        self._call_all("unref", [Do(Unref(hold)) for hold in holds if hold is not None], CALL_MS)
 
-    def account(self) -> dict[str, Any]:
-        told = {"lost": self.lost} | super().account()
+    def take_report(self) -> dict[str, Any]:
+        report = {"lost": self.lost} | super().take_report()
         self.lost = []
-        return told
+        return report
 
 
-def _is_over(described: Outcome) -> bool:
+def _is_group_gone(described: CallResult) -> bool:
     if isinstance(described.value, Described):
         return described.value.state in (State.EVICTING, State.EVICTED)
     return described.reason == "UnknownGroup"
@@ -150,17 +175,24 @@ def _is_over(described: Outcome) -> bool:
 
 def main() -> int:
     """Put and read groups on request until stdin closes, then verify all held groups."""
-    said = lines()
-    job = ClientJob(**next(said))
-    with job.caller() as caller:
-        keeper = Keeper(job, caller)
-        say({"ready": job.name})
-        for line in said:
-            say({"kept": keeper.keep(min(PUTS * line["keep"], AT_ONCE))} | keeper.account())
-        keeper.check(keeper.kept)
-        while keeper.silent:
-            keeper.check(keeper.silent)
-        say({"kept": 0} | keeper.account())
+    messages = read_parent_messages()
+    options = WorkerOptions(**next(messages))
+    with options.make_caller() as caller:
+        checker = HoldChecker(options, caller)
+        send_to_parent({"ready": options.name})
+        for message in messages:
+            send_to_parent(
+                {
+                    "kept": checker.put_and_hold(
+                        min(PUTS_PER_REQUEST * message["keep"], CALLS_IN_FLIGHT_MAX)
+                    )
+                }
+                | checker.take_report()
+            )
+        checker.verify_groups(checker.refs)
+        while checker.unreadable_since:
+            checker.verify_groups(checker.unreadable_since)
+        send_to_parent({"kept": 0} | checker.take_report())
     return 0
 
 

@@ -18,17 +18,17 @@ from pinfold.core.answers import GroupLine, Listed, MoveAccepted
 from pinfold.core.client.calls import Ask, Do
 from pinfold.core.commands import CancelMove, ListGroups, Move, Replicate
 from pinfold.core.ids import Cause, GroupId, NodeName, Peer, State
-from pinfold.workloads.calls import Caller, Outcome
-from pinfold.workloads.client import ClientJob
-from pinfold.workloads.generator import Draw
+from pinfold.workloads.calls import Caller, CallResult
+from pinfold.workloads.client import WorkerOptions
+from pinfold.workloads.generator import RandomStream
 from pinfold.workloads.report import Tally
-from pinfold.workloads.workers import lines, say
+from pinfold.workloads.workers import read_parent_messages, send_to_parent
 
 CALL_MS: Final = 3_000
-LOOK: Final = 8
+CANDIDATES_PER_MOVE: Final = 8
 """The number of groups to list, starting at a random ID, when choosing one to move."""
 
-EXPECTED: Final = frozenset(
+EXPECTED_MOVE_REFUSALS: Final = frozenset(
     {
         "Pinned",
         "Referenced",
@@ -46,52 +46,54 @@ class Mover:
     """A client that moves or replicates random groups."""
 
     def __init__(
-        self, job: ClientJob, nodes: Sequence[str], stores: Sequence[str], caller: Caller
+        self, options: WorkerOptions, nodes: Sequence[str], stores: Sequence[str], caller: Caller
     ) -> None:
         self.nodes = [NodeName(node) for node in nodes]
-        self.places = [*self.nodes, *(NodeName(store) for store in stores)]
+        self.locations = [*self.nodes, *(NodeName(store) for store in stores)]
         self.caller = caller
-        self.draw = Draw(job.seed)
-        self.expected = EXPECTED | job.explained
+        self.rng = RandomStream(options.seed)
+        self.expected = EXPECTED_MOVE_REFUSALS | options.expected_refusals
         self.tally = Tally()
         self.problems: list[str] = []
 
-    def move(self) -> None:
+    def move_random_group(self) -> None:
         """Move or replicate one random group, if a movable group is found."""
-        line = self._find()
+        line = self._find_movable_group()
         if line is None:
             return
-        targets = [place for place in self.places if place != line.node]
-        target = targets[self.draw.below(len(targets))]
-        kind = self.draw.below(10)
+        targets = [location for location in self.locations if location != line.node]
+        target = targets[self.rng.below(len(targets))]
+        kind = self.rng.below(10)
         if kind == 0 and target in self.nodes:
-            self._call("replicate", Do(Replicate(line.group, target)))
+            self._timed_call("replicate", Do(Replicate(line.group, target)))
             return
-        deadline_ms = self.draw.between(1, 20) if kind in (1, 2) else 0
-        outcome = self._call(
+        deadline_ms = self.rng.between(1, 20) if kind in (1, 2) else 0
+        outcome = self._timed_call(
             "move", Do(Move(line.group, target, deadline_ms=deadline_ms, cause=Cause.BALANCE))
         )
         if kind in (3, 4) and isinstance(outcome.value, MoveAccepted) and not outcome.value.done:
-            self._call("cancel_move", Do(CancelMove(line.group, outcome.value.move)))
+            self._timed_call("cancel_move", Do(CancelMove(line.group, outcome.value.move)))
 
-    def _find(self) -> GroupLine | None:
+    def _find_movable_group(self) -> GroupLine | None:
         """Return a random unpinned group that is not in transition, or None if none is found."""
-        after = GroupId(self.draw.below(1 << 62).to_bytes(8, "big") + bytes(8))
-        outcome = self._call("list", Ask(ListGroups(Peer(""), "", after, LOOK)))
+        after = GroupId(self.rng.below(1 << 62).to_bytes(8, "big") + bytes(8))
+        outcome = self._timed_call(
+            "list", Ask(ListGroups(Peer(""), "", after, CANDIDATES_PER_MOVE))
+        )
         if not isinstance(outcome.value, Listed):
             return None
-        still = [
+        movable = [
             line
             for line in outcome.value.groups
             if line.state in (State.LOCAL, State.REMOTE) and not line.pins
         ]
-        return still[self.draw.below(len(still))] if still else None
+        return movable[self.rng.below(len(movable))] if movable else None
 
-    def _call(self, operation: str, op: Ask | Do) -> Outcome:
+    def _timed_call(self, operation: str, op: Ask | Do) -> CallResult:
         outcome = self.caller.call(op, CALL_MS)
         self.tally.record(operation, outcome.ns)
         if outcome.refusal is not None:
-            self.tally.refused(outcome.reason)
+            self.tally.record_refusal(outcome.reason)
             if outcome.reason not in self.expected:
                 self.problems.append(f"{operation} was unexpectedly refused: {outcome.refusal}")
         return outcome
@@ -99,19 +101,19 @@ class Mover:
 
 def main() -> int:
     """Move groups on request until stdin closes."""
-    said = lines()
-    told = next(said)
-    job = ClientJob(**told["job"])
-    with job.caller() as caller:
-        mover = Mover(job, told["nodes"], told["stores"], caller)
-        say({"ready": job.name})
-        for line in said:
-            for _ in range(line["moves"]):
-                mover.move()
-            caller.write_down()
-            say(
+    messages = read_parent_messages()
+    setup = next(messages)
+    options = WorkerOptions(**setup["job"])
+    with options.make_caller() as caller:
+        mover = Mover(options, setup["nodes"], setup["stores"], caller)
+        send_to_parent({"ready": options.name})
+        for message in messages:
+            for _ in range(message["moves"]):
+                mover.move_random_group()
+            caller.flush_history()
+            send_to_parent(
                 {
-                    "moved": line["moves"],
+                    "moved": message["moves"],
                     "tally": mover.tally.to_plain(),
                     "problems": mover.problems,
                 }

@@ -13,9 +13,9 @@ from typing import Final
 from attrs import frozen
 
 from pinfold.core.ids import SLOT_BYTES, GroupId, slots_of
-from pinfold.settings.units import about_size
+from pinfold.settings.units import format_rounded_size
 from pinfold.workloads import plot
-from pinfold.workloads.cache_model import exact_lru, group_ids, usable_hits
+from pinfold.workloads.cache_model import make_group_ids, model_exact_lru, model_usable_hits
 from pinfold.workloads.trace import TraceRequest
 
 DEFAULT_ROWS: Final = 8
@@ -24,7 +24,7 @@ PARALLEL_CHUNKS: Final = 50_000
 
 
 @frozen
-class Row:
+class CapacityResult:
     """The modeled hit rate of each policy at one capacity."""
 
     capacity_bytes: int
@@ -33,7 +33,7 @@ class Row:
 
 
 @frozen
-class Plan:
+class CapacityPlan:
     """The result of `pinfold plan`.
 
     Hit rates are fractions of `chunks`, starting from an empty cache.
@@ -45,32 +45,32 @@ class Plan:
     chunk_bytes: int
     working_set_bytes: int
     unbounded_hit_rate: float
-    rows: list[Row]
+    rows: list[CapacityResult]
 
-    def summary(self) -> list[str]:
+    def format_summary(self) -> list[str]:
         return [
             (
                 f"{self.requests:,} requests, {self.chunks:,} chunks of {self.chunk_tokens} "
-                f"tokens ({about_size(self.chunk_bytes)})."
+                f"tokens ({format_rounded_size(self.chunk_bytes)})."
             ),
             (
-                f"Caching everything takes {about_size(self.working_set_bytes)} and gives "
+                f"Caching everything takes {format_rounded_size(self.working_set_bytes)} and gives "
                 f"{self.unbounded_hit_rate:.1%} usable hits."
             ),
         ]
 
-    def table(self) -> list[list[str]]:
+    def format_table(self) -> list[list[str]]:
         """Return the result as table cells: a header, then one row per capacity."""
         return [["capacity", "chunks", *self.rows[0].hit_rates]] + [
             [
-                about_size(row.capacity_bytes),
+                format_rounded_size(row.capacity_bytes),
                 f"{row.capacity_chunks:,}",
                 *(f"{rate:.1%}" for rate in row.hit_rates.values()),
             ]
             for row in self.rows
         ]
 
-    def html(self) -> str:
+    def to_html(self) -> str:
         title = "Usable-prefix hit rate"
         series = [
             plot.Series(
@@ -81,7 +81,7 @@ class Plan:
         series.append(
             plot.Series("unbounded", [(x, self.unbounded_hit_rate) for x, _ in series[0].points])
         )
-        chart = plot.line_chart(
+        chart = plot.render_line_chart(
             title,
             series,
             "capacity, GiB",
@@ -89,38 +89,42 @@ class Plan:
             percent=True,
             log_x=True,
         )
-        head, *rows = self.table()
-        return plot.page(
-            "pinfold plan", " ".join(self.summary()), [chart, plot.table(title, head, rows)]
+        head, *rows = self.format_table()
+        return plot.render_page(
+            "pinfold plan",
+            " ".join(self.format_summary()),
+            [chart, plot.render_table(title, head, rows)],
         )
 
 
-def chain_of(request: TraceRequest, chunk_tokens: int) -> list[GroupId]:
+def make_chunk_chain(request: TraceRequest, chunk_tokens: int) -> list[GroupId]:
     """Return the group IDs of the prompt's whole chunks, which are all that an engine stores.
 
     A chunk is identified by its last block.
     """
     step = chunk_tokens // request.block_tokens
     whole = request.input_length // request.block_tokens if request.input_length else None
-    return group_ids(request.hash_ids[step - 1 : whole : step])
+    return make_group_ids(request.hash_ids[step - 1 : whole : step])
 
 
-def _row(
+def _model_capacity(
     chains: Sequence[Sequence[GroupId]], chunk_bytes: int, policies: Sequence[str], size: int
-) -> Row:
+) -> CapacityResult:
     count, chunks = size // chunk_bytes, sum(map(len, chains))
-    return Row(
-        size, count, {name: sum(usable_hits(chains, count, name)) / chunks for name in policies}
+    return CapacityResult(
+        size,
+        count,
+        {name: sum(model_usable_hits(chains, count, name)) / chunks for name in policies},
     )
 
 
-def make_plan(
+def make_capacity_plan(
     chains: Sequence[Sequence[GroupId]],
     chunk_tokens: int,
     token_bytes: int,
     policies: Sequence[str],
     capacities: Sequence[int],
-) -> Plan:
+) -> CapacityPlan:
     """Model the hit rate of each policy at each capacity in bytes.
 
     Empty `capacities` means powers of two up to the working set. `chains` must contain at least one
@@ -135,20 +139,20 @@ def make_plan(
             largest >> shift for shift in range(DEFAULT_ROWS) if largest >> shift >= chunk_bytes
         ]
     sizes = sorted(set(capacities))
-    row = partial(_row, chains, chunk_bytes, policies)
+    model_capacity = partial(_model_capacity, chains, chunk_bytes, policies)
     if chunks < PARALLEL_CHUNKS:
-        rows = list(map(row, sizes))
+        rows = list(map(model_capacity, sizes))
     else:
         with ProcessPoolExecutor(
             min(len(sizes), os.cpu_count() or 1), get_context("spawn"), gc.disable
         ) as pool:
-            rows = list(pool.map(row, sizes))
-    return Plan(
+            rows = list(pool.map(model_capacity, sizes))
+    return CapacityPlan(
         len(chains),
         chunks,
         chunk_tokens,
         chunk_bytes,
         working_set,
-        sum(exact_lru(chains, chunks)) / chunks,
+        sum(model_exact_lru(chains, chunks)) / chunks,
         rows,
     )

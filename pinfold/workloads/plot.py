@@ -51,21 +51,21 @@ class Axis:
     log: bool = False
     ticks: list[float] = field(factory=list)
 
-    def at(self, value: float) -> float:
-        low, high, here = self.low, self.high, min(max(value, self.low), self.high)
+    def position_of(self, value: float) -> float:
+        low, high, clamped = self.low, self.high, min(max(value, self.low), self.high)
         if self.log:
-            low, high, here = log10(low), log10(high), log10(here)
-        return self.start + (self.end - self.start) * (here - low) / (high - low)
+            low, high, clamped = log10(low), log10(high), log10(clamped)
+        return self.start + (self.end - self.start) * (clamped - low) / (high - low)
 
 
-def linear_axis(high: float, start: float, end: float, ticks: int = 5) -> Axis:
+def make_linear_axis(high: float, start: float, end: float, ticks: int = 5) -> Axis:
     """Build a linear axis from 0 to a round number at or above `high`."""
     step = _round_step(max(high, 1e-9) / ticks)
     count = max(1, ceil(high / step - 1e-9))
     return Axis(0.0, step * count, start, end, ticks=[step * number for number in range(count + 1)])
 
 
-def log_axis(low: float, high: float, start: float, end: float) -> Axis:
+def make_log_axis(low: float, high: float, start: float, end: float) -> Axis:
     """Build a log axis over the whole decades that cover `low` and `high`.
 
     A value of 0 is drawn at the low end.
@@ -77,7 +77,7 @@ def log_axis(low: float, high: float, start: float, end: float) -> Axis:
     return Axis(ticks[0], ticks[-1], start, end, True, ticks)
 
 
-def tight_log_axis(low: float, high: float, start: float, end: float) -> Axis:
+def make_tight_log_axis(low: float, high: float, start: float, end: float) -> Axis:
     """Build a log axis from exactly `low` to `high`, both positive, with 1-2-5 ticks per decade."""
     high = max(high, low * 1.01)
     decades = range(floor(log10(low)), ceil(log10(high)) + 1)
@@ -90,7 +90,7 @@ def _round_step(step: float) -> float:
     return next(unit * times for times in (1, 2, 2.5, 5, 10) if unit * times >= step * (1 - 1e-9))
 
 
-def number(value: float) -> str:
+def format_number(value: float) -> str:
     """Format a number with about three significant digits and a k, M or G suffix if large."""
     for size, suffix in ((1e9, " G"), (1e6, " M"), (1e4, " k")):
         if abs(value) >= size:
@@ -98,7 +98,7 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if value == int(value) else f"{value:.3g}"
 
 
-def micros(value_us: float) -> str:
+def format_micros(value_us: float) -> str:
     """Format a duration given in microseconds, in a suitable unit."""
     for size, unit in ((1e6, "s"), (1e3, "ms")):
         if value_us >= size:
@@ -106,16 +106,16 @@ def micros(value_us: float) -> str:
     return f"{value_us:.3g} us"
 
 
-def _text(x: float, y: float, text: str, anchor: str = "start", kind: str = "") -> str:
+def _render_text(x: float, y: float, text: str, anchor: str = "start", kind: str = "") -> str:
     css = f' class="{kind}"' if kind else ""
     return f'<text x="{x:.1f}" y="{y:.1f}" text-anchor="{anchor}"{css}>{escape(text)}</text>'
 
 
-def _line(x1: float, y1: float, x2: float, y2: float, kind: str) -> str:
+def _render_line(x1: float, y1: float, x2: float, y2: float, kind: str) -> str:
     return f'<line x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}" class="{kind}"/>'
 
 
-def _svg(height: float, label: str, parts: Sequence[str]) -> str:
+def _render_svg(height: float, label: str, parts: Sequence[str]) -> str:
     body = "\n".join(parts)
     return (
         f'<svg viewBox="0 0 {WIDTH} {height:.0f}" role="img" '
@@ -123,19 +123,19 @@ def _svg(height: float, label: str, parts: Sequence[str]) -> str:
     )
 
 
-def figure(title: str, svg: str, caption: str = "", legend: Sequence[str] = ()) -> str:
+def render_figure(title: str, svg: str, caption: str = "", legend: Sequence[str] = ()) -> str:
     """Render a chart with its title, legend and caption."""
     keys = "".join(
         f'<span class="key"><svg viewBox="0 0 30 10"><line x1="1" y1="5" x2="29" y2="5"'
-        f' class="line s{at % SERIES_STYLES}"/></svg>{escape(name)}</span>'
-        for at, name in enumerate(legend)
+        f' class="line s{index % SERIES_STYLES}"/></svg>{escape(name)}</span>'
+        for index, name in enumerate(legend)
     )
     top = f'<div class="legend">{keys}</div>' if keys else ""
-    under = f"<p>{escape(caption)}</p>" if caption else ""
-    return f"<figure><figcaption>{escape(title)}</figcaption>{top}{svg}{under}</figure>"
+    footer = f"<p>{escape(caption)}</p>" if caption else ""
+    return f"<figure><figcaption>{escape(title)}</figcaption>{top}{svg}{footer}</figure>"
 
 
-def empty(title: str) -> str:
+def render_placeholder(title: str) -> str:
     """Render the placeholder for a chart without data."""
     return (
         f'<figure><figcaption>{escape(title)}</figcaption><p class="none">nothing '
@@ -143,7 +143,7 @@ def empty(title: str) -> str:
     )
 
 
-def line_chart(
+def render_line_chart(
     title: str,
     series: Sequence[Series],
     x_name: str,
@@ -159,55 +159,71 @@ def line_chart(
     With `percent`, y values are fractions shown as percentages. Labels of marks appear in up to
     three rows above the plot. With `log_x`, all x values must be positive.
     """
-    points = [point for one in series for point in one.points]
+    points = [point for each in series for point in each.points]
     if not points:
-        return empty(title)
+        return render_placeholder(title)
     top = TOP + (14 * min(3, len(marks)))
     height = top + 200 + BOTTOM
     bottom, right = height - BOTTOM, WIDTH - RIGHT
     xs = [x for x, _ in points]
     if log_x:
-        x_axis = tight_log_axis(min(xs), max(xs), LEFT, right)
+        x_axis = make_tight_log_axis(min(xs), max(xs), LEFT, right)
     else:
-        x_axis = linear_axis(max(xs), LEFT, right, 8)
+        x_axis = make_linear_axis(max(xs), LEFT, right, 8)
         # End the axis at the last sample. Trailing space would suggest that the run stopped early.
         x_axis.high = max(1e-9, *xs)
-    y_axis = linear_axis(y_max, bottom, top)
+    y_axis = make_linear_axis(y_max, bottom, top)
     parts = []
     for tick in y_axis.ticks:
-        parts.append(_line(LEFT, y_axis.at(tick), right, y_axis.at(tick), "grid"))
-        name = f"{tick * 100:.0f} %" if percent else number(tick)
-        parts.append(_text(LEFT - 8, y_axis.at(tick) + 4, name, "end"))
-    for tick in x_axis.ticks:
-        if tick <= x_axis.high and x_axis.at(tick) <= right:
-            parts.append(_line(x_axis.at(tick), bottom, x_axis.at(tick), bottom + 4, "axis"))
-            parts.append(_text(x_axis.at(tick), bottom + 18, number(tick), "middle"))
-    parts.append(_line(LEFT, bottom, right, bottom, "axis"))
-    parts.append(_text((LEFT + right) / 2, height - 8, x_name, "middle", "name"))
-    for at, mark in enumerate(sorted(marks, key=lambda mark: mark.x)):
-        x, y = x_axis.at(mark.x), TOP - 4 + 14 * (at % 3)
-        parts.append(_line(x, y + 3, x, bottom, "mark"))
-        late = x > WIDTH * 0.75
         parts.append(
-            _text(x - 4 if late else x + 4, y + 4, mark.label, "end" if late else "start", "fault")
+            _render_line(LEFT, y_axis.position_of(tick), right, y_axis.position_of(tick), "grid")
         )
-    for at, one in enumerate(series):
-        parts.append(_curve(one, x_axis, y_axis, at, percent))
-    return figure(title, _svg(height, title, parts), caption, [one.name for one in series])
+        name = f"{tick * 100:.0f} %" if percent else format_number(tick)
+        parts.append(_render_text(LEFT - 8, y_axis.position_of(tick) + 4, name, "end"))
+    for tick in x_axis.ticks:
+        if tick <= x_axis.high and x_axis.position_of(tick) <= right:
+            parts.append(
+                _render_line(
+                    x_axis.position_of(tick), bottom, x_axis.position_of(tick), bottom + 4, "axis"
+                )
+            )
+            parts.append(
+                _render_text(x_axis.position_of(tick), bottom + 18, format_number(tick), "middle")
+            )
+    parts.append(_render_line(LEFT, bottom, right, bottom, "axis"))
+    parts.append(_render_text((LEFT + right) / 2, height - 8, x_name, "middle", "name"))
+    for index, mark in enumerate(sorted(marks, key=lambda mark: mark.x)):
+        x, y = x_axis.position_of(mark.x), TOP - 4 + 14 * (index % 3)
+        parts.append(_render_line(x, y + 3, x, bottom, "mark"))
+        near_right_edge = x > WIDTH * 0.75
+        parts.append(
+            _render_text(
+                x - 4 if near_right_edge else x + 4,
+                y + 4,
+                mark.label,
+                "end" if near_right_edge else "start",
+                "fault",
+            )
+        )
+    for index, each in enumerate(series):
+        parts.append(_render_series(each, x_axis, y_axis, index, percent))
+    return render_figure(
+        title, _render_svg(height, title, parts), caption, [each.name for each in series]
+    )
 
 
-def _curve(one: Series, x_axis: Axis, y_axis: Axis, at: int, percent: bool) -> str:
-    style = f"s{at % SERIES_STYLES}"
+def _render_series(series: Series, x_axis: Axis, y_axis: Axis, index: int, percent: bool) -> str:
+    style = f"s{index % SERIES_STYLES}"
     parts = []
-    for is_gap, points in groupby(one.points, lambda point: isnan(point[1])):
+    for is_gap, points in groupby(series.points, lambda point: isnan(point[1])):
         if is_gap:
             continue
-        placed = [(x, y, x_axis.at(x), y_axis.at(y)) for x, y in points]
+        placed = [(x, y, x_axis.position_of(x), y_axis.position_of(y)) for x, y in points]
         path = " ".join(f"{px:.1f},{py:.1f}" for _, _, px, py in placed)
         parts.append(f'<polyline points="{path}" class="line {style}"/>')
-        for x, y, px, py in placed if len(one.points) <= 24 else ():
-            value = f"{y * 100:.1f} %" if percent else number(y)
-            tip = escape(f"{one.name}: {value} at {number(x)}")
+        for x, y, px, py in placed if len(series.points) <= 24 else ():
+            value = f"{y * 100:.1f} %" if percent else format_number(y)
+            tip = escape(f"{series.name}: {value} at {format_number(x)}")
             parts.append(
                 f'<circle cx="{px:.1f}" cy="{py:.1f}" r="3" class="dot '
                 f'{style}"><title>{tip}</title></circle>'
@@ -215,55 +231,68 @@ def _curve(one: Series, x_axis: Axis, y_axis: Axis, at: int, percent: bool) -> s
     return "".join(parts)
 
 
-def bar_chart(
+def render_bar_chart(
     title: str, bars: Sequence[tuple[str, float]], unit: str = "", caption: str = ""
 ) -> str:
     """Render horizontal bars in the given order, each labeled with its value."""
     if not bars:
-        return empty(title)
+        return render_placeholder(title)
     left = min(WIDTH / 2, 24 + 7 * max(len(name) for name, _ in bars))
-    axis = linear_axis(max(0.0, *(value for _, value in bars)), left, WIDTH - 90)
+    axis = make_linear_axis(max(0.0, *(value for _, value in bars)), left, WIDTH - 90)
     parts = []
     for row, (name, value) in enumerate(bars):
         y = TOP + 24 * row
         tip = escape(f"{name}: {value:g}{unit}")
-        parts.append(_text(left - 8, y + 13, name, "end"))
+        parts.append(_render_text(left - 8, y + 13, name, "end"))
         parts.append(
-            f'<rect x="{left:.1f}" y="{y}" width="{max(1.0, axis.at(value) - left):.1f}" '
+            f'<rect x="{left:.1f}" y="{y}" width="{max(1.0, axis.position_of(value) - left):.1f}" '
             f'height="17" rx="2" class="bar"><title>{tip}</title></rect>'
         )
         parts.append(
-            _text(max(axis.at(value), left + 1) + 6, y + 13, f"{number(value)}{unit}", kind="value")
+            _render_text(
+                max(axis.position_of(value), left + 1) + 6,
+                y + 13,
+                f"{format_number(value)}{unit}",
+                kind="value",
+            )
         )
-    return figure(title, _svg(TOP + 24 * len(bars) + 4, title, parts), caption)
+    return render_figure(title, _render_svg(TOP + 24 * len(bars) + 4, title, parts), caption)
 
 
-def span_chart(
+def render_percentile_chart(
     title: str, rows: Sequence[tuple[str, float, float, float]], caption: str = ""
 ) -> str:
     """Render each operation's p50, p99 and p999 (in microseconds) on a common log axis."""
     if not rows:
-        return empty(title)
+        return render_placeholder(title)
     left = min(WIDTH / 2, 24 + 7 * max(len(row[0]) for row in rows))
-    axis = log_axis(min(row[1] for row in rows), max(row[3] for row in rows), left, WIDTH - 24)
+    axis = make_log_axis(min(row[1] for row in rows), max(row[3] for row in rows), left, WIDTH - 24)
     bottom = TOP + 26 * len(rows) + 4
     parts = []
     for tick in axis.ticks:
-        parts.append(_line(axis.at(tick), TOP - 6, axis.at(tick), bottom, "grid"))
-        parts.append(_text(axis.at(tick), bottom + 16, micros(tick), "middle"))
+        parts.append(
+            _render_line(axis.position_of(tick), TOP - 6, axis.position_of(tick), bottom, "grid")
+        )
+        parts.append(
+            _render_text(axis.position_of(tick), bottom + 16, format_micros(tick), "middle")
+        )
     for row, (name, p50, p99, p999) in enumerate(rows):
         y = TOP + 26 * row + 11
-        a, b, c = axis.at(p50), axis.at(p99), axis.at(p999)
-        tip = escape(f"{name}: p50 {micros(p50)}, p99 {micros(p99)}, p999 {micros(p999)}")
-        parts.append(_text(left - 8, y + 4, name, "end"))
+        x50, x99, x999 = axis.position_of(p50), axis.position_of(p99), axis.position_of(p999)
+        tip = escape(
+            f"{name}: p50 {format_micros(p50)}, p99 {format_micros(p99)}, p999 "
+            f"{format_micros(p999)}"
+        )
+        parts.append(_render_text(left - 8, y + 4, name, "end"))
         parts.append(
-            f"<g><title>{tip}</title>{_line(a, y, b, y, 'span')}{_line(b, y, c, y, 'thin')}"
-            f'<circle cx="{a:.1f}" cy="{y}" r="5" class="dot s0"/>'
-            f'<rect x="{b - 4:.1f}" y="{y - 4}" width="8" height="8" class="dot s1"/>'
-            f'<path d="M{c:.1f} {y - 6} l6 11 h-12 z" class="dot s2"/></g>'
+            f"<g><title>{tip}</title>{_render_line(x50, y, x99, y, 'span')}"
+            f"{_render_line(x99, y, x999, y, 'thin')}"
+            f'<circle cx="{x50:.1f}" cy="{y}" r="5" class="dot s0"/><rect x="{x99 - 4:.1f}" '
+            f'y="{y - 4}" width="8" height="8" class="dot s1"/><path d="M{x999:.1f} {y - 6} l6 11 '
+            'h-12 z" class="dot s2"/></g>'
         )
     note = caption or "circle p50, square p99, triangle p999"
-    return figure(title, _svg(bottom + 24, title, parts), note)
+    return render_figure(title, _render_svg(bottom + 24, title, parts), note)
 
 
 STYLE = """
@@ -331,16 +360,16 @@ font-size: 12.5px; }
 """
 
 
-def tiles(figures: Sequence[tuple[str, str]]) -> str:
+def render_tiles(stats: Sequence[tuple[str, str]]) -> str:
     """Render headline `(name, value)` pairs as tiles."""
     cells = "".join(
         f'<div class="tile"><b>{escape(value)}</b><span>{escape(name)}</span></div>'
-        for name, value in figures
+        for name, value in stats
     )
     return f'<div class="tiles">{cells}</div>'
 
 
-def table(title: str, head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def render_table(title: str, head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """Render a table whose first column holds names. Return "" if there are no rows."""
     if not rows:
         return ""
@@ -354,22 +383,23 @@ def table(title: str, head: Sequence[str], rows: Sequence[Sequence[str]]) -> str
     )
 
 
-def verdict(good: bool, sentence: str, problems: Sequence[str] = ()) -> str:
+def render_verdict(passed: bool, summary: str, problems: Sequence[str] = ()) -> str:
     """Render the pass or fail banner at the top of a report."""
     lines = "".join(f"<li>{escape(problem)}</li>" for problem in problems)
     below = f"<ul>{lines}</ul>" if lines else ""
     return (
-        f'<div class="verdict{"" if good else " bad"}"><b>{"Passed." if good else "Failed."}</b>'
-        f" {escape(sentence)}{below}</div>"
+        "<div "
+        f'class="verdict{"" if passed else " bad"}"><b>{"Passed." if passed else "Failed."}</b>'
+        f" {escape(summary)}{below}</div>"
     )
 
 
-def charts(figures: Sequence[str]) -> str:
+def render_chart_grid(rendered: Sequence[str]) -> str:
     """Lay out rendered charts side by side, as far as the page width allows."""
-    return f'<div class="charts">{"".join(figures)}</div>'
+    return f'<div class="charts">{"".join(rendered)}</div>'
 
 
-def page(title: str, about: str, parts: Sequence[str], raw: str = "") -> str:
+def render_page(title: str, subtitle: str, parts: Sequence[str], raw: str = "") -> str:
     """Render the complete HTML page. `raw` is the underlying JSON, shown collapsed at the end."""
     body = "\n".join(parts)
     folded = f"<details><summary>As JSON</summary><pre>{escape(raw)}</pre></details>" if raw else ""
@@ -377,6 +407,6 @@ def page(title: str, about: str, parts: Sequence[str], raw: str = "") -> str:
         '<!DOCTYPE html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'
         f"<title>{escape(title)}</title>\n<style>{STYLE}</style>\n</head>\n<body>\n"
-        f'<h1>{escape(title)}</h1>\n<p class="about">{escape(about)}</p>\n{body}\n{folded}\n'
+        f'<h1>{escape(title)}</h1>\n<p class="about">{escape(subtitle)}</p>\n{body}\n{folded}\n'
         "</body>\n</html>\n"
     )

@@ -15,14 +15,14 @@ from typing import Any, Final
 from attrs import asdict, define, field
 
 from pinfold.workloads import plot
-from pinfold.workloads.resource_usage import Growth, Usage, growth, usage_charts
+from pinfold.workloads.resource_usage import Growth, Usage, compute_growth, render_usage_charts
 
 _SUB_BITS: Final = 7
 _SUB: Final = 1 << _SUB_BITS
 NS_MAX: Final = (1 << 62) - 1
 
 
-class Latency:
+class LatencyHistogram:
     """A latency histogram with logarithmic buckets.
 
     It is exact below 256 ns and accurate to 0.8% above, and never exceeds about 7,000 buckets.
@@ -54,7 +54,7 @@ class Latency:
         for bucket in sorted(self._buckets):
             rank -= self._buckets[bucket]
             if rank <= 0:
-                return round(min(max(_middle(bucket), self.min_ns), self.max_ns) / 1000, 1)
+                return round(min(max(_bucket_midpoint(bucket), self.min_ns), self.max_ns) / 1000, 1)
         return 0.0
 
     def summary(self) -> dict[str, float]:
@@ -68,7 +68,7 @@ class Latency:
             "count": self.count,
         }
 
-    def merge(self, other: Latency) -> None:
+    def merge(self, other: LatencyHistogram) -> None:
         for bucket, count in other._buckets.items():
             self._buckets[bucket] = self._buckets.get(bucket, 0) + count
         self.count += other.count
@@ -80,20 +80,20 @@ class Latency:
         return [self.count, self.sum_ns, self.min_ns, self.max_ns, sorted(self._buckets.items())]
 
     @classmethod
-    def from_plain(cls, plain: list[Any]) -> Latency:
-        made = cls()
-        made.count, made.sum_ns, made.min_ns, made.max_ns, buckets = plain
-        made._buckets = dict(map(tuple, buckets))
-        return made
+    def from_plain(cls, plain: list[Any]) -> LatencyHistogram:
+        histogram = cls()
+        histogram.count, histogram.sum_ns, histogram.min_ns, histogram.max_ns, buckets = plain
+        histogram._buckets = dict(map(tuple, buckets))
+        return histogram
 
 
-def _middle(bucket: int) -> int:
+def _bucket_midpoint(bucket: int) -> int:
     """Return the midpoint of a histogram bucket, in ns."""
     shift = max(0, (bucket >> _SUB_BITS) - 1)
     return ((bucket - (shift << _SUB_BITS)) << shift) + ((1 << shift) >> 1)
 
 
-def add_up(into: dict[str, int], other: Mapping[str, int]) -> None:
+def add_counts(into: dict[str, int], other: Mapping[str, int]) -> None:
     """Add each count in `other` to the count of the same name in `into`."""
     for name, count in other.items():
         into[name] = into.get(name, 0) + count
@@ -132,7 +132,7 @@ class Tally:
     degraded: int = 0
     hit_blocks_by_tier: dict[str, int] = field(factory=dict)
     refusals: dict[str, int] = field(factory=dict)
-    latency: dict[str, Latency] = field(factory=dict)
+    latency: dict[str, LatencyHistogram] = field(factory=dict)
 
     def record(self, operation: str, ns: int) -> None:
         """Count one call of `operation` that took `ns`."""
@@ -143,26 +143,26 @@ class Tally:
 
     def record_latency(self, operation: str, ns: int) -> None:
         """Add a latency sample without counting a call, to report a call under a second name."""
-        found = self.latency.get(operation)
-        if found is None:
-            found = self.latency[operation] = Latency()
-        found.record(ns)
+        histogram = self.latency.get(operation)
+        if histogram is None:
+            histogram = self.latency[operation] = LatencyHistogram()
+        histogram.record(ns)
 
-    def refused(self, reason: str) -> None:
+    def record_refusal(self, reason: str) -> None:
         self.refusals[reason] = self.refusals.get(reason, 0) + 1
 
     @property
     def hit_rate(self) -> float:
         """The fraction of requested blocks that were hits."""
-        return _rate(self.hit_blocks, self.blocks)
+        return _compute_hit_rate(self.hit_blocks, self.blocks)
 
     def merge(self, other: Tally) -> None:
         for name in _COUNTS:
             setattr(self, name, getattr(self, name) + getattr(other, name))
-        add_up(self.hit_blocks_by_tier, other.hit_blocks_by_tier)
-        add_up(self.refusals, other.refusals)
+        add_counts(self.hit_blocks_by_tier, other.hit_blocks_by_tier)
+        add_counts(self.refusals, other.refusals)
         for operation, latency in other.latency.items():
-            self.latency.setdefault(operation, Latency()).merge(latency)
+            self.latency.setdefault(operation, LatencyHistogram()).merge(latency)
 
     def to_plain(self) -> dict[str, Any]:
         """Return the tally as JSON-compatible data."""
@@ -181,7 +181,10 @@ class Tally:
 
         Raises `KeyError`, `TypeError` or `ValueError` for any other input.
         """
-        latency = {name: Latency.from_plain(one) for name, one in plain["latency"].items()}
+        latency = {
+            name: LatencyHistogram.from_plain(histogram)
+            for name, histogram in plain["latency"].items()
+        }
         counts = {name: int(plain[name]) for name in _COUNTS}
         return cls(
             **counts,
@@ -207,7 +210,7 @@ class Sample:
 
 
 @define
-class Fault:
+class FaultRecord:
     """An injected fault, with the number of `requests` that had finished before it.
 
     `recovery_s` is the time until the cluster recovered, or None if it was not measured.
@@ -243,7 +246,7 @@ class Report:
     losses: dict[str, int] = field(factory=dict)
     """The number of acknowledged puts that were lost, by the allowed cause."""
     problems: list[str] = field(factory=list)
-    faults: list[Fault] = field(factory=list)
+    faults: list[FaultRecord] = field(factory=list)
     samples: list[Sample] = field(factory=list)
     service: list[dict[str, Any]] = field(factory=list, kw_only=True)
     """The service check of each fault of `soak --faults`."""
@@ -257,16 +260,16 @@ class Report:
     @property
     def recovery_s(self) -> dict[str, float]:
         """The longest recovery time of each fault in seconds, by fault name."""
-        found: dict[str, float] = {}
+        longest: dict[str, float] = {}
         for fault in self.faults:
             if fault.recovery_s is not None:
-                found[fault.name] = round(max(fault.recovery_s, found.get(fault.name, 0.0)), 3)
-        return found
+                longest[fault.name] = round(max(fault.recovery_s, longest.get(fault.name, 0.0)), 3)
+        return longest
 
     @property
     def growth(self) -> dict[str, Growth]:
         """Each process's resource usage in the second and the last quarter of the run."""
-        return growth([one.usage for one in self.samples])
+        return compute_growth([sample.usage for sample in self.samples])
 
     def to_json(self) -> dict[str, Any]:
         """Return the report as JSON-compatible data.
@@ -284,7 +287,7 @@ class Report:
             "hit_blocks": tally.hit_blocks,
             "hit_rate": tally.hit_rate,
             "hit_rate_by_tier": {
-                tier: _rate(count, tally.blocks)
+                tier: _compute_hit_rate(count, tally.blocks)
                 for tier, count in sorted(tally.hit_blocks_by_tier.items())
             },
             "operations": tally.operations,
@@ -309,30 +312,40 @@ class Report:
             "kills": self.kills,
             "pauses": self.pauses,
             "recovery_s": dict(sorted(self.recovery_s.items())),
-            "growth": {name: asdict(one) for name, one in self.growth.items()},
+            "growth": {name: asdict(each) for name, each in self.growth.items()},
             "problems": list(self.problems),
             "settings": dict(self.settings),
         }
 
     def to_html(self) -> str:
         """Render a self-contained HTML page. Equal reports give identical pages."""
-        figures = self.to_json()
-        told = ", ".join(f"{name} {value}" for name, value in self.settings.items())
+        stats = self.to_json()
+        settings_text = ", ".join(f"{name} {value}" for name, value in self.settings.items())
         seed = "" if self.seed is None else f"seed {self.seed}; "
         parts = [
-            plot.verdict(self.ok, self._sentence(), self.problems),
-            plot.tiles(self._tiles()),
+            plot.render_verdict(self.ok, self._format_summary(), self.problems),
+            plot.render_tiles(self._headline_stats()),
             "<h2>Over the run</h2>",
-            plot.charts([self._hit_rate_chart(), self._fill_chart(), *self._usage_charts()]),
-            "<h2>By operation, refusal and fault</h2>",
-            plot.charts(
+            plot.render_chart_grid(
                 [
-                    _latency_chart(figures["latency_us"]),
-                    plot.bar_chart("Refusals by reason", _largest_first(self.tally.refusals)),
-                    plot.bar_chart("Recovery by fault", _largest_first(self.recovery_s), " s"),
-                    plot.bar_chart(
+                    self._render_hit_rate_chart(),
+                    self._render_fill_chart(),
+                    *self._render_usage_charts(),
+                ]
+            ),
+            "<h2>By operation, refusal and fault</h2>",
+            plot.render_chart_grid(
+                [
+                    _render_latency_chart(stats["latency_us"]),
+                    plot.render_bar_chart(
+                        "Refusals by reason", _sort_largest_first(self.tally.refusals)
+                    ),
+                    plot.render_bar_chart(
+                        "Recovery by fault", _sort_largest_first(self.recovery_s), " s"
+                    ),
+                    plot.render_bar_chart(
                         "Hit blocks by tier",
-                        _largest_first(self.tally.hit_blocks_by_tier),
+                        _sort_largest_first(self.tally.hit_blocks_by_tier),
                         " blocks",
                     ),
                 ]
@@ -340,25 +353,25 @@ class Report:
             "<h2>Figures</h2>",
             (
                 "<div "
-                f'class="tables">{_latency_table(figures["latency_us"])}{self._fault_table()}</div>'
+                f'class="tables">{_render_latency_table(stats["latency_us"])}{self._render_fault_table()}</div>'
             ),
         ]
-        return plot.page(
-            f"pinfold {self.job}", f"{seed}{told}", parts, json.dumps(figures, indent=2)
+        return plot.render_page(
+            f"pinfold {self.job}", f"{seed}{settings_text}", parts, json.dumps(stats, indent=2)
         )
 
     def write_html(self, path: str | Path) -> None:
         """Write the HTML page. Raises `OSError` if the file cannot be written."""
         Path(path).write_text(self.to_html(), encoding="utf-8", newline="\n")
 
-    def _sentence(self) -> str:
+    def _format_summary(self) -> str:
         return (
             f"Violations {self.violations}, wrong bytes {self.tally.wrong_bytes}, leaked holds "
             f"{self.leaked_holds}, orphan copies {self.orphan_copies}; "
-            f"{plot.number(self.tally.bytes_verified)} bytes verified."
+            f"{plot.format_number(self.tally.bytes_verified)} bytes verified."
         )
 
-    def _tiles(self) -> list[tuple[str, str]]:
+    def _headline_stats(self) -> list[tuple[str, str]]:
         tally = self.tally
         rate = tally.operations / self.seconds if self.seconds > 0 else 0.0
         counts = (
@@ -376,81 +389,101 @@ class Report:
         )
         return [
             ("hit rate", f"{tally.hit_rate * 100:.2f} %"),
-            *((name, plot.number(round(count))) for name, count in counts),
+            *((name, plot.format_number(round(count))) for name, count in counts),
             ("time", f"{self.seconds:.1f} s"),
         ]
 
-    def _marks(self) -> list[plot.Mark]:
+    def _fault_marks(self) -> list[plot.Mark]:
         return [plot.Mark(fault.requests, fault.name) for fault in self.faults]
 
-    def _hit_rate_chart(self) -> str:
+    def _render_hit_rate_chart(self) -> str:
         lines = []
         if self.samples:
-            so_far = [(one.requests, _rate(one.hit_blocks, one.blocks)) for one in self.samples]
-            lines = [plot.Series("cumulative", so_far), plot.Series("recent", self._recent_rates())]
-        return plot.line_chart(
-            "Hit rate over progress", lines, "requests done", 1.0, percent=True, marks=self._marks()
+            cumulative = [
+                (sample.requests, _compute_hit_rate(sample.hit_blocks, sample.blocks))
+                for sample in self.samples
+            ]
+            lines = [
+                plot.Series("cumulative", cumulative),
+                plot.Series("recent", self._recent_hit_rates()),
+            ]
+        return plot.render_line_chart(
+            "Hit rate over progress",
+            lines,
+            "requests done",
+            1.0,
+            percent=True,
+            marks=self._fault_marks(),
         )
 
-    def _recent_rates(self) -> list[plot.Point]:
+    def _recent_hit_rates(self) -> list[plot.Point]:
         """Return the hit rate in a sliding window of 5% of the run, to show faults' impact."""
         span = max(1, len(self.samples) // 20)
         return [
-            (late.requests, _rate(late.hit_blocks - early.hit_blocks, late.blocks - early.blocks))
+            (
+                late.requests,
+                _compute_hit_rate(late.hit_blocks - early.hit_blocks, late.blocks - early.blocks),
+            )
             for early, late in zip(self.samples, self.samples[span:], strict=False)
         ]
 
-    def _fill_chart(self) -> str:
-        tiers = sorted({tier for one in self.samples for tier in one.fill})
+    def _render_fill_chart(self) -> str:
+        tiers = sorted({tier for sample in self.samples for tier in sample.fill})
         lines = [
             plot.Series(
-                tier, [(one.requests, one.fill[tier]) for one in self.samples if tier in one.fill]
+                tier,
+                [
+                    (sample.requests, sample.fill[tier])
+                    for sample in self.samples
+                    if tier in sample.fill
+                ],
             )
             for tier in tiers
         ]
-        return plot.line_chart(
+        return plot.render_line_chart(
             "Tier usage over progress",
             lines,
             "requests done",
             1.0,
             percent=True,
-            marks=self._marks(),
+            marks=self._fault_marks(),
         )
 
-    def _usage_charts(self) -> list[str]:
-        return usage_charts(
-            [(one.requests, one.usage) for one in self.samples if one.usage], self._marks()
+    def _render_usage_charts(self) -> list[str]:
+        return render_usage_charts(
+            [(sample.requests, sample.usage) for sample in self.samples if sample.usage],
+            self._fault_marks(),
         )
 
-    def _fault_table(self) -> str:
+    def _render_fault_table(self) -> str:
         rows = [
             (
-                one.name,
-                f"{one.requests:,}",
-                "" if one.recovery_s is None else f"{one.recovery_s:.2f}",
+                fault.name,
+                f"{fault.requests:,}",
+                "" if fault.recovery_s is None else f"{fault.recovery_s:.2f}",
             )
-            for one in self.faults
+            for fault in self.faults
         ]
-        return plot.table("Faults", ("fault", "after requests", "recovery, s"), rows)
+        return plot.render_table("Faults", ("fault", "after requests", "recovery, s"), rows)
 
 
-def _rate(hits: int, blocks: int) -> float:
+def _compute_hit_rate(hits: int, blocks: int) -> float:
     return round(hits / blocks, 6) if blocks > 0 else 0.0
 
 
-def _largest_first(counts: Mapping[str, float]) -> list[tuple[str, float]]:
+def _sort_largest_first(counts: Mapping[str, float]) -> list[tuple[str, float]]:
     return sorted(counts.items(), key=lambda item: (-item[1], item[0]))
 
 
-def _latency_chart(latency_us: Mapping[str, Mapping[str, float]]) -> str:
-    rows = [(name, one["p50"], one["p99"], one["p999"]) for name, one in latency_us.items()]
-    return plot.span_chart("Latency by operation", rows)
+def _render_latency_chart(latency_us: Mapping[str, Mapping[str, float]]) -> str:
+    rows = [(name, stats["p50"], stats["p99"], stats["p999"]) for name, stats in latency_us.items()]
+    return plot.render_percentile_chart("Latency by operation", rows)
 
 
-def _latency_table(latency_us: Mapping[str, Mapping[str, float]]) -> str:
+def _render_latency_table(latency_us: Mapping[str, Mapping[str, float]]) -> str:
     columns = ("p50", "p99", "p999", "mean", "max")
     rows: Iterable[list[str]] = (
-        [name, f"{one['count']:,.0f}", *(plot.micros(one[column]) for column in columns)]
-        for name, one in latency_us.items()
+        [name, f"{stats['count']:,.0f}", *(plot.format_micros(stats[column]) for column in columns)]
+        for name, stats in latency_us.items()
     )
-    return plot.table("Latency", ("operation", "calls", *columns), list(rows))
+    return plot.render_table("Latency", ("operation", "calls", *columns), list(rows))

@@ -14,7 +14,7 @@ from attrs import define
 from pinfold.workloads import plot
 
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
-SHARE_MAX: Final = 1.1
+GROWTH_FACTOR_MAX: Final = 1.1
 MEMORY_SLACK: Final = 16 << 20
 FILES_SLACK: Final = 16
 """Growth allowed beyond 10%, for caches that warm up and connections of restarted peers."""
@@ -28,14 +28,14 @@ class Usage:
     files: int
 
 
-def usage(pids: Mapping[str, int]) -> dict[str, Usage]:
+def read_usage(pids: Mapping[str, int]) -> dict[str, Usage]:
     """Return each process's usage by name, omitting processes that no longer exist."""
-    found = {}
+    by_name = {}
     for name, pid in pids.items():
         with suppress(OSError):
             resident = int(Path(f"/proc/{pid}/statm").read_text(encoding="ascii").split()[1])
-            found[name] = Usage(resident * PAGE_BYTES, len(os.listdir(f"/proc/{pid}/fd")))
-    return found
+            by_name[name] = Usage(resident * PAGE_BYTES, len(os.listdir(f"/proc/{pid}/fd")))
+    return by_name
 
 
 @define(frozen=True)
@@ -46,20 +46,22 @@ class Growth:
     after: Usage
 
     @property
-    def told(self) -> str:
+    def description(self) -> str:
         before, after = (
-            f"{one.memory_bytes / 1e6:.0f} MB and {one.files} files"
-            for one in (self.before, self.after)
+            f"{each.memory_bytes / 1e6:.0f} MB and {each.files} files"
+            for each in (self.before, self.after)
         )
         return f"{before} in the second quarter, {after} in the last"
 
     @property
-    def flat(self) -> bool:
-        memory = self.after.memory_bytes <= SHARE_MAX * self.before.memory_bytes + MEMORY_SLACK
-        return memory and self.after.files <= SHARE_MAX * self.before.files + FILES_SLACK
+    def is_flat(self) -> bool:
+        memory = (
+            self.after.memory_bytes <= GROWTH_FACTOR_MAX * self.before.memory_bytes + MEMORY_SLACK
+        )
+        return memory and self.after.files <= GROWTH_FACTOR_MAX * self.before.files + FILES_SLACK
 
 
-def growth(samples: Sequence[Mapping[str, Usage]]) -> dict[str, Growth]:
+def compute_growth(samples: Sequence[Mapping[str, Usage]]) -> dict[str, Growth]:
     """Return the usage growth of each process that ran in both the second and the last quarter.
 
     The first quarter is ignored because caches are still filling.
@@ -67,33 +69,42 @@ def growth(samples: Sequence[Mapping[str, Usage]]) -> dict[str, Growth]:
     quarter = len(samples) // 4
     before, after = samples[quarter : 2 * quarter], samples[len(samples) - quarter :]
     names = sorted(
-        {name for one in before for name in one} & {name for one in after for name in one}
+        {name for sample in before for name in sample}
+        & {name for sample in after for name in sample}
     )
-    return {name: Growth(_middle(name, before), _middle(name, after)) for name in names}
+    return {name: Growth(_median_usage(name, before), _median_usage(name, after)) for name in names}
 
 
-def _middle(name: str, samples: Sequence[Mapping[str, Usage]]) -> Usage:
-    found = [one[name] for one in samples if name in one]
+def _median_usage(name: str, samples: Sequence[Mapping[str, Usage]]) -> Usage:
+    usages = [each[name] for each in samples if name in each]
     return Usage(
-        int(median(one.memory_bytes for one in found)), int(median(one.files for one in found))
+        int(median(each.memory_bytes for each in usages)),
+        int(median(each.files for each in usages)),
     )
 
 
-def usage_charts(
+def render_usage_charts(
     samples: Sequence[tuple[int, Mapping[str, Usage]]], marks: Sequence[plot.Mark]
 ) -> list[str]:
     """Render charts of memory and open files by requests done, or none if there are no samples."""
-    names = sorted({name for _, found in samples for name in found})
-    figures: dict[str, Callable[[Usage], float]] = {
-        "Memory by process, MB": lambda one: one.memory_bytes / 1e6,
-        "Open files by process": lambda one: one.files,
+    names = sorted({name for _, by_name in samples for name in by_name})
+    metrics: dict[str, Callable[[Usage], float]] = {
+        "Memory by process, MB": lambda sample: sample.memory_bytes / 1e6,
+        "Open files by process": lambda sample: sample.files,
     }
     charts = []
-    for title, figure in figures.items() if names else ():
+    for title, metric in metrics.items() if names else ():
         lines = [
-            plot.Series(name, [(at, figure(found[name])) for at, found in samples if name in found])
+            plot.Series(
+                name,
+                [
+                    (requests, metric(by_name[name]))
+                    for requests, by_name in samples
+                    if name in by_name
+                ],
+            )
             for name in names
         ]
         top = max(y for line in lines for _, y in line.points)
-        charts.append(plot.line_chart(title, lines, "requests done", top, marks=marks))
+        charts.append(plot.render_line_chart(title, lines, "requests done", top, marks=marks))
     return charts

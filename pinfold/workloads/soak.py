@@ -24,82 +24,91 @@ from typing import Any, Final
 
 from attrs import asdict, evolve
 
-from pinfold.backends.tiers.filetier import parse_name
-from pinfold.backends.tiers.runfiles import parse_link
+from pinfold.backends.tiers.filetier import parse_file_name
+from pinfold.backends.tiers.runfiles import parse_link_name
 from pinfold.core.answers import StatusReport
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.directory.state import Copy, DirectoryState, Group
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, Peer, Role, Tier
 from pinfold.metrics import DIRECTORY
-from pinfold.processes.cluster import ClusterOptions, LocalCluster, Member
+from pinfold.processes.cluster import ClusterOptions, ClusterProcess, LocalCluster
 from pinfold.verify.history import History
-from pinfold.workloads.audit import stored_state
-from pinfold.workloads.calls import MINUTE_NS, PART_MINUTES, history_file
-from pinfold.workloads.client import ClientJob
-from pinfold.workloads.demo import NODES, STORE, JobRun
-from pinfold.workloads.faults import RECOVER_S, Faults, Held, Plan, Progress, Step
-from pinfold.workloads.generator import Draw
-from pinfold.workloads.status_poller import Watch, line_of
-from pinfold.workloads.workers import Team, Worker
+from pinfold.workloads.audit import load_stored_state
+from pinfold.workloads.calls import HISTORY_FILE_MINUTES, MINUTE_NS, history_file
+from pinfold.workloads.client import WorkerOptions
+from pinfold.workloads.demo import NODES, STORE, WorkloadRun
+from pinfold.workloads.faults import (
+    RECOVER_S,
+    FaultInjector,
+    FaultSchedule,
+    FaultStep,
+    PinHolder,
+    Progress,
+)
+from pinfold.workloads.generator import RandomStream
+from pinfold.workloads.status_poller import StatusPoller, find_node_status
+from pinfold.workloads.workers import Worker, WorkerPool
 
-KILLED: Final = "in the memory of a node that was killed"
-STOPPED: Final = "in the memory of a node that had no room or time to write it down"
-RULES: Final = (KILLED, STOPPED)
+LOSS_NODE_KILLED: Final = "in the memory of a node that was killed"
+LOSS_NODE_STOPPED: Final = "in the memory of a node that had no room or time to write it down"
+ALLOWED_LOSSES: Final = (LOSS_NODE_KILLED, LOSS_NODE_STOPPED)
 """The allowed causes of losing a held group.
 
 Groups without a hold may also be evicted, which the directory counts.
 """
 
-VALUES: Final = {"node.dram": "64MiB", "node.ssd": "64MiB"}
+SETTINGS: Final = {"node.dram": "64MiB", "node.ssd": "64MiB"}
 """Tier sizes, the only settings that differ from the defaults.
 
 The caches fill within minutes, and eviction continues until the run ends.
 """
-FILE_BYTES: Final = 16 << 10
+FILE_LIMIT_BYTES: Final = 16 << 10
 """The file size limit that simulates a node's full disk. It cuts a group's file short."""
-FULL: Final = 0.95
+FULL_DISK_FRACTION: Final = 0.95
 """The fraction of its disk that a stopping node must have filled before it may lose DRAM data.
 
 The remainder may have been freed in the meantime.
 """
-FULL_S: Final = (3, 8)
+FULL_DISK_S: Final = (3, 8)
 PAUSE_S: Final = (1, 6)
 """The range of a directory pause's duration, which the directory's clock does not count.
 
 Nodes and clients are instead paused past their lease.
 """
-GAP: Final = (5, 40)
+FAULT_GAP_REQUESTS: Final = (5, 40)
 """The range of the number of requests between two faults."""
-FLAT_MINUTES: Final = 15
+LEAK_CHECK_MINUTES_MIN: Final = 15
 """The shortest run that is checked for leaks.
 
 In a shorter run, caches are still filling during the second quarter.
 """
-FIRST_LINE: Final = f"{next(History().lines())}\n"
-PARTS_MORE: Final = 3
+HISTORY_HEADER: Final = f"{next(History().format_lines())}\n"
+EXTRA_HISTORY_FILES: Final = 3
 """Extra history files, for the partial first period and for the end of the run."""
 
 
-def published(folder: Path) -> dict[CopyId, int]:
+def scan_disk_copies(folder: Path) -> dict[CopyId, int]:
     """Return the complete copies on a node's disk, with each file's slots excluding the header.
 
     The directory's records would not suffice, because a group evicted while the node is down no
     longer has one.
     """
-    files = [(parse_name(path.name), path.stat().st_size) for path in folder.rglob("*")]
+    files = [(parse_file_name(path.name), path.stat().st_size) for path in folder.rglob("*")]
     files += [
-        (parse_name(link[0]), link[1].length)
+        (parse_file_name(link[0]), link[1].length)
         for path in folder.rglob("*")
-        if (link := parse_link(path.name))
+        if (link := parse_link_name(path.name))
     ]
     return {
-        found[0]: size // SLOT_BYTES - 1 for found, size in files if found is not None and found[1]
+        parsed[0]: size // SLOT_BYTES - 1
+        for parsed, size in files
+        if parsed is not None and parsed[1]
     }
 
 
-def at_risk(
-    state: DirectoryState, node: str, on_disk: Mapping[CopyId, int], room: int = 0
+def find_groups_at_risk(
+    state: DirectoryState, node: str, on_disk: Mapping[CopyId, int], disk_slots: int = 0
 ) -> set[GroupId]:
     """Return the groups whose only copy was in the memory of a stopped node.
 
@@ -108,23 +117,24 @@ def at_risk(
     node that had time puts no group at risk unless its disk is full.
     """
 
-    def counts(group: Group, copy: Copy) -> bool:
-        whole = (
+    def is_surviving_copy(group: Group, copy: Copy) -> bool:
+        is_complete = (
             copy.role in (Role.AUTHORITATIVE, Role.REPLICA, Role.RETIRING)
             and copy.id.revision >= group.created
         )
-        return whole and (copy.node != node or copy.id in on_disk)
+        return is_complete and (copy.node != node or copy.id in on_disk)
 
-    if sum(on_disk.values()) + len(on_disk) < FULL * room:  # each copy's header takes a slot too
+    # Each copy's header takes a slot too.
+    if sum(on_disk.values()) + len(on_disk) < FULL_DISK_FRACTION * disk_slots:
         return set()
     return {
         name
         for name, group in state.groups.items()
-        if not any(counts(group, copy) for copy in state.copies[name])
+        if not any(is_surviving_copy(group, copy) for copy in state.copies[name])
     }
 
 
-class SoakFaults(Faults):
+class SoakFaultInjector(FaultInjector):
     """A fault injector that runs shuffled rounds of all faults until `until`, and at least one.
 
     - `risks`: the groups that may have been lost, with the allowed cause.
@@ -137,70 +147,78 @@ class SoakFaults(Faults):
         seed: int,
         until: float,
         cluster: LocalCluster,
-        watch: Watch,
+        poller: StatusPoller,
         progress: Progress,
         *,
-        kill_holder: Callable[[], Held | None],
+        kill_holder: Callable[[], PinHolder | None],
         clients: Callable[[], list[Worker]],
-        say: Callable[[str], None],
+        log: Callable[[str], None],
     ) -> None:
-        super().__init__(Plan(), cluster, watch, progress, kill_holder=kill_holder, say=say)
+        super().__init__(
+            FaultSchedule(), cluster, poller, progress, kill_holder=kill_holder, log=log
+        )
         self.until = until
         self.risks: dict[GroupId, str] = {}
-        self._rule = ""
-        self._room = 0
+        self._loss_cause = ""
+        self._disk_slots = 0
         self._clients = clients
-        self._draw = Draw(seed ^ 0x50AC)
+        self._rng = RandomStream(seed ^ 0x50AC)
 
-    def _due(self) -> Iterator[tuple[str, Step]]:
+    def _iter_due_faults(self) -> Iterator[tuple[str, FaultStep]]:
         while True:
-            deck = self._deck()
-            while deck:
-                if not self.progress.wait_for(self.progress.done + self._draw.between(*GAP)):
+            remaining = self._list_faults()
+            while remaining:
+                if not self.progress.wait_for(
+                    self.progress.done + self._rng.between(*FAULT_GAP_REQUESTS)
+                ):
                     return
-                if self.found and time.monotonic() >= self.until:
+                if self.injected and time.monotonic() >= self.until:
                     return
-                yield deck.pop(self._draw.below(len(deck)))
+                yield remaining.pop(self._rng.below(len(remaining)))
 
-    def _deck(self) -> list[tuple[str, Step]]:
-        deck: list[tuple[str, Step]] = [
-            ("kill directory", self._directory),
-            ("stop directory", partial(self._stop, DIRECTORY)),
+    def _list_faults(self) -> list[tuple[str, FaultStep]]:
+        faults: list[tuple[str, FaultStep]] = [
+            ("kill directory", self._crash_directory),
+            ("stop directory", partial(self._stop_and_restart, DIRECTORY)),
             ("pause directory", self._pause_directory),
-            ("full disk of directory", partial(self._fill, (DIRECTORY,))),
-            ("kill client", self._client),
+            ("full disk of directory", partial(self._fill_disks, (DIRECTORY,))),
+            ("kill client", self._crash_client),
             ("pause client", self._pause_client),
-            ("full store", partial(self._fill, NODES)),
+            ("full store", partial(self._fill_disks, NODES)),
         ]
         for node in NODES:
-            deck += [
-                (f"kill {node}", partial(self._node, node, self._draw.between(1, 60))),
-                (f"stop {node}", partial(self._stop, node)),
-                (f"pause {node}", partial(self._pause, node)),
-                (f"full disk of {node}", partial(self._fill, (node,))),
+            faults += [
+                (f"kill {node}", partial(self._crash_node, node, self._rng.between(1, 60))),
+                (f"stop {node}", partial(self._stop_and_restart, node)),
+                (f"pause {node}", partial(self._pause_node, node)),
+                (f"full disk of {node}", partial(self._fill_disks, (node,))),
             ]
-        return deck
+        return faults
 
-    def _kill(self, name: str) -> None:
-        super()._kill(name)
-        self._rule, self._room = KILLED, 0
+    def _kill_server(self, name: str) -> None:
+        super()._kill_server(name)
+        self._loss_cause, self._disk_slots = LOSS_NODE_KILLED, 0
 
-    def _restart(self, name: str) -> None:
+    def _restart_server(self, name: str) -> None:
         """Record the groups that a node may have lost, then restart the server."""
         if name != DIRECTORY:
-            self._await_lapse(name)
-            state = stored_state(self.cluster.store_folder)
-            on_disk = published(self.cluster.data / name)
-            self.risks |= dict.fromkeys(at_risk(state, name, on_disk, self._room), self._rule)
-        super()._restart(name)
+            self._await_lease_expiry(name)
+            state = load_stored_state(self.cluster.store_folder)
+            on_disk = scan_disk_copies(self.cluster.data / name)
+            self.risks |= dict.fromkeys(
+                find_groups_at_risk(state, name, on_disk, self._disk_slots), self._loss_cause
+            )
+        super()._restart_server(name)
 
-    def _stop(self, name: str) -> float:
+    def _stop_and_restart(self, name: str) -> float:
         """Stop a server with SIGTERM, as for an upgrade, and restart it."""
-        self._say(f"stopping {name} after {self.progress.done} requests")
-        self.watch.look()
-        before, begun = self._incarnation(name), time.monotonic()
-        line = line_of(self.watch.latest, name) if self.watch.latest is not None else None
-        room = (
+        self._log(f"stopping {name} after {self.progress.done} requests")
+        self.poller.poll_status()
+        before, started = self._last_incarnation(name), time.monotonic()
+        line = (
+            find_node_status(self.poller.latest, name) if self.poller.latest is not None else None
+        )
+        disk_slots = (
             sum(fill.capacity for fill in line.tiers if fill.tier is Tier.SSD)
             if line is not None
             else 0
@@ -210,185 +228,195 @@ class SoakFaults(Faults):
         code = self.cluster.terminate(name)
         if code != 0:
             raise WorldError(
-                f"{name} exited with code {code} on shutdown: {self._member(name).last_words()}"
+                f"{name} exited with code {code} on shutdown: "
+                f"{self._server_process(name).read_log_tail()}"
             )
-        in_time = time.monotonic() - begun < node_stop_s
-        self._rule, self._room = STOPPED, room if in_time else 0
-        self._restart(name)
+        in_time = time.monotonic() - started < node_stop_s
+        self._loss_cause, self._disk_slots = LOSS_NODE_STOPPED, disk_slots if in_time else 0
+        self._restart_server(name)
         if name == DIRECTORY:
-            self._await_first_words()
+            self._await_directory_commit()
         else:
-            self._await_ready(name, incarnation_after=before)
-        return time.monotonic() - begun
+            self._await_node_ready(name, incarnation_after=before)
+        return time.monotonic() - started
 
     def _pause_directory(self) -> float:
-        self._say(f"pausing the directory after {self.progress.done} requests")
-        begun = time.monotonic()
+        self._log(f"pausing the directory after {self.progress.done} requests")
+        started = time.monotonic()
         self.pauses += 1
         self.cluster.pause(DIRECTORY)
-        self._last(PAUSE_S)
+        self._sleep_randomly(PAUSE_S)
         self.cluster.resume(DIRECTORY)
-        self._await_first_words()
-        return time.monotonic() - begun
+        self._await_directory_commit()
+        return time.monotonic() - started
 
     def _pause_client(self) -> float:
         """Pause a client past its lease, so that it must continue without its pins."""
         clients = self._clients()
-        client = clients[self._draw.below(len(clients))]
-        self._say(f"pausing client {client.name} after {self.progress.done} requests")
-        begun = time.monotonic()
+        client = clients[self._rng.below(len(clients))]
+        self._log(f"pausing client {client.name} after {self.progress.done} requests")
+        started = time.monotonic()
         self.pauses += 1
         client.process.send_signal(signal.SIGSTOP)
         time.sleep(ClientConfig(Peer(""), (), "").lease_ms / 1_000 + 1)
         client.process.send_signal(signal.SIGCONT)
         self.progress.wait_for(self.progress.done + len(clients))
-        return time.monotonic() - begun
+        return time.monotonic() - started
 
-    def _fill(self, names: tuple[str, ...]) -> float:
+    def _fill_disks(self, names: tuple[str, ...]) -> float:
         """Simulate full disks with a file size limit.
 
         Limiting all nodes also makes the shared store appear full.
         """
-        self._say(f"the disk of {', '.join(names)} is full after {self.progress.done} requests")
-        begun = time.monotonic()
+        self._log(f"the disk of {', '.join(names)} is full after {self.progress.done} requests")
+        started = time.monotonic()
         for name in names:
-            self._limit_files(
-                name, FILE_BYTES if name != DIRECTORY else largest_file(self.cluster.store_folder)
+            self._limit_file_size(
+                name,
+                FILE_LIMIT_BYTES
+                if name != DIRECTORY
+                else largest_file_size(self.cluster.store_folder),
             )
-        self._last(FULL_S)
+        self._sleep_randomly(FULL_DISK_S)
         for name in names:
-            self._limit_files(name, resource.RLIM_INFINITY)
+            self._limit_file_size(name, resource.RLIM_INFINITY)
 
-        def well(status: StatusReport) -> bool:
+        def is_healthy(status: StatusReport) -> bool:
             return not status.trouble and all(line.alive and line.ready for line in status.nodes)
 
-        self.watch.wait_for("writes succeed again after a full disk", well, RECOVER_S)
-        return time.monotonic() - begun
+        self.poller.wait_for("writes succeed again after a full disk", is_healthy, RECOVER_S)
+        return time.monotonic() - started
 
-    def _limit_files(self, name: str, limit: int) -> None:
+    def _limit_file_size(self, name: str, limit: int) -> None:
         resource.prlimit(
-            self._member(name).pid, resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY)
+            self._server_process(name).pid, resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY)
         )
 
-    def _member(self, name: str) -> Member:
+    def _server_process(self, name: str) -> ClusterProcess:
         return self.cluster.directory if name == DIRECTORY else self.cluster.nodes[name]
 
-    def _last(self, seconds: tuple[int, int]) -> None:
-        time.sleep(self._draw.between(*(1_000 * bound for bound in seconds)) / 1_000)
+    def _sleep_randomly(self, seconds: tuple[int, int]) -> None:
+        time.sleep(self._rng.between(*(1_000 * bound for bound in seconds)) / 1_000)
 
 
-def largest_file(folder: Path) -> int:
+def largest_file_size(folder: Path) -> int:
     return max(path.stat().st_size for path in folder.rglob("*") if path.is_file())
 
 
-class SoakRun(JobRun):
+class SoakRun(WorkloadRun):
     """A timed workload run that also checks for data loss, inconsistency and leaks."""
 
     # Shared stores are scanned every ten seconds, and an orphan is freed after the second scan.
-    quiet_s = 90.0
+    quiesce_timeout_s = 90.0
 
     @property
-    def histories(self) -> Path:
+    def history_folder(self) -> Path:
         """The folder of all clients' histories, with one file per `HISTORY_FILE_MINUTES`."""
         return self.data / "histories"
 
-    def _prepare(self) -> ClusterOptions:
-        self.histories.mkdir()
-        for part in range(int(self.options.minutes / PART_MINUTES) + PARTS_MORE):
-            at_ns = time.monotonic_ns() + part * PART_MINUTES * MINUTE_NS
-            history_file(self.histories, at_ns).write_text(FIRST_LINE, encoding="utf-8")
+    def _prepare_cluster(self) -> ClusterOptions:
+        self.history_folder.mkdir()
+        for part in range(int(self.options.minutes / HISTORY_FILE_MINUTES) + EXTRA_HISTORY_FILES):
+            at_ns = time.monotonic_ns() + part * HISTORY_FILE_MINUTES * MINUTE_NS
+            history_file(self.history_folder, at_ns).write_text(HISTORY_HEADER, encoding="utf-8")
         shown = ("minutes", "clients", "group_blocks", "block_bytes")
-        self.report.settings = {name: getattr(self.options, name) for name in shown} | VALUES
+        self.report.settings = {name: getattr(self.options, name) for name in shown} | SETTINGS
         self._todo.clear()
-        self._handed_out = 0
-        self._kept = 0
+        self._next_request = 0
+        self._held_count = 0
         self._lost: list[GroupId] = []
-        return ClusterOptions(NODES, self.data, VALUES, stores=(STORE,))
+        return ClusterOptions(NODES, self.data, SETTINGS, stores=(STORE,))
 
-    def _faults(self, cluster: LocalCluster, watch: Watch, team: Team) -> Faults:
-        return SoakFaults(
+    def _make_injector(
+        self, cluster: LocalCluster, poller: StatusPoller, pool: WorkerPool
+    ) -> FaultInjector:
+        return SoakFaultInjector(
             self.options.seed,
             time.monotonic() + 60 * self.options.minutes,
             cluster,
-            watch,
+            poller,
             self._progress,
-            kill_holder=self._kill_holder,
-            clients=lambda: [one for one in team.workers if not one.task],
-            say=self._say,
+            kill_holder=self._kill_pin_holder,
+            clients=lambda: [worker for worker in pool.workers if not worker.task],
+            log=self._log,
         )
 
-    def _share_done(self) -> float:
-        return (time.monotonic() - self._begun) / (60 * self.options.minutes)
+    def _fraction_done(self) -> float:
+        return (time.monotonic() - self._started_at) / (60 * self.options.minutes)
 
-    def _hand_out(self, team: Team, faults: Faults) -> None:
+    def _assign_requests(self, pool: WorkerPool, injector: FaultInjector) -> None:
         """Refill the request queue, which never runs out in a soak test, and assign requests."""
         while len(self._todo) < self.options.clients:
-            self._todo.append(self._handed_out)
-            self._handed_out += 1
-        super()._hand_out(team, faults)
+            self._todo.append(self._next_request)
+            self._next_request += 1
+        super()._assign_requests(pool, injector)
 
-    def _client_job(self, cluster: LocalCluster, name: str, place: int) -> ClientJob:
+    def _make_worker_options(self, cluster: LocalCluster, name: str, index: int) -> WorkerOptions:
         return evolve(
-            super()._client_job(cluster, name, place), soak=True, history=str(self.histories)
+            super()._make_worker_options(cluster, name, index),
+            soak=True,
+            history=str(self.history_folder),
         )
 
-    def _start_helpers(self, team: Team, cluster: LocalCluster) -> None:
-        super()._start_helpers(team, cluster)
-        job = asdict(self._client_job(cluster, "keeper", 0))
-        team.add(
+    def _start_helpers(self, pool: WorkerPool, cluster: LocalCluster) -> None:
+        super()._start_helpers(pool, cluster)
+        worker_options = asdict(self._make_worker_options(cluster, "keeper", 0))
+        pool.add(
             Worker.start(
                 "keeper",
                 "pinfold.workloads.hold_checker",
-                job,
+                worker_options,
                 self.data / "logs" / "keeper.log",
                 "keep",
             )
         )
 
-    def _take(self, worker: Worker, line: dict[str, Any] | None) -> None:
-        super()._take(worker, line)
-        if line is not None and "kept" in line:
-            self._kept += line["kept"]
-            self._lost += [GroupId(bytes.fromhex(group)) for group in line["lost"]]
+    def _on_worker_message(self, worker: Worker, message: dict[str, Any] | None) -> None:
+        super()._on_worker_message(worker, message)
+        if message is not None and "kept" in message:
+            self._held_count += message["kept"]
+            self._lost += [GroupId(bytes.fromhex(group)) for group in message["lost"]]
 
-    def _count(self, watch: Watch, faults: Faults) -> None:
-        assert isinstance(faults, SoakFaults)
-        super()._count(watch, faults)
-        self.note_losses(self._lost, self._kept, faults.risks)
+    def _collect_counters(self, poller: StatusPoller, injector: FaultInjector) -> None:
+        assert isinstance(injector, SoakFaultInjector)
+        super()._collect_counters(poller, injector)
+        self.record_losses(self._lost, self._held_count, injector.risks)
 
-    def note_losses(self, lost: Sequence[GroupId], kept: int, risks: Mapping[GroupId, str]) -> None:
+    def record_losses(
+        self, lost: Sequence[GroupId], held_count: int, risks: Mapping[GroupId, str]
+    ) -> None:
         """Report the `lost` groups out of `held_count` held ones, and fail on an unexplained loss.
 
         `risks` gives the allowed cause for each group that may be lost.
         """
-        by_rule = Counter(risks.get(group, "") for group in lost)
-        self.report.losses = {"acknowledged and held": kept} | {
-            rule: by_rule[rule] for rule in RULES
+        by_cause = Counter(risks.get(group, "") for group in lost)
+        self.report.losses = {"acknowledged and held": held_count} | {
+            cause: by_cause[cause] for cause in ALLOWED_LOSSES
         }
-        if by_rule[""]:
+        if by_cause[""]:
             first = next(group for group in lost if group not in risks)
-            self._violated(
-                f"DUR-1: {by_rule['']} held groups were lost unexpectedly, including {first.hex()}"
+            self._record_violation(
+                f"DUR-1: {by_cause['']} held groups were lost unexpectedly, including {first.hex()}"
             )
 
-    def _judge(self, cluster: LocalCluster) -> None:
-        super()._judge(cluster)
-        for name, found in self.report.growth.items():
-            if not found.flat and self.options.minutes >= FLAT_MINUTES:
-                self._violated(
-                    f"{name} grows: {found.before} in the second quarter of the run, "
-                    f"{found.after} in the last"
+    def _run_audit(self, cluster: LocalCluster) -> None:
+        super()._run_audit(cluster)
+        for name, growth in self.report.growth.items():
+            if not growth.is_flat and self.options.minutes >= LEAK_CHECK_MINUTES_MIN:
+                self._record_violation(
+                    f"{name} grows: {growth.before} in the second quarter of the run, "
+                    f"{growth.after} in the last"
                 )
         files = [
             str(path)
-            for path in sorted(self.histories.iterdir())
-            if path.stat().st_size > len(FIRST_LINE)
+            for path in sorted(self.history_folder.iterdir())
+            if path.stat().st_size > len(HISTORY_HEADER)
         ]
         command = [sys.executable, "-P", "-m", "pinfold", "history", "check", *files]
         checked = subprocess.run(
             command, capture_output=True, text=True, check=False, env=Worker.environment()
         )
-        said = (checked.stdout or checked.stderr).strip()
-        self._say(said)
+        output = (checked.stdout or checked.stderr).strip()
+        self._log(output)
         if checked.returncode != 0:
-            self._violated(f"the client history is inconsistent: {said[-2000:]}")
+            self._record_violation(f"the client history is inconsistent: {output[-2000:]}")

@@ -16,18 +16,18 @@ from pinfold.core.answers import NodeLine, StatusReport
 from pinfold.core.commands import Status
 from pinfold.core.errors import WorldError
 from pinfold.processes import probe
-from pinfold.settings.keys import client_key
-from pinfold.workloads.report import add_up
+from pinfold.settings.keys import load_client_key
+from pinfold.workloads.report import add_counts
 
-LOOK_S: Final = 0.25
-ANSWER_MS: Final = 1_000
+POLL_S: Final = 0.25
+TIMEOUT_MS: Final = 1_000
 
 
-class Watch:
+class StatusPoller:
     """A thread that polls the directory's status several times a second, from `start` to `stop`."""
 
     def __init__(self, endpoint: str, key: Path | None = None) -> None:
-        self._key = client_key(key) if key else None
+        self._key = load_client_key(key) if key else None
         self.endpoint = endpoint
         self.terms: dict[int, dict[str, int]] = {}
         self.latest: StatusReport | None = None
@@ -42,58 +42,60 @@ class Watch:
         self._stop.set()
         self._thread.join(10)
 
-    def look(self) -> StatusReport | None:
+    def poll_status(self) -> StatusReport | None:
         """Query the status once. Return None if the directory does not respond with a report."""
         try:
-            told = probe.ask(self.endpoint, Status, ANSWER_MS, self._key)
+            response = probe.query_directory(self.endpoint, Status, TIMEOUT_MS, self._key)
         except probe.NoAnswer:
             return None
-        if not isinstance(told.answer, StatusReport):
+        if not isinstance(response.answer, StatusReport):
             return None
         with self._lock:
-            self.terms[told.term] = dict(told.answer.counters)
-            self.latest = told.answer
-        return told.answer
+            self.terms[response.term] = dict(response.answer.counters)
+            self.latest = response.answer
+        return response.answer
 
-    def counters(self) -> dict[str, int]:
+    def total_counters(self) -> dict[str, int]:
         """Return the directory's counters, summed over all terms."""
         total: dict[str, int] = {}
         with self._lock:
             for counters in self.terms.values():
-                add_up(total, counters)
+                add_counts(total, counters)
         return total
 
-    def fill(self) -> dict[str, float]:
+    def tier_usage(self) -> dict[str, float]:
         """Return each tier's used fraction over all nodes. `remote` covers the shared stores."""
         latest = self.latest
         if latest is None:
             return {}
         used: dict[str, int] = {}
-        room: dict[str, int] = {}
+        capacity: dict[str, int] = {}
         for line in latest.nodes:
             if line.store:
-                add_up(used, {"remote": line.used})
-                add_up(room, {"remote": line.capacity})
+                add_counts(used, {"remote": line.used})
+                add_counts(capacity, {"remote": line.capacity})
             elif line.alive:
                 for tier in line.tiers:
-                    add_up(used, {tier.tier.name.lower(): tier.used})
-                    add_up(room, {tier.tier.name.lower(): tier.capacity})
-        return {tier: round(used[tier] / slots, 4) for tier, slots in room.items() if slots}
+                    add_counts(used, {tier.tier.name.lower(): tier.used})
+                    add_counts(capacity, {tier.tier.name.lower(): tier.capacity})
+        return {tier: round(used[tier] / slots, 4) for tier, slots in capacity.items() if slots}
 
-    def wait_for(self, what: str, check: Callable[[StatusReport], bool], timeout_s: float) -> None:
+    def wait_for(
+        self, description: str, check: Callable[[StatusReport], bool], timeout_s: float
+    ) -> None:
         """Poll until the status satisfies `check`. Raises WorldError on timeout."""
-        until = time.monotonic() + timeout_s
-        while time.monotonic() < until and not self._stop.is_set():
-            found = self.look()
-            if found is not None and check(found):
+        deadline = time.monotonic() + timeout_s
+        while time.monotonic() < deadline and not self._stop.is_set():
+            status = self.poll_status()
+            if status is not None and check(status):
                 return
             time.sleep(0.05)
-        raise WorldError(f"timed out after {timeout_s:.0f} s waiting until {what}")
+        raise WorldError(f"timed out after {timeout_s:.0f} s waiting until {description}")
 
     def _run(self) -> None:
-        while not self._stop.wait(LOOK_S):
-            self.look()
+        while not self._stop.wait(POLL_S):
+            self.poll_status()
 
 
-def line_of(status: StatusReport, node: str) -> NodeLine | None:
+def find_node_status(status: StatusReport, node: str) -> NodeLine | None:
     return next((line for line in status.nodes if line.node == node), None)

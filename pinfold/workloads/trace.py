@@ -99,7 +99,7 @@ def read_trace(
     file = str(path)
     parsed = (
         (number, parse_request(line, file, number))
-        for number, line in islice(_lines(file), requests)
+        for number, line in islice(_read_lines(file), requests)
     )
     sample = list(islice(parsed, SAMPLE_REQUESTS))
     if not sample and requests != 0:
@@ -109,41 +109,43 @@ def read_trace(
     for number, request in chain(sample, parsed):
         tokens, blocks = request.input_length, len(request.hash_ids)
         if size and tokens and abs(tokens - blocks * size) >= size:
-            what = (
+            problem = (
                 f"input_length {tokens} is {-(-tokens // size)} blocks of {size} tokens, but "
                 f"hash_ids has {blocks}"
             )
-            raise TraceError(file, number, what)
-        yield evolve(request, hash_ids=_chained(request.hash_ids, parents), block_tokens=size)
+            raise TraceError(file, number, problem)
+        yield evolve(request, hash_ids=_chain_ids(request.hash_ids, parents), block_tokens=size)
 
 
 def in_time_order(requests: Iterable[TraceRequest]) -> list[TraceRequest]:
     """Sort requests by timestamp. A request without one stays after its predecessor in the file."""
     timed = list[TraceRequest]()
-    for one in requests:
+    for request in requests:
         timed.append(
-            evolve(one, timestamp_ms=timed[-1].timestamp_ms)
-            if one.timestamp_ms == NO_TIME and timed
-            else one
+            evolve(request, timestamp_ms=timed[-1].timestamp_ms)
+            if request.timestamp_ms == NO_TIME and timed
+            else request
         )
-    return sorted(timed, key=lambda one: one.timestamp_ms)
+    return sorted(timed, key=lambda request: request.timestamp_ms)
 
 
 def _infer_block_tokens(file: str, sample: Sequence[tuple[int, TraceRequest]]) -> int:
     """Return the block size that fits every request's hash count, or 0 if it is ambiguous."""
     low, high = 1, INT_MAX
     sized = [
-        (number, one.input_length, len(one.hash_ids)) for number, one in sample if one.input_length
+        (number, request.input_length, len(request.hash_ids))
+        for number, request in sample
+        if request.input_length
     ]
     for number, tokens, blocks in sized:  # a partial last block may or may not have a hash
         low = max(low, tokens // (blocks + 1) + 1)
         high = min(high, (tokens - 1) // (blocks - 1)) if blocks > 1 else high
         if low > high:
-            what = (
+            problem = (
                 f"input_length {tokens} with {blocks} hash_ids fits no block size that also fits "
                 "the lines above"
             )
-            raise TraceError(file, number, what)
+            raise TraceError(file, number, problem)
     if low == high:
         return low
     powers = [1 << shift for shift in range(63) if low <= 1 << shift <= high]
@@ -158,33 +160,37 @@ def _infer_block_tokens(file: str, sample: Sequence[tuple[int, TraceRequest]]) -
     return powers[0] if len(powers) == 1 else 0
 
 
-def _chained(ids: tuple[int, ...], parents: dict[int, int]) -> tuple[int, ...]:
+def _chain_ids(ids: tuple[int, ...], parents: dict[int, int]) -> tuple[int, ...]:
     """Make hash IDs unique to their prefix.
 
     An ID is kept under the prefix where it first appeared. Under any other prefix, a new ID is
     derived.
     """
-    found, parent = list[int](), -1
-    for one in ids:
-        parent = one if parents.setdefault(one, parent) == parent else _digest((parent, one))
-        found.append(parent)
-    return tuple(found)
+    chained, parent = list[int](), -1
+    for hash_id in ids:
+        parent = (
+            hash_id
+            if parents.setdefault(hash_id, parent) == parent
+            else _hash_to_id((parent, hash_id))
+        )
+        chained.append(parent)
+    return tuple(chained)
 
 
-def _digest(value: object) -> int:
+def _hash_to_id(value: object) -> int:
     return int.from_bytes(blake2b(ascii(value).encode(), digest_size=8).digest()) >> 1
 
 
-def _open(file: str, stack: ExitStack) -> TextIOWrapper:
+def _open_trace(file: str, stack: ExitStack) -> TextIOWrapper:
     """Open a trace, detecting compression and encoding, and reject other formats by name."""
     stream = stack.enter_context(open(file, "rb"))  # noqa: SIM115
     for magic, decompress in _DECOMPRESSORS.items():
         if stream.peek().startswith(magic):
             stream = stack.enter_context(BufferedReader(decompress(stream)))
     head = stream.peek()
-    for magic, what in _UNSUPPORTED.items():
+    for magic, problem in _UNSUPPORTED.items():
         if head.startswith(magic):
-            raise TraceError(file, 0, what)
+            raise TraceError(file, 0, problem)
     encoding = (
         "utf-16" if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     )
@@ -192,17 +198,19 @@ def _open(file: str, stack: ExitStack) -> TextIOWrapper:
     if text.startswith("[") or (
         not text.startswith("{") and set(text.partition("\n")[0]) & set(",;\t")
     ):
-        what = "is not JSON Lines: write one JSON object per line (for a JSON array, `jq -c '.[]'`)"
-        raise TraceError(file, 0, what if "hash_ids" in text else _NO_HASHES)
+        problem = (
+            "is not JSON Lines: write one JSON object per line (for a JSON array, `jq -c '.[]'`)"
+        )
+        raise TraceError(file, 0, problem if "hash_ids" in text else _NO_HASHES)
     return stack.enter_context(TextIOWrapper(stream, encoding, "surrogateescape"))
 
 
-def _lines(file: str) -> Iterator[tuple[int, bytes]]:
+def _read_lines(file: str) -> Iterator[tuple[int, bytes]]:
     """Yield the numbered non-blank lines as UTF-8, without reading an overlong line whole."""
     number = 0
     try:
         with ExitStack() as stack:
-            stream = _open(file, stack)
+            stream = _open_trace(file, stack)
             for number in count(1):
                 line = stream.readline(LINE_BYTES_MAX + 1)
                 if not line:
@@ -229,38 +237,40 @@ def _lines(file: str) -> Iterator[tuple[int, bytes]]:
 def parse_request(line: bytes, file: str, number: int) -> TraceRequest:
     """Parse line `number` of `file`, ignoring unknown fields. Raises `TraceError`."""
 
-    def wrong(what: str) -> TraceError:
-        return TraceError(file, number, what)
+    def make_error(problem: str) -> TraceError:
+        return TraceError(file, number, problem)
 
     try:
-        found = json.loads(line.decode("utf-8"))
+        record = json.loads(line.decode("utf-8"))
     except UnicodeDecodeError as error:
-        raise wrong(f"byte {error.start + 1} of the line is not UTF-8") from None
+        raise make_error(f"byte {error.start + 1} of the line is not UTF-8") from None
     except json.JSONDecodeError as error:
-        raise wrong(f"not JSON at column {error.colno}: {error.msg}") from None
+        raise make_error(f"not JSON at column {error.colno}: {error.msg}") from None
     except RecursionError:
-        raise wrong("not a request: nested too deeply") from None
+        raise make_error("not a request: nested too deeply") from None
     except ValueError as error:  # a number of thousands of digits
-        raise wrong(f"unsupported JSON: {str(error).splitlines()[0]}") from None
-    if not isinstance(found, dict):
-        raise wrong(f"expected a JSON object, got {_show(found)}")
-    ids = found.get("hash_ids")
+        raise make_error(f"unsupported JSON: {str(error).splitlines()[0]}") from None
+    if not isinstance(record, dict):
+        raise make_error(f"expected a JSON object, got {_format_value(record)}")
+    ids = record.get("hash_ids")
     if ids is None:
-        raise wrong(_NO_HASHES)
+        raise make_error(_NO_HASHES)
     if not isinstance(ids, list):
-        raise wrong(f"hash_ids must be a list, got {_show(ids)}")
-    for place, one in enumerate(ids):
-        if type(one) not in (int, str):
-            raise wrong(f"hash_ids[{place}] must be an integer or a string, got {_show(one)}")
+        raise make_error(f"hash_ids must be a list, got {_format_value(ids)}")
+    for index, hash_id in enumerate(ids):
+        if type(hash_id) not in (int, str):
+            raise make_error(
+                f"hash_ids[{index}] must be an integer or a string, got {_format_value(hash_id)}"
+            )
     return TraceRequest(
-        _time(found.get("timestamp"), wrong),
-        _length(found, "input_length", wrong),
-        _length(found, "output_length", wrong),
-        tuple([one if _is_count(one) else _digest(one) for one in ids]),
+        _parse_timestamp(record.get("timestamp"), make_error),
+        _parse_length(record, "input_length", make_error),
+        _parse_length(record, "output_length", make_error),
+        tuple([hash_id if _is_count(hash_id) else _hash_to_id(hash_id) for hash_id in ids]),
     )
 
 
-def _number(value: Any) -> Any:
+def _normalize_number(value: Any) -> Any:
     """Normalize a number as exporters write it: null for 0, in quotes, or 7.0 for 7."""
     if isinstance(value, str):
         with suppress(ValueError):
@@ -270,25 +280,30 @@ def _number(value: Any) -> Any:
     return 0 if value is None else value
 
 
-def _length(found: dict[str, Any], name: str, wrong: Callable[[str], TraceError]) -> int:
-    value: int = _number(found.get(name))
+def _parse_length(
+    record: dict[str, Any], name: str, make_error: Callable[[str], TraceError]
+) -> int:
+    value: int = _normalize_number(record.get(name))
     if not _is_count(value):
-        raise wrong(f"{name} must be a whole number from 0 to 2**63 - 1, got {_show(found[name])}")
+        raise make_error(
+            f"{name} must be a whole number from 0 to 2**63 - 1, got {_format_value(record[name])}"
+        )
     return value
 
 
-def _time(given: object, wrong: Callable[[str], TraceError]) -> float:
-    if given is None:
+def _parse_timestamp(raw: object, make_error: Callable[[str], TraceError]) -> float:
+    if raw is None:
         return NO_TIME
-    value: float | str = _number(given)
+    value: float | str = _normalize_number(raw)
     if isinstance(value, str):
         with suppress(ValueError):
             moment = datetime.fromisoformat(value)
             return moment.replace(tzinfo=moment.tzinfo or UTC).timestamp() * 1_000
     elif type(value) in (int, float) and 0 <= value <= INT_MAX:
         return value
-    raise wrong(
-        f"timestamp must be a number from 0 to 2**63 - 1 or an ISO 8601 time, got {_show(given)}"
+    raise make_error(
+        "timestamp must be a number from 0 to 2**63 - 1 or an ISO 8601 time, got "
+        f"{_format_value(raw)}"
     )
 
 
@@ -296,7 +311,7 @@ def _is_count(value: object) -> bool:
     return type(value) is int and 0 <= value <= INT_MAX  # `isinstance` would accept a bool
 
 
-def _show(value: object) -> str:
+def _format_value(value: object) -> str:
     text = json.dumps(value, default=str) if not isinstance(value, int) else str(value)
     return text if len(text) <= 40 else text[:37] + "..."
 

@@ -23,7 +23,7 @@ from pinfold.core.errors import WorldError
 from pinfold.workloads import generator
 from pinfold.workloads.trace import TraceRequest, in_time_order, read_trace
 
-END_S: Final = 20.0
+KILL_TIMEOUT_S: Final = 20.0
 """How long a killed worker may take to exit."""
 
 
@@ -42,11 +42,13 @@ class Worker:
     ready: bool = False
     serving: int | None = None
     task: str = ""
-    owed: int = 0
+    backlog: int = 0
     _buffer: bytes = field(default=b"", repr=False)
 
     @classmethod
-    def start(cls, name: str, module: str, job: dict[str, Any], log: Path, task: str = "") -> Self:
+    def start(
+        cls, name: str, module: str, options: dict[str, Any], log: Path, task: str = ""
+    ) -> Self:
         """Start `python -m module` and send it `options`. Its stderr goes to `log`."""
         with log.open("ab") as stderr:
             process = subprocess.Popen(
@@ -58,7 +60,7 @@ class Worker:
                 process_group=0,
             )
         worker = cls(name, process, log, task=task)
-        worker.tell(job)
+        worker.send_message(options)
         return worker
 
     @staticmethod
@@ -68,38 +70,38 @@ class Worker:
         path = os.pathsep.join(filter(None, (root, os.environ.get("PYTHONPATH", ""))))
         return os.environ | {"PYTHONPATH": path}
 
-    def tell(self, line: dict[str, Any]) -> None:
+    def send_message(self, message: dict[str, Any]) -> None:
         """Send a message to the worker.
 
         If the worker has exited, the message is dropped, and `WorkerPool.poll` reports the exit.
         """
         assert self.process.stdin is not None
         with suppress(BrokenPipeError):
-            self.process.stdin.write(json.dumps(line).encode() + b"\n")
+            self.process.stdin.write(json.dumps(message).encode() + b"\n")
             self.process.stdin.flush()
 
-    def help(self) -> None:
+    def add_work(self) -> None:
         """Add one unit of work to a helper's backlog, and send the backlog if the helper is idle.
 
         Writing to a busy helper could fill its pipe and block the runner.
         """
-        self.owed += 1
+        self.backlog += 1
         if self.serving is None:
-            self.tell({self.task: self.owed})
-            self.serving, self.owed = self.owed, 0
+            self.send_message({self.task: self.backlog})
+            self.serving, self.backlog = self.backlog, 0
 
-    def lines(self) -> Iterator[dict[str, Any] | None]:
+    def read_messages(self) -> Iterator[dict[str, Any] | None]:
         """Yield the worker's new messages, and None once its stdout closes."""
         assert self.process.stdout is not None
-        found = os.read(self.process.stdout.fileno(), 1 << 16)
-        self._buffer += found
+        data = os.read(self.process.stdout.fileno(), 1 << 16)
+        self._buffer += data
         while b"\n" in self._buffer:
             line, _, self._buffer = self._buffer.partition(b"\n")
             yield json.loads(line)
-        if not found:
+        if not data:
             yield None
 
-    def last_words(self) -> str:
+    def stderr_tail(self) -> str:
         """Return the last lines of the worker's stderr, or "" if the log is unreadable."""
         try:
             return " | ".join(
@@ -109,7 +111,7 @@ class Worker:
             return ""
 
 
-class Team:
+class WorkerPool:
     """A set of worker processes that are polled together. Use it only from the creating thread."""
 
     def __init__(self) -> None:
@@ -124,44 +126,44 @@ class Team:
 
     def poll(self, timeout_s: float) -> list[tuple[Worker, dict[str, Any] | None]]:
         """Return the workers' new messages. An exited worker yields None and leaves the pool."""
-        said: list[tuple[Worker, dict[str, Any] | None]] = []
+        messages: list[tuple[Worker, dict[str, Any] | None]] = []
         for key, _ in self._selector.select(timeout_s):
             worker: Worker = key.data
-            for line in worker.lines():
-                said.append((worker, line))
-                if line is None:
-                    self._forget(worker)
-        return said
+            for message in worker.read_messages():
+                messages.append((worker, message))
+                if message is None:
+                    self._remove_worker(worker)
+        return messages
 
     def kill(self, worker: Worker) -> None:
         """Kill a worker with SIGKILL and wait for it to exit."""
-        self._forget(worker)
+        self._remove_worker(worker)
         worker.process.kill()
-        worker.process.wait(END_S)
+        worker.process.wait(KILL_TIMEOUT_S)
 
-    def dismiss(self, timeout_s: float) -> list[tuple[Worker, dict[str, Any] | None]]:
+    def shut_down(self, timeout_s: float) -> list[tuple[Worker, dict[str, Any] | None]]:
         """Close every worker's stdin, wait for all to exit, and return their last messages.
 
         Raises WorldError if a worker does not exit in time.
         """
-        said = []
+        messages = []
         for worker in self.workers:
             assert worker.process.stdin is not None
             worker.process.stdin.close()
-        until = time.monotonic() + timeout_s
-        while self.workers and time.monotonic() < until:
-            said += self.poll(0.2)
+        deadline = time.monotonic() + timeout_s
+        while self.workers and time.monotonic() < deadline:
+            messages += self.poll(0.2)
         if self.workers:
             raise WorldError(f"{self.workers[0].name} did not exit")
-        return said
+        return messages
 
-    def end(self) -> None:
+    def kill_all(self) -> None:
         """Kill all remaining workers and close the pool."""
         for worker in list(self.workers):
             self.kill(worker)
         self._selector.close()
 
-    def _forget(self, worker: Worker) -> None:
+    def _remove_worker(self, worker: Worker) -> None:
         assert worker.process.stdout is not None
         assert worker.process.stdin is not None
         self._selector.unregister(worker.process.stdout)
@@ -171,16 +173,16 @@ class Team:
             worker.process.stdin.close()
 
 
-def lines() -> Iterator[dict[str, Any]]:
+def read_parent_messages() -> Iterator[dict[str, Any]]:
     """Yield the parent's messages until it closes the pipe or exits."""
     for line in sys.stdin.buffer:
-        found: dict[str, Any] = json.loads(line)
-        yield found
+        message: dict[str, Any] = json.loads(line)
+        yield message
 
 
-def say(what: dict[str, Any]) -> None:
+def send_to_parent(message: dict[str, Any]) -> None:
     """Send a message to the parent. If the parent has exited, the error ends this process."""
-    sys.stdout.write(json.dumps(what) + "\n")
+    sys.stdout.write(json.dumps(message) + "\n")
     sys.stdout.flush()
 
 
@@ -193,9 +195,9 @@ def load_requests(trace: str, seed: int, requests: int | None) -> list[TraceRequ
         return in_time_order(read_trace(trace, requests))
     if requests is None:
         raise ValueError("the generator is unbounded: specify the number of requests")
-    return list(generator.generate(seed, requests))
+    return list(generator.generate_requests(seed, requests))
 
 
-def distinct_blocks(requests: Sequence[TraceRequest]) -> int:
+def count_distinct_blocks(requests: Sequence[TraceRequest]) -> int:
     """Count the distinct blocks, all of which an unbounded cache of one-block groups would hold."""
     return len(set().union(*(request.hash_ids for request in requests)))

@@ -27,52 +27,52 @@ from typing import Any
 
 import attrs
 import tlc
-from equality import compare
-from replay import replay
+from equality import compare_slice
+from replay import replay_random_walks
 from slices import SLICES, WALKS
-from spoilt import SPOILT, refused
-from traces import validate
+from spoilt import MODEL_MUTANTS, check_model_mutant
+from traces import validate_random_traces
 
 PARTS = ("safety", "liveness", "spoilt", "equality", "traces", "walks")
 
 
-def actions_of_the_model() -> list[str]:
+def list_model_actions() -> list[str]:
     """Return the action names that a trace may contain, from specs/pinfold_trace.tla."""
     return re.findall(r'Name = "(\w+)"', (tlc.SPECS / "pinfold_trace.tla").read_text())
 
 
-class Report:
+class RunReport:
     """The results and failures of a run, printed as text lines or collected for JSON output."""
 
     def __init__(self, as_json: bool) -> None:
         self.as_json = as_json
         self.data: dict[str, Any] = {}
-        self.wrong: list[str] = []
+        self.failures: list[str] = []
 
-    def say(self, part: str, line: str, **facts: Any) -> None:
+    def add_result(self, part: str, line: str, **facts: Any) -> None:
         self.data.setdefault(part, []).append({"text": line, **facts})
         if not self.as_json:
             print(f"{part:9} {line}", flush=True)
 
-    def fail(self, text: str) -> None:
-        self.wrong.append(text)
+    def add_failure(self, text: str) -> None:
+        self.failures.append(text)
         if not self.as_json:
             print(text, flush=True)
 
 
-def safety(report: Report, folder: Path, small: bool) -> None:
+def safety(report: RunReport, folder: Path, small: bool) -> None:
     """Check the model's safety properties with TLC."""
     del small
     bounds = "2 nodes, 2 sessions, 2 copies, a move, a session's end; symmetry"
-    _model(report, "safety", folder, "pinfold_mc", "pinfold_mc", bounds)
+    _check_model(report, "safety", folder, "pinfold_mc", "pinfold_mc", bounds)
 
 
-def liveness(report: Report, folder: Path, small: bool) -> None:
+def liveness(report: RunReport, folder: Path, small: bool) -> None:
     """Check the model's liveness properties with TLC."""
     if not small:
         bounds = "2 nodes, a move: writes, moves, evictions and frees terminate"
-        _model(report, "liveness", folder, "pinfold_live", "pinfold_live", bounds)
-    _model(
+        _check_model(report, "liveness", folder, "pinfold_live", "pinfold_live", bounds)
+    _check_model(
         report,
         "liveness",
         folder,
@@ -82,11 +82,13 @@ def liveness(report: Report, folder: Path, small: bool) -> None:
     )
 
 
-def _model(report: Report, part: str, folder: Path, module: str, config: str, bounds: str) -> None:
-    tlc.lay_out(folder)
+def _check_model(
+    report: RunReport, part: str, folder: Path, module: str, config: str, bounds: str
+) -> None:
+    tlc.write_model_files(folder)
     (folder / f"{module}.cfg").write_text((tlc.SPECS / f"{config}.cfg").read_text())
-    verdict = tlc.run(folder, module)
-    report.say(
+    verdict = tlc.run_tlc(folder, module)
+    report.add_result(
         part,
         f"{config}: {verdict.distinct:,} states, {verdict.generated:,} steps, "
         f"{verdict.seconds:.0f} s ({bounds})",
@@ -97,51 +99,54 @@ def _model(report: Report, part: str, folder: Path, module: str, config: str, bo
         seconds=round(verdict.seconds, 1),
     )
     if verdict.violated:
-        report.fail(f"{config}: {verdict.violated}\n{verdict.text[-4000:]}")
+        report.add_failure(f"{config}: {verdict.violated}\n{verdict.text[-4000:]}")
 
 
-def spoilt(report: Report, folder: Path, small: bool) -> None:
+def spoilt(report: RunReport, folder: Path, small: bool) -> None:
     """Check that TLC finds the expected violation in each mutant of the model."""
-    for at, one in enumerate(SPOILT[:2] if small else SPOILT):
-        found, seconds = refused(one, folder / str(at))
-        report.say(
+    for index, mutant in enumerate(MODEL_MUTANTS[:2] if small else MODEL_MUTANTS):
+        found, seconds = check_model_mutant(mutant, folder / str(index))
+        report.add_result(
             "spoilt",
-            f"{one.name}: {found or 'not found'}, {seconds:.0f} s",
-            name=one.name,
+            f"{mutant.name}: {found or 'not found'}, {seconds:.0f} s",
+            name=mutant.name,
             found=found,
         )
-        if found not in one.finds:
-            report.fail(
-                f"the model mutant '{one.name}' should violate one of {one.finds}, but TLC found "
-                f"'{found}'"
+        if found not in mutant.expected:
+            report.add_failure(
+                f"the model mutant '{mutant.name}' should violate one of {mutant.expected}, but "
+                f"TLC found '{found}'"
             )
 
 
-def equality(report: Report, folder: Path, small: bool) -> None:
+def equality(report: RunReport, folder: Path, small: bool) -> None:
     """Check that TLC and the state machines reach the same states in each slice."""
     total = 0
-    for one in SLICES.values():
-        if small and not one.ci:
+    for model_slice in SLICES.values():
+        if small and not model_slice.ci:
             continue
-        result = compare(one, folder / one.name)
+        result = compare_slice(model_slice, folder / model_slice.name)
         total += result.states
-        edges = f", {result.edges:,} labeled edges = {result.tlc_edges:,}" if one.edges else ""
-        report.say(
+        edges = (
+            f", {result.edges:,} labeled edges = {result.tlc_edges:,}" if model_slice.edges else ""
+        )
+        report.add_result(
             "equality",
-            f"{one.name}: {result.states:,} states of the code = {result.tlc_states:,} of "
+            f"{model_slice.name}: {result.states:,} states of the code = {result.tlc_states:,} of "
             f"TLC{edges}; {result.steps:,} steps, {result.again:,} worlds expanded again; "
-            f"{result.machine_seconds:.0f} s + {result.tlc_seconds:.0f} s ({one.about})",
+            f"{result.machine_seconds:.0f} s + {result.tlc_seconds:.0f} s "
+            f"({model_slice.description})",
             **attrs.asdict(result),
         )
         for difference in result.differences:
-            report.fail(difference)
-    report.say("equality", f"{total:,} states in all", states=total)
+            report.add_failure(difference)
+    report.add_result("equality", f"{total:,} states in all", states=total)
 
 
-def traces(report: Report, folder: Path, small: bool) -> None:
+def traces(report: RunReport, folder: Path, small: bool) -> None:
     """Validate recorded cluster runs against the model, and check that they cover all actions."""
-    result = validate(40 if small else 1_000, 60, folder)
-    report.say(
+    result = validate_random_traces(40 if small else 1_000, 60, folder)
+    report.add_result(
         "traces",
         f"{result.accepted:,} of {result.traces:,} runs accepted, {result.events:,} events, "
         f"{result.seconds:.0f} s; one corrupted at event {result.spoilt_at}, rejected at "
@@ -149,28 +154,30 @@ def traces(report: Report, folder: Path, small: bool) -> None:
         **attrs.asdict(result),
     )
     for difference in result.differences:
-        report.fail(difference)
-    unseen = [name for name in actions_of_the_model() if name not in result.names]
+        report.add_failure(difference)
+    unseen = [name for name in list_model_actions() if name not in result.names]
     line = (
         f"{len(result.names)} actions seen in accepted traces, unseen: "
         f"{', '.join(unseen) or 'none'}"
     )
-    report.say("coverage", line, unseen=unseen)
+    report.add_result("coverage", line, unseen=unseen)
     if unseen and not small:
-        report.fail(f"no accepted trace has {', '.join(unseen)}")
+        report.add_failure(f"no accepted trace has {', '.join(unseen)}")
 
 
-def walks(report: Report, folder: Path, small: bool) -> None:
+def walks(report: RunReport, folder: Path, small: bool) -> None:
     """Check that the state machines can reproduce TLC's random walks."""
-    for one in WALKS[:1] if small else WALKS:
-        result = replay(one, folder / one.name, 5 if small else 60, 60, seed=1)
-        line = (
-            f"{one.name}: {result.walks} walks, {result.steps:,} steps replayed, "
-            f"{result.seconds:.0f} s ({one.about})"
+    for model_slice in WALKS[:1] if small else WALKS:
+        result = replay_random_walks(
+            model_slice, folder / model_slice.name, 5 if small else 60, 60, seed=1
         )
-        report.say("walks", line, **attrs.asdict(result))
+        line = (
+            f"{model_slice.name}: {result.walks} walks, {result.steps:,} steps replayed, "
+            f"{result.seconds:.0f} s ({model_slice.description})"
+        )
+        report.add_result("walks", line, **attrs.asdict(result))
         for difference in result.differences:
-            report.fail(difference)
+            report.add_failure(difference)
 
 
 def main(arguments: list[str]) -> int:
@@ -182,36 +189,36 @@ def main(arguments: list[str]) -> int:
     parser.add_argument(
         "--only", choices=PARTS, action="append", help="run only this part (may be repeated)"
     )
-    given = parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
     try:
-        tlc.java()
-        tlc.jar(install=True)
-    except tlc.Missing as missing:
+        tlc.find_java()
+        tlc.find_tlc_jar(install=True)
+    except tlc.MissingTool as missing:
         print(missing, file=sys.stderr)
         return 3
-    report = Report(given.json)
-    begun = time.monotonic()
+    report = RunReport(options.json)
+    started = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="pinfold-spec-") as folder:
-        for part in given.only or PARTS:
+        for part in options.only or PARTS:
             try:
-                globals()[part](report, Path(folder) / part, given.small)
-            except tlc.Failed as failed:
-                report.fail(f"{part}: {failed}")
-    seconds = time.monotonic() - begun
-    if given.json:
-        told = {
-            "ok": not report.wrong,
+                globals()[part](report, Path(folder) / part, options.small)
+            except tlc.TlcError as failed:
+                report.add_failure(f"{part}: {failed}")
+    seconds = time.monotonic() - started
+    if options.json:
+        summary = {
+            "ok": not report.failures,
             "seconds": round(seconds, 1),
-            "wrong": report.wrong,
+            "wrong": report.failures,
             **report.data,
         }
-        print(json.dumps(told, default=list))
+        print(json.dumps(summary, default=list))
     else:
         print(
-            f"{'all checks passed' if not report.wrong else f'{len(report.wrong)} differences'}, "
+            f"{f'{len(report.failures)} differences' if report.failures else 'all passed'}, "
             f"{seconds:.0f} s"
         )
-    return 1 if report.wrong else 0
+    return 1 if report.failures else 0
 
 
 if __name__ == "__main__":

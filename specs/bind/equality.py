@@ -15,15 +15,15 @@ from typing import Any
 import tlc
 from attrs import define, field
 from slices import Slice
-from steps import Steps
-from values import States
-from world import Projection, View, World, first
+from steps import StepGenerator
+from values import StatePool
+from world import Projection, View, World, make_initial_world
 
 Edge = tuple[View, str, View]
 
 
 @define
-class Found:
+class StateGraph:
     """The states and edges that the real state machines can reach.
 
     `reexpanded` counts the revisited worlds that were expanded a second time as a cross-check.
@@ -33,60 +33,64 @@ class Found:
     edges: dict[Edge, None] = field(factory=dict)
     labels: dict[str, int] = field(factory=dict)
     steps: int = 0
-    again: int = 0
+    reexpanded: int = 0
     seconds: float = 0.0
     differences: list[str] = field(factory=list)
 
 
-def enumerate_machines(one: Slice, states: States, sample_every: int = 50) -> Found:
+def enumerate_implementation(
+    model_slice: Slice, states: StatePool, sample_every: int = 50
+) -> StateGraph:
     """Enumerate the implementation's reachable projected states, and its edges if requested."""
-    begun = time.monotonic()
-    projection = Projection(one, states)
-    steps = Steps(projection)
-    found = Found()
-    world = first(one)
-    found.states[projection.view(world)] = None
-    front = [world]
+    started = time.monotonic()
+    projection = Projection(model_slice, states)
+    steps = StepGenerator(projection)
+    graph = StateGraph()
+    world = make_initial_world(model_slice)
+    graph.states[projection.project_world(world)] = None
+    frontier = [world]
     successors: dict[View, frozenset[tuple[str, View]]] = {}
     samples: list[tuple[View, World]] = []
-    while front:
-        following: list[World] = []
-        for world in front:
-            here = projection.view(world)
-            out: dict[tuple[str, View], World] = {}
-            for label, after in steps.of(world):
-                found.steps += 1
-                there = projection.view(after)
-                if there != here:
-                    out[(label, there)] = after
-            for (label, there), after in out.items():
-                found.labels[label] = found.labels.get(label, 0) + 1
-                if one.edges:
-                    found.edges[(here, label, there)] = None
-                if there not in found.states:
-                    found.states[there] = None
-                    following.append(after)
-                elif found.steps % sample_every == 0:
-                    samples.append((there, after))
-            successors[here] = frozenset(out)
-        front = following
-    for here, world in samples:
-        found.again += 1
-        taken = [(label, projection.view(after)) for label, after in steps.of(world)]
-        out_again = frozenset([(label, view) for label, view in taken if view != here])
-        if out_again != successors[here]:
-            one_way = {label for label, _ in out_again - successors[here]}
-            other = {label for label, _ in successors[here] - out_again}
-            found.differences.append(
-                f"worlds with the same projection have different steps: {sorted(one_way)} against "
-                f"{sorted(other)}"
+    while frontier:
+        next_frontier: list[World] = []
+        for world in frontier:
+            source = projection.project_world(world)
+            outgoing: dict[tuple[str, View], World] = {}
+            for label, after in steps.successors_of(world):
+                graph.steps += 1
+                target = projection.project_world(after)
+                if target != source:
+                    outgoing[(label, target)] = after
+            for (label, target), after in outgoing.items():
+                graph.labels[label] = graph.labels.get(label, 0) + 1
+                if model_slice.edges:
+                    graph.edges[(source, label, target)] = None
+                if target not in graph.states:
+                    graph.states[target] = None
+                    next_frontier.append(after)
+                elif graph.steps % sample_every == 0:
+                    samples.append((target, after))
+            successors[source] = frozenset(outgoing)
+        frontier = next_frontier
+    for source, world in samples:
+        graph.reexpanded += 1
+        moves = [
+            (label, projection.project_world(after)) for label, after in steps.successors_of(world)
+        ]
+        outgoing_again = frozenset([(label, view) for label, view in moves if view != source])
+        if outgoing_again != successors[source]:
+            extra = {label for label, _ in outgoing_again - successors[source]}
+            missing = {label for label, _ in successors[source] - outgoing_again}
+            graph.differences.append(
+                f"worlds with the same projection have different steps: {sorted(extra)} against "
+                f"{sorted(missing)}"
             )
-    found.seconds = time.monotonic() - begun
-    return found
+    graph.seconds = time.monotonic() - started
+    return graph
 
 
 @define
-class Compared:
+class SliceComparison:
     """The result of comparing one slice. `again` counts the worlds that were expanded twice."""
 
     slice: str
@@ -102,92 +106,104 @@ class Compared:
     differences: list[str]
 
 
-def compare(one: Slice, folder: Path) -> Compared:
+def compare_slice(model_slice: Slice, folder: Path) -> SliceComparison:
     """Enumerate a slice with TLC and with the real state machines in parallel, and compare them."""
-    states = States()
-    tlc.lay_out(
+    states = StatePool()
+    tlc.write_model_files(
         folder,
         **{
-            f"{one.name}__tla": one.module(),
-            f"{one.name}__cfg": one.settings("INVARIANT Safe", ACTIONS),
+            f"{model_slice.name}__tla": model_slice.format_module(),
+            f"{model_slice.name}__cfg": model_slice.format_config(
+                "INVARIANT Safe", ACTION_PROPERTIES
+            ),
         },
     )
-    dump = ("-dump", "dot,actionlabels", "graph") if one.edges else ("-dump", "states")
-    with ThreadPoolExecutor(1) as other_core:
-        running = other_core.submit(tlc.run, folder, one.name, *dump)
-        found = enumerate_machines(one, states)
+    dump = ("-dump", "dot,actionlabels", "graph") if model_slice.edges else ("-dump", "states")
+    with ThreadPoolExecutor(1) as executor:
+        running = executor.submit(tlc.run_tlc, folder, model_slice.name, *dump)
+        graph = enumerate_implementation(model_slice, states)
         verdict = running.result()
-    differences = list(found.differences)
+    differences = list(graph.differences)
     if verdict.violated:
-        differences.append(f"TLC: {verdict.violated} is violated in slice {one.name}")
+        differences.append(f"TLC: {verdict.violated} is violated in slice {model_slice.name}")
     edges: dict[Edge, None] = {}
-    if one.edges:
-        texts, arrows = tlc.drawn(folder / "graph.dot")
-        views = {name: of_texts(states, text) for name, text in texts.items()}
+    if model_slice.edges:
+        texts, tlc_edges = tlc.read_graph_dump(folder / "graph.dot")
+        views = {name: parse_view(states, text) for name, text in texts.items()}
         edges = {
-            (views[a], label, views[b]): None for a, label, b in arrows if views[a] != views[b]
+            (views[a], label, views[b]): None for a, label, b in tlc_edges if views[a] != views[b]
         }
         reached = dict.fromkeys(views.values())
     else:
-        reached = {of_texts(states, text): None for text in tlc.dumped(folder / "states.dump")}
-    differences += told(states, "state", found.states, reached)
-    if one.edges:
-        differences += told(states, "edge", found.edges, edges)
-    return Compared(
-        one.name,
-        len(found.states),
+        reached = {
+            parse_view(states, text): None for text in tlc.read_state_dump(folder / "states.dump")
+        }
+    differences += describe_differences(states, "state", graph.states, reached)
+    if model_slice.edges:
+        differences += describe_differences(states, "edge", graph.edges, edges)
+    return SliceComparison(
+        model_slice.name,
+        len(graph.states),
         len(reached),
-        len(found.edges),
+        len(graph.edges),
         len(edges),
-        found.steps,
-        found.again,
-        found.seconds,
+        graph.steps,
+        graph.reexpanded,
+        graph.seconds,
         verdict.seconds,
-        found.labels,
+        graph.labels,
         differences,
     )
 
 
-ACTIONS = "PROPERTIES EPOCH1 COPY3 INV1 NUMBER1 USE2 USE3"
+ACTION_PROPERTIES = "PROPERTIES EPOCH1 COPY3 INV1 NUMBER1 USE2 USE3"
 
 
-def of_texts(states: States, text: dict[str, str]) -> View:
-    return states.of_text(text["dir"], text["node"], text["msgs"], text["left"])
+def parse_view(states: StatePool, text: dict[str, str]) -> View:
+    return states.parse_state(text["dir"], text["node"], text["msgs"], text["left"])
 
 
-def told(states: States, what: str, machines: dict[Any, None], model: dict[Any, None]) -> list[str]:
+def describe_differences(
+    states: StatePool, noun: str, implementation: dict[Any, None], model: dict[Any, None]
+) -> list[str]:
     """Describe the first state or edge that only the code reaches, and likewise for the model."""
     lines = []
-    for side, here, there in (("the code", machines, model), ("the model", model, machines)):
-        missing = [thing for thing in here if thing not in there]
+    for side, reached, other_side in (
+        ("the code", implementation, model),
+        ("the model", model, implementation),
+    ):
+        missing = [item for item in reached if item not in other_side]
         if missing:
             lines.append(
-                f"{len(missing)} {what}s reached only by {side}; the first:\n"
-                f"{describe(states, missing[0])}"
+                f"{len(missing)} {noun}s reached only by {side}; the first:\n"
+                f"{format_state_or_edge(states, missing[0])}"
             )
     return lines
 
 
-def describe(states: States, thing: Any) -> str:
+def format_state_or_edge(states: StatePool, item: Any) -> str:
     """Format a state, or an edge as its label, its source state and the changes that it makes."""
-    if isinstance(thing[1], str):
-        before, label, after = thing
-        return f"  {label}\n{describe(states, before)}\n  ->\n{difference(states, before, after)}"
-    dir_, node, msgs, left = thing
+    if isinstance(item[1], str):
+        before, label, after = item
+        return (
+            f"  {label}\n{format_state_or_edge(states, before)}\n  ->\n"
+            f"{format_changes(states, before, after)}"
+        )
+    dir_, node, msgs, left = item
     lines = [f"    dir   {states.parts.items[dir_]}", f"    node  {states.parts.items[node]}"]
     lines += [f"    msg   {states.messages.items[number]}" for number in sorted(msgs)]
     return "\n".join([*lines, f"    left  {states.parts.items[left]}"])
 
 
-def difference(states: States, before: View, after: View) -> str:
+def format_changes(states: StatePool, before: View, after: View) -> str:
     lines = []
-    for part, a, b in (
+    for part, old, new in (
         ("dir", before[0], after[0]),
         ("node", before[1], after[1]),
         ("left", before[3], after[3]),
     ):
-        if a != b:
-            lines.append(f"    {part}  {states.parts.items[b]}")
+        if old != new:
+            lines.append(f"    {part}  {states.parts.items[new]}")
     lines += [
         f"    sent {states.messages.items[number]}" for number in sorted(after[2] - before[2])
     ]

@@ -13,15 +13,15 @@ from pathlib import Path
 
 import tlc
 from attrs import define, field
-from equality import describe, difference
+from equality import format_changes, format_state_or_edge
 from slices import Slice
-from steps import Steps
-from values import States
-from world import Projection, View, first
+from steps import StepGenerator
+from values import StatePool
+from world import Projection, View, make_initial_world
 
 
 @define
-class Replayed:
+class ReplayResult:
     """The result of replaying walks. `labels` counts how often each action was taken."""
 
     walks: int = 0
@@ -31,16 +31,21 @@ class Replayed:
     differences: list[str] = field(factory=list)
 
 
-def replay(one: Slice, folder: Path, walks: int, depth: int, seed: int) -> Replayed:
+def replay_random_walks(
+    model_slice: Slice, folder: Path, walks: int, depth: int, seed: int
+) -> ReplayResult:
     """Generate random walks with TLC, and replay each on the real state machines."""
-    begun = time.monotonic()
-    tlc.lay_out(
+    started = time.monotonic()
+    tlc.write_model_files(
         folder,
-        **{f"{one.name}__tla": one.module(), f"{one.name}__cfg": one.settings("INVARIANT Safe")},
+        **{
+            f"{model_slice.name}__tla": model_slice.format_module(),
+            f"{model_slice.name}__cfg": model_slice.format_config("INVARIANT Safe"),
+        },
     )
-    tlc.run(
+    tlc.run_tlc(
         folder,
-        one.name,
+        model_slice.name,
         "-simulate",
         f"file=walk,num={walks}",
         "-depth",
@@ -48,39 +53,46 @@ def replay(one: Slice, folder: Path, walks: int, depth: int, seed: int) -> Repla
         "-seed",
         str(seed),
     )
-    result = Replayed()
+    result = ReplayResult()
     for path in sorted(folder.glob("walk_*")):
         result.walks += 1
-        follow(one, path, result)
-    result.seconds = time.monotonic() - begun
+        replay_walk(model_slice, path, result)
+    result.seconds = time.monotonic() - started
     return result
 
 
-def follow(one: Slice, path: Path, result: Replayed) -> None:
+def replay_walk(model_slice: Slice, path: Path, result: ReplayResult) -> None:
     """Replay the walk in the file `path`, and add its steps or first mismatch to `result`."""
-    states = States()
-    projection = Projection(one, states)
-    steps = Steps(projection)
-    world = first(one)
-    for at, there in enumerate(walked(states, path), 1):
-        here = projection.view(world)
-        if there == here:
+    states = StatePool()
+    projection = Projection(model_slice, states)
+    steps = StepGenerator(projection)
+    world = make_initial_world(model_slice)
+    for index, expected in enumerate(read_walk(states, path), 1):
+        current = projection.project_world(world)
+        if expected == current:
             continue
         found = next(
-            ((label, after) for label, after in steps.of(world) if projection.view(after) == there),
+            (
+                (label, after)
+                for label, after in steps.successors_of(world)
+                if projection.project_world(after) == expected
+            ),
             None,
         )
         if found is None:
-            change = f"{describe(states, here)}\n  ->\n{difference(states, here, there)}"
-            result.differences.append(f"{path.name}: the code cannot take step {at}\n{change}")
+            change = (
+                f"{format_state_or_edge(states, current)}\n  ->\n"
+                f"{format_changes(states, current, expected)}"
+            )
+            result.differences.append(f"{path.name}: the code cannot take step {index}\n{change}")
             return
         label, world = found
         result.steps += 1
         result.labels[label] = result.labels.get(label, 0) + 1
 
 
-def walked(states: States, path: Path) -> Iterator[View]:
+def read_walk(states: StatePool, path: Path) -> Iterator[View]:
     """Yield the states of the TLC walk in the file `path`."""
     for text in re.split(r"^STATE_\d+ == *$", path.read_text(), flags=re.MULTILINE)[1:]:
-        found = tlc.variables(text.split("\n====")[0].strip())
-        yield states.of_text(found["dir"], found["node"], found["msgs"], found["left"])
+        texts = tlc.split_variables(text.split("\n====")[0].strip())
+        yield states.parse_state(texts["dir"], texts["node"], texts["msgs"], texts["left"])

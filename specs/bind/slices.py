@@ -20,7 +20,8 @@ BUDGETS = (
     "tell",
     "hear",
 )
-"""The budgets that steps consume, in a fixed order. They are the fields of the model's `left`.
+"""The budgets that steps consume, in a fixed order. They are the fields of the model's
+`initial_budgets`.
 
 `lapse` is a node's lease expiry, and `twist` an irregular step in creating a copy. `tell` is a node
 sending an inventory. `hear` is the directory processing one, or a report about an unknown copy.
@@ -36,7 +37,7 @@ class Slice:
     """
 
     name: str
-    about: str
+    description: str
     nodes: int
     sessions: int
     copies: int
@@ -46,13 +47,14 @@ class Slice:
     edges: bool = False
     ci: bool = False
 
-    def left(self) -> tuple[int, ...]:
+    def initial_budgets(self) -> tuple[int, ...]:
         return tuple([self.budget.get(name, 0) for name in BUDGETS])
 
-    def module(self) -> str:
+    def format_module(self) -> str:
         """Return the TLA+ module that defines this slice's constants."""
         budget = ", ".join(
-            f"{name} |-> {count}" for name, count in zip(BUDGETS, self.left(), strict=True)
+            f"{name} |-> {count}"
+            for name, count in zip(BUDGETS, self.initial_budgets(), strict=True)
         )
         return (
             f"---- MODULE {self.name} ----\nEXTENDS pinfold\n"
@@ -60,7 +62,7 @@ class Slice:
             f"SliceBudget == [{budget}]\n====\n"
         )
 
-    def settings(self, *checks: str) -> str:
+    def format_config(self, *checks: str) -> str:
         """Return the TLC configuration file for this slice, with `checks` appended."""
         constants = (
             "CONSTANTS Node <- SliceNode Session <- SliceSession Budget <- SliceBudget None = "
@@ -71,8 +73,8 @@ class Slice:
 
 
 SLICES = {
-    one.name: one
-    for one in (
+    each.name: each
+    for each in (
         Slice(
             "tiny",
             "one node, one session, one copy: create, write, seal, pin, ref, evict, free",

@@ -9,12 +9,12 @@ from pathlib import Path
 
 import tlc
 from attrs import define
-from equality import ACTIONS
+from equality import ACTION_PROPERTIES
 from slices import SLICES, Slice
 
 
 @define(frozen=True)
-class Spoilt:
+class ModelMutant:
     """A mutant that replaces `old` with `new` in the module `file`.
 
     TLC must then report one of the `expected` properties as violated in `slice`.
@@ -25,39 +25,39 @@ class Spoilt:
     old: str
     new: str
     slice: Slice
-    finds: tuple[str, ...]
+    expected: tuple[str, ...]
 
 
-LATE = Slice("late", "late inventories", 1, 1, 1, {"create": 1, "tell": 1, "hear": 1})
-BACK = SLICES["back"]
+LATE_INVENTORY = Slice("late", "late inventories", 1, 1, 1, {"create": 1, "tell": 1, "hear": 1})
+MOVE_BACK = SLICES["back"]
 
-SPOILT = (
-    Spoilt(
+MODEL_MUTANTS = (
+    ModelMutant(
         "a delayed inventory can prove absence (INV-1)",
         "pinfold",
         "m.term = d.term /\\ m.num >= d.ordered[c])",
         "TRUE)",
-        LATE,
+        LATE_INVENTORY,
         ("INV1",),
     ),
-    Spoilt(
+    ModelMutant(
         "an inventory from before the verification loses the copy",
         "pinfold",
         '[] OTHER -> IF cond = "freeing" /\\ counts',
         "[] OTHER -> IF counts",
-        LATE,
+        LATE_INVENTORY,
         ("INV1",),
     ),
-    Spoilt(
+    ModelMutant(
         "a move reuses a FREEING copy (COPY-3)",
         "pinfold",
         '{c \\in There(n) : dir.list[c].role \\in {"REPLICA", "RETIRING"} /\\ ~dir.list[c].absent}',
         '{c \\in Copy : dir.list[c].node = n /\\ dir.list[c].role \\in {"REPLICA", "RETIRING", '
         '"FREEING"}}',
-        BACK,
+        MOVE_BACK,
         ("COPY3", "Safe"),
     ),
-    Spoilt(
+    ModelMutant(
         "data is released during a read (USE-1)",
         "pinfold",
         'node[n].has[c].ph = "freeing" /\\ node[n].has[c].touch = 0',
@@ -65,7 +65,7 @@ SPOILT = (
         SLICES["write"],
         ("USE2",),
     ),
-    Spoilt(
+    ModelMutant(
         "an order is accepted regardless of its number (FENCE-1)",
         "pinfold",
         "(m.term = x.term /\\ m.num > x.num)",
@@ -73,7 +73,7 @@ SPOILT = (
         SLICES["write"],
         ("NUMBER1",),
     ),
-    Spoilt(
+    ModelMutant(
         "a late registration of a dead boot replaces the live one",
         "pinfold",
         "(dir.alive[n] \\/ m.over # dir.inc[n])",
@@ -81,15 +81,15 @@ SPOILT = (
         SLICES["boots"],
         ("Safe",),
     ),
-    Spoilt(
+    ModelMutant(
         "an eviction frees a pinned copy",
         "pinfold_rows",
         '[] c \\in stay /\\ Pinned(d, c) -> [@[c] EXCEPT !.role = "RETIRING"]\n',
         "\n",
-        BACK,
+        MOVE_BACK,
         ("USE3",),
     ),
-    Spoilt(
+    ModelMutant(
         "a retiring copy is freed while pinned",
         "pinfold_rows",
         "/\\ ~d.list[c].absent /\\ ~Pinned(d, c) /\\",
@@ -97,7 +97,7 @@ SPOILT = (
         SLICES["move"],
         ("USE3",),
     ),
-    Spoilt(
+    ModelMutant(
         "a commit does not raise the epoch (EPOCH-1)",
         "pinfold_rows",
         'THEN Swap(d, Promoted(d, Decided(d, "LOCAL", "NONE", NoCopy), c))',
@@ -109,18 +109,24 @@ SPOILT = (
 )
 
 
-def refused(one: Spoilt, folder: Path) -> tuple[str, float]:
+def check_model_mutant(mutant: ModelMutant, folder: Path) -> tuple[str, float]:
     """Run TLC on a mutant, and return the violated property ("" if none) and the seconds taken."""
-    slice_ = one.slice
-    settings = slice_.settings("INVARIANT Safe", ACTIONS)
-    tlc.lay_out(folder, **{f"{slice_.name}__tla": slice_.module(), f"{slice_.name}__cfg": settings})
-    path = folder / f"{one.file}.tla"
+    model_slice = mutant.slice
+    settings = model_slice.format_config("INVARIANT Safe", ACTION_PROPERTIES)
+    tlc.write_model_files(
+        folder,
+        **{
+            f"{model_slice.name}__tla": model_slice.format_module(),
+            f"{model_slice.name}__cfg": settings,
+        },
+    )
+    path = folder / f"{mutant.file}.tla"
     text = path.read_text()
-    if text.count(one.old) != 1:
-        raise tlc.Failed(
-            f"model mutant '{one.name}': its text occurs in {path.name} {text.count(one.old)} "
-            "times, not once"
+    if text.count(mutant.old) != 1:
+        raise tlc.TlcError(
+            f"model mutant '{mutant.name}': its text occurs in {path.name} "
+            f"{text.count(mutant.old)} times, not once"
         )
-    path.write_text(text.replace(one.old, one.new))
-    verdict = tlc.run(folder, slice_.name)
+    path.write_text(text.replace(mutant.old, mutant.new))
+    verdict = tlc.run_tlc(folder, model_slice.name)
     return verdict.violated, verdict.seconds

@@ -22,49 +22,49 @@ from world import (
     SPEC,
     Projection,
     World,
+    apply_writes,
     client_name,
-    heard,
-    learnt,
-    node_config,
+    make_node_config,
     node_name,
-    phase,
-    written,
+    phase_of_copy,
+    track_directory_ids,
+    track_fetch_tokens,
 )
 
 from pinfold.core import commands, events, orders, reports, requests
 from pinfold.core.commands import Body, Command
 from pinfold.core.directory import Directory
-from pinfold.core.directory.records.indexes import settle
+from pinfold.core.directory.records.indexes import index_pending_work
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, Role
 from pinfold.core.node import Node
-from pinfold.core.node.state import Kind, NodeState, Work
+from pinfold.core.node.state import NodeState, OpKind, StorageOp
 
 Step = tuple[str, World]
-WRITING = {"reserved", "storing", "stored", "verifying"}
-FETCHING = {"asked", "filling", "checking"}
+WRITE_PHASES = {"reserved", "storing", "stored", "verifying"}
+FETCH_PHASES = {"asked", "filling", "checking"}
 
 
-class Steps:
+class StepGenerator:
     """The generator of successor worlds for one slice."""
 
     def __init__(self, projection: Projection) -> None:
         self.projection = projection
         self.slice = projection.slice
 
-    def of(self, world: World) -> Iterator[Step]:
-        yield from self._commands(world)
-        yield from self._times(world)
+    def successors_of(self, world: World) -> Iterator[Step]:
+        yield from self._command_steps(world)
+        yield from self._timer_steps(world)
         for number, (target, message) in sorted(world.msgs.items()):
-            yield from self._deliver(world, number, target, message)
+            yield from self._delivery_steps(world, number, target, message)
         for n in range(1, self.slice.nodes + 1):
             if not world.nodes[n - 1].state.fenced:
-                yield from self._at_node(world, n)
-            yield from self._death(world, n)
+                yield from self._node_steps(world, n)
+            yield from self._crash_steps(world, n)
 
-    def _directory(
+    def _step_directory(
         self,
         world: World,
         event: Any,
@@ -76,17 +76,17 @@ class Steps:
         if prepare is not None:
             prepare(directory.state)
         ready = directory.step(event, NOW)
-        tables = written(world.tables, ready.persist) if world.tables else world.tables
+        tables = apply_writes(world.tables, ready.persist) if world.tables else world.tables
         after = evolve(
             world,
             directory=directory,
             tables=tables,
-            left=spent(world.left, spend),
+            left=spend_budget(world.left, spend),
             parts=[-1, world.parts[1]],
         )
-        return self._sent(learnt(after, ready), ready)
+        return self._add_sent_messages(track_directory_ids(after, ready), ready)
 
-    def _node(
+    def _step_node(
         self,
         world: World,
         n: int,
@@ -101,148 +101,161 @@ class Steps:
         ready = node.step(event, NOW)
         after = evolve(
             world,
-            nodes=swapped(world.nodes, n, node),
-            left=spent(world.left, spend),
+            nodes=replace_node(world.nodes, n, node),
+            left=spend_budget(world.left, spend),
             parts=[world.parts[0], -1],
         )
-        return self._sent(heard(after, node), ready)
+        return self._add_sent_messages(track_fetch_tokens(after, node), ready)
 
-    def _sent(self, world: World, ready: Any) -> World:
-        sent = self.projection.translate(world, ready)
+    def _add_sent_messages(self, world: World, ready: Any) -> World:
+        sent = self.projection.project_messages(world, ready)
         if sent.keys() <= world.msgs.keys():
             return world
         return evolve(world, msgs={**sent, **world.msgs})
 
-    def _command(self, world: World, s: int, body: Body, spend: str = "") -> World:
+    def _apply_command(self, world: World, s: int, body: Body, spend: str = "") -> World:
         number = world.sessions[s - 1]
         applied, _ = world.directory.state.progress[number]
         command = Command(client_name(s), number, applied + 1, applied + 1, body)
-        return self._directory(world, command, spend=spend)
+        return self._step_directory(world, command, spend=spend)
 
-    def _open(self, world: World) -> list[int]:
+    def _open_sessions(self, world: World) -> list[int]:
         state = world.directory.state
         return [s for s, number in enumerate(world.sessions, 1) if number in state.sessions]
 
-    def _commands(self, world: World) -> Iterator[Step]:
-        sessions = self._open(world)
+    def _command_steps(self, world: World) -> Iterator[Step]:
+        sessions = self._open_sessions(world)
         for s in sessions:
-            yield from self._holds(world, s)
+            yield from self._hold_steps(world, s)
             for n in range(1, self.slice.nodes + 1):
-                for pin in (True, False) if has(world, "create") else ():
-                    after = self._command(
+                for pin in (True, False) if has_budget(world, "create") else ():
+                    after = self._apply_command(
                         world, s, commands.Create(SPEC, node_name(n), pin=pin), "create"
                     )
-                    if len(world.born) < len(after.born) <= self.slice.copies:
+                    if len(world.copy_ids) < len(after.copy_ids) <= self.slice.copies:
                         yield "Create", after
         if not sessions:
             return
         s = sessions[0]
-        yield "Evict", self._command(world, s, commands.Evict(SPEC.group))
-        waiting = self._command(world, s, commands.Evict(SPEC.group, wait=True))
+        yield "Evict", self._apply_command(world, s, commands.Evict(SPEC.group))
+        waiting = self._apply_command(world, s, commands.Evict(SPEC.group, wait=True))
         group = waiting.directory.state.groups.get(SPEC.group)
         yield ("EvictWaiting" if group is not None and group.leaving else "Evict"), waiting
-        yield from self._moves(world, s)
+        yield from self._move_steps(world, s)
 
-    def _holds(self, world: World, s: int) -> Iterator[Step]:
+    def _hold_steps(self, world: World, s: int) -> Iterator[Step]:
         state, number = world.directory.state, world.sessions[s - 1]
-        mine = [
+        session_holds = [
             hold for hold in state.holds.values() if hold.id.session == number and not hold.lost
         ]
-        for copy in world.born:
-            pins = [hold for hold in mine if hold.copy == copy]
+        for copy in world.copy_ids:
+            pins = [hold for hold in session_holds if hold.copy == copy]
             if len(pins) < self.slice.pins:
-                yield "Pin", self._command(world, s, commands.Pin(SPEC.group, copy))
+                yield "Pin", self._apply_command(world, s, commands.Pin(SPEC.group, copy))
             if pins:
-                yield "Unpin", self._command(world, s, commands.Unpin(pins[0].id))
-        refs = [hold for hold in mine if hold.copy == NO_COPY]
+                yield "Unpin", self._apply_command(world, s, commands.Unpin(pins[0].id))
+        refs = [hold for hold in session_holds if hold.copy == NO_COPY]
         if len(refs) < self.slice.pins:
-            yield "Ref", self._command(world, s, commands.Ref(SPEC.group))
+            yield "Ref", self._apply_command(world, s, commands.Ref(SPEC.group))
         if refs:
-            yield "Unref", self._command(world, s, commands.Unref(refs[0].id))
-        if has(world, "close"):
+            yield "Unref", self._apply_command(world, s, commands.Unref(refs[0].id))
+        if has_budget(world, "close"):
             closing = commands.CloseSession(client_name(s), "close", number)
-            yield "CloseSession", self._directory(world, closing, spend="close")
+            yield "CloseSession", self._step_directory(world, closing, spend="close")
 
-    def _moves(self, world: World, s: int) -> Iterator[Step]:
+    def _move_steps(self, world: World, s: int) -> Iterator[Step]:
         group = world.directory.state.groups.get(SPEC.group)
         for n in range(1, self.slice.nodes + 1):
             for allow in (False, True):
-                if has(world, "move"):
-                    after = self._command(
+                if has_budget(world, "move"):
+                    after = self._apply_command(
                         world,
                         s,
                         commands.Move(SPEC.group, node_name(n), allow_pinned=allow),
                         "move",
                     )
-                    if self._accepted(world, after):
-                        yield ("Move" if len(after.born) > len(world.born) else "Adopt"), after
-            if has(world, "replicate"):
-                after = self._command(
+                    if self._is_accepted(world, after):
+                        yield (
+                            ("Move" if len(after.copy_ids) > len(world.copy_ids) else "Adopt"),
+                            after,
+                        )
+            if has_budget(world, "replicate"):
+                after = self._apply_command(
                     world, s, commands.Replicate(SPEC.group, node_name(n)), "replicate"
                 )
-                if self._accepted(world, after):
+                if self._is_accepted(world, after):
                     yield "Replicate", after
         if group is not None and group.target != NO_COPY:
             yield (
                 "CancelMove",
-                self._command(world, s, commands.CancelMove(SPEC.group, group.target)),
+                self._apply_command(world, s, commands.CancelMove(SPEC.group, group.target)),
             )
-        for copy in world.born:
-            yield "DropReplica", self._command(world, s, commands.DropReplica(SPEC.group, copy))
+        for copy in world.copy_ids:
+            yield (
+                "DropReplica",
+                self._apply_command(world, s, commands.DropReplica(SPEC.group, copy)),
+            )
 
-    def _accepted(self, world: World, after: World) -> bool:
+    def _is_accepted(self, world: World, after: World) -> bool:
         """Return whether a command changed the directory and stayed within the slice's copy limit.
 
         A refused command is not a step, so it consumes no budget.
         """
         return (
-            len(after.born) <= self.slice.copies
-            and self.projection.view(after)[0] != self.projection.view(world)[0]
+            len(after.copy_ids) <= self.slice.copies
+            and self.projection.project_world(after)[0] != self.projection.project_world(world)[0]
         )
 
-    def _times(self, world: World) -> Iterator[Step]:
+    def _timer_steps(self, world: World) -> Iterator[Step]:
         state = world.directory.state
-        yield "Tick", self._directory(world, Tick())
-        for s in self._open(world):
-            if has(world, "close"):
+        yield "Tick", self._step_directory(world, Tick())
+        for s in self._open_sessions(world):
+            if has_budget(world, "close"):
                 number = world.sessions[s - 1]
                 yield (
                     "Expire",
-                    self._directory(
+                    self._step_directory(
                         world, Tick(), lambda d, i=number: d.session_due.update({i: NOW}), "close"
                     ),
                 )
         for copy in state.copies.get(SPEC.group, ()):
             if copy.absent or copy.role is Role.INCOMING:
                 label = "AbsentLimit" if copy.absent else "Deadline"
-                yield label, self._directory(world, Tick(), lambda d, i=copy.id: make_due(d, i))
+                yield (
+                    label,
+                    self._step_directory(
+                        world, Tick(), lambda d, i=copy.id: expire_copy_timer(d, i)
+                    ),
+                )
         for node in state.nodes.values():
-            if node.alive and has(world, "lapse"):
+            if node.alive and has_budget(world, "lapse"):
                 yield (
                     "Lapse",
-                    self._directory(
+                    self._step_directory(
                         world, Tick(), lambda d, i=node.name: d.node_due.update({i: NOW}), "lapse"
                     ),
                 )
-        if has(world, "restart"):
-            yield "Restart", self._restart(world)
+        if has_budget(world, "restart"):
+            yield "Restart", self._restart_directory(world)
 
-    def _restart(self, world: World) -> World:
+    def _restart_directory(self, world: World) -> World:
         """Restart the directory in a new term, using only its committed writes (DUR-1)."""
         directory = world.directory
-        again = Directory(directory.config, Directory.load(world.tables))
-        tables = written(world.tables, again.start(NOW).persist)
+        restarted = Directory(directory.config, Directory.load(world.tables))
+        tables = apply_writes(world.tables, restarted.start(NOW).persist)
         return evolve(
             world,
-            directory=again,
+            directory=restarted,
             tables=tables,
-            left=spent(world.left, "restart"),
+            left=spend_budget(world.left, "restart"),
             parts=[-1, world.parts[1]],
         )
 
-    def _deliver(self, world: World, number: int, target: str, message: Any) -> Iterator[Step]:
+    def _delivery_steps(
+        self, world: World, number: int, target: str, message: Any
+    ) -> Iterator[Step]:
         if target == DIRECTORY:
-            yield from self._to_directory(world, message)
+            yield from self._directory_delivery_steps(world, message)
             return
         n = int(target[6:])
         state = world.nodes[n - 1].state
@@ -250,155 +263,172 @@ class Steps:
             return
         if isinstance(message, requests.Read):
             copy = state.copies.get(message.copy)
-            serving = any(work.token == message.token for work in state.works.values())
-            if not serving or (copy is not None and phase(state, copy) != "verified"):
-                yield "DoServeRead", self._node(world, n, message)
+            serving = any(op.token == message.token for op in state.ops.values())
+            if not serving or (copy is not None and phase_of_copy(state, copy) != "verified"):
+                yield "DoServeRead", self._step_node(world, n, message)
             return
         if isinstance(message, orders.HeartbeatSeen):
-            if has(world, "tell") and passes_ask(state, message):
-                yield "DoTakeAsk", self._node(world, n, message, spend="tell")
+            if has_budget(world, "tell") and is_inventory_request_current(state, message):
+                yield "DoTakeAsk", self._step_node(world, n, message, spend="tell")
             return
-        yield TO_NODE[type(message)], self._node(world, n, message)
+        yield NODE_MESSAGE_LABELS[type(message)], self._step_node(world, n, message)
 
-    def _to_directory(self, world: World, message: Any) -> Iterator[Step]:
+    def _directory_delivery_steps(self, world: World, message: Any) -> Iterator[Step]:
         state = world.directory.state
         node = state.nodes[message.node]
         if isinstance(message, reports.Register):
-            again = node.alive or (node.boot != message.boot and node.incarnation != message.over)
-            if again or has(world, "register"):
+            needs_no_budget = node.alive or (
+                node.boot != message.boot and node.incarnation != message.over
+            )
+            if needs_no_budget or has_budget(world, "register"):
                 yield (
                     "DoHearRegister",
-                    self._directory(world, message, spend="" if again else "register"),
+                    self._step_directory(
+                        world, message, spend="" if needs_no_budget else "register"
+                    ),
                 )
             return
         if not node.alive or node.incarnation != message.incarnation:
-            yield "DoStaleReport", self._directory(world, message)
+            yield "DoStaleReport", self._step_directory(world, message)
         elif isinstance(message, reports.Inventory):
-            if has(world, "hear"):
-                yield "DoHearInventory", self._directory(world, message, spend="hear")
+            if has_budget(world, "hear"):
+                yield "DoHearInventory", self._step_directory(world, message, spend="hear")
         else:
             fact = message.facts[0]
-            strange = fact.copy not in state.group_of and isinstance(
+            is_unrecorded = fact.copy not in state.group_of and isinstance(
                 fact, reports.Sealed | reports.CopyDone
             )
-            if not strange or has(world, "hear"):
-                yield "DoHearFact", self._directory(world, message, spend="hear" if strange else "")
+            if not is_unrecorded or has_budget(world, "hear"):
+                yield (
+                    "DoHearFact",
+                    self._step_directory(world, message, spend="hear" if is_unrecorded else ""),
+                )
 
-    def _at_node(self, world: World, n: int) -> Iterator[Step]:
+    def _node_steps(self, world: World, n: int) -> Iterator[Step]:
         state = world.nodes[n - 1].state
-        for work in state.works.values():
-            yield self._completed(world, n, work)
+        for op in state.ops.values():
+            yield self._complete_op(world, n, op)
         for copy in state.copies.values():
-            word = phase(state, copy)
-            if word in WRITING:
-                yield from self._writer(world, n, copy.id, word, copy.writer)
-            elif word == "verified" and has(world, "twist"):
+            copy_phase = phase_of_copy(state, copy)
+            if copy_phase in WRITE_PHASES:
+                yield from self._writer_steps(world, n, copy.id, copy_phase, copy.writer)
+            elif copy_phase == "verified" and has_budget(world, "twist"):
                 end = requests.EndWrite(client_name(1), "again", copy.id, MANIFEST)
-                yield "EndWriteAgain", self._node(world, n, end, spend="twist")
-            elif word in FETCHING and has(world, "twist"):
+                yield "EndWriteAgain", self._step_node(world, n, end, spend="twist")
+            elif copy_phase in FETCH_PHASES and has_budget(world, "twist"):
                 yield (
                     "JobDeadline",
-                    self._node(world, n, Tick(), lambda x, i=copy.id: job_due(x, i), "twist"),
+                    self._step_node(
+                        world, n, Tick(), lambda x, i=copy.id: expire_copy_job(x, i), "twist"
+                    ),
                 )
             guards = [guard for guard in state.guards.values() if guard.copy == copy.id]
             if len(guards) < self.slice.touch:
-                asked = requests.Acquire(
+                acquire = requests.Acquire(
                     client_name(1), f"r{copy.id}.{len(guards)}", "process:reader", copy.id
                 )
-                yield "ReaderComes", self._node(world, n, asked)
+                yield "ReaderComes", self._step_node(world, n, acquire)
             if guards:
-                label = "ReaderGoes" if word == "verified" else "TouchEnds"
+                label = "ReaderGoes" if copy_phase == "verified" else "TouchEnds"
                 yield (
                     label,
-                    self._node(world, n, requests.Let(client_name(1), "let", guards[-1].guard)),
+                    self._step_node(
+                        world, n, requests.Let(client_name(1), "let", guards[-1].guard)
+                    ),
                 )
         link = state.links[0]
         if link.registered:
             node = world.directory.state.nodes[node_name(n)]
             current = node.alive and node.incarnation == link.incarnation
-            if not current or has(world, "tell"):
-                yield "Heartbeat", self._heartbeat(world, n)
-            if has(world, "tell"):
+            if not current or has_budget(world, "tell"):
+                yield "Heartbeat", self._deliver_heartbeat(world, n)
+            if has_budget(world, "tell"):
                 due = evolve(link, inventory_at=NOW)
                 yield (
                     "TellInventory",
-                    self._node(world, n, Tick(), lambda x: x.links.update({0: due}), "tell"),
+                    self._step_node(world, n, Tick(), lambda x: x.links.update({0: due}), "tell"),
                 )
 
-    def _heartbeat(self, world: World, n: int) -> World:
+    def _deliver_heartbeat(self, world: World, n: int) -> World:
         """Make a node send a heartbeat, and deliver it to the directory at once.
 
         Delayed heartbeats are omitted, because they carry nothing that a current one does not.
         """
         node = world.nodes[n - 1].copy()
         node.state.links[0] = evolve(node.state.links[0], heartbeat_at=NOW)
-        beats = [
+        heartbeats = [
             send.message
             for send in node.step(Tick(), NOW).send
             if isinstance(send.message, reports.Heartbeat)
         ]
         # The model's heartbeats repeat no facts, because its reports can arrive at any time.
-        beat = evolve(beats[0], facts=())
-        return self._directory(evolve(world, nodes=swapped(world.nodes, n, node)), beat)
+        heartbeat = evolve(heartbeats[0], facts=())
+        return self._step_directory(
+            evolve(world, nodes=replace_node(world.nodes, n, node)), heartbeat
+        )
 
-    def _writer(self, world: World, n: int, copy: CopyId, word: str, writer: Any) -> Iterator[Step]:
+    def _writer_steps(
+        self, world: World, n: int, copy: CopyId, copy_phase: str, writer: Any
+    ) -> Iterator[Step]:
         write = requests.Write(writer, f"w{copy}", copy, (0,), CHECKSUMS)
-        if word == "reserved":
-            yield "Write", self._node(world, n, write)
-        if word == "stored":
+        if copy_phase == "reserved":
+            yield "Write", self._step_node(world, n, write)
+        if copy_phase == "stored":
             yield (
                 "EndWrite",
-                self._node(world, n, requests.EndWrite(writer, f"e{copy}", copy, MANIFEST)),
+                self._step_node(world, n, requests.EndWrite(writer, f"e{copy}", copy, MANIFEST)),
             )
-        if word == "stored" and has(world, "twist"):
-            yield "WriteAgain", self._node(world, n, write, spend="twist")
-        if has(world, "twist"):
+        if copy_phase == "stored" and has_budget(world, "twist"):
+            yield "WriteAgain", self._step_node(world, n, write, spend="twist")
+        if has_budget(world, "twist"):
             yield (
                 "AbortWrite",
-                self._node(world, n, requests.AbortWrite(writer, f"a{copy}", copy), spend="twist"),
+                self._step_node(
+                    world, n, requests.AbortWrite(writer, f"a{copy}", copy), spend="twist"
+                ),
             )
 
-    def _completed(self, world: World, n: int, work: Work) -> Step:
+    def _complete_op(self, world: World, n: int, op: StorageOp) -> Step:
         """Return the step in which a storage operation on node `n` completes."""
         state = world.nodes[n - 1].state
-        word = phase(state, state.copies[work.copy])
-        if work.kind is Kind.RELEASE:
-            return "Released", self._node(world, n, events.InstanceReleased(work.job, work.copy))
-        if work.kind is Kind.LOAD:
-            return "DoServed", self._node(
-                world, n, events.BlocksLoaded(work.job, work.copy, CHECKSUMS)
+        copy_phase = phase_of_copy(state, state.copies[op.copy])
+        if op.kind is OpKind.RELEASE:
+            return "Released", self._step_node(world, n, events.InstanceReleased(op.job, op.copy))
+        if op.kind is OpKind.LOAD:
+            return "DoServed", self._step_node(
+                world, n, events.BlocksLoaded(op.job, op.copy, CHECKSUMS)
             )
-        label = COMPLETED.get(word, "TouchEnds")
-        if work.kind is Kind.STORE:
-            return label, self._node(world, n, events.BlocksStored(work.job, work.copy))
-        return label, self._node(world, n, events.InstanceVerified(work.job, work.copy, MANIFEST))
+        label = COMPLETION_LABELS.get(copy_phase, "TouchEnds")
+        if op.kind is OpKind.STORE:
+            return label, self._step_node(world, n, events.BlocksStored(op.job, op.copy))
+        return label, self._step_node(world, n, events.InstanceVerified(op.job, op.copy, MANIFEST))
 
-    def _death(self, world: World, n: int) -> Iterator[Step]:
+    def _crash_steps(self, world: World, n: int) -> Iterator[Step]:
         """Yield the step in which node `n` crashes, restarts empty and sends `Register`."""
-        if not has(world, "crash"):
+        if not has_budget(world, "crash"):
             return
         boot = world.boots[n - 1] + 1
-        node = Node(node_config(n), f"{node_name(n)}-{boot}")
+        node = Node(make_node_config(n), f"{node_name(n)}-{boot}")
         ready = node.step(Tick(), NOW)
         boots = (*world.boots[: n - 1], boot, *world.boots[n:])
-        left = spent(world.left, "crash")
+        left = spend_budget(world.left, "crash")
         after = evolve(
             world,
-            nodes=swapped(world.nodes, n, node),
+            nodes=replace_node(world.nodes, n, node),
             boots=boots,
             left=left,
             parts=[world.parts[0], -1],
         )
-        yield "Crash", self._sent(after, ready)
+        yield "Crash", self._add_sent_messages(after, ready)
 
 
-COMPLETED = {
+COMPLETION_LABELS = {
     "storing": "Stored",
     "verifying": "Verified",
     "filling": "Filled",
     "checking": "Checked",
 }
-TO_NODE: dict[type, str] = {
+NODE_MESSAGE_LABELS: dict[type, str] = {
     orders.Order: "DoTakeOrder",
     orders.Registered: "DoTakeRegistered",
     orders.NameTaken: "DoTakeTaken",
@@ -409,34 +439,34 @@ TO_NODE: dict[type, str] = {
 }
 
 
-def has(world: World, what: str) -> bool:
-    return world.left[BUDGETS.index(what)] > 0
+def has_budget(world: World, budget: str) -> bool:
+    return world.left[BUDGETS.index(budget)] > 0
 
 
-def spent(left: tuple[int, ...], what: str) -> tuple[int, ...]:
-    if not what:
+def spend_budget(left: tuple[int, ...], budget: str) -> tuple[int, ...]:
+    if not budget:
         return left
-    at = BUDGETS.index(what)
-    return (*left[:at], left[at] - 1, *left[at + 1 :])
+    index = BUDGETS.index(budget)
+    return (*left[:index], left[index] - 1, *left[index + 1 :])
 
 
-def swapped(nodes: tuple[Node, ...], n: int, node: Node) -> tuple[Node, ...]:
+def replace_node(nodes: tuple[Node, ...], n: int, node: Node) -> tuple[Node, ...]:
     return (*nodes[: n - 1], node, *nodes[n:])
 
 
-def passes_ask(state: NodeState, ask: orders.HeartbeatSeen) -> bool:
+def is_inventory_request_current(state: NodeState, request: orders.HeartbeatSeen) -> bool:
     """Return whether the node acts on an inventory request. Only then does it consume budget."""
-    return ask.incarnation == state.links[0].incarnation and ask.term >= state.links[0].term
+    return request.incarnation == state.links[0].incarnation and request.term >= state.links[0].term
 
 
-def make_due(state: DirectoryState, copy: CopyId) -> None:
+def expire_copy_timer(state: DirectoryState, copy: CopyId) -> None:
     """Make the timer of a copy expire now in the directory."""
     listed = state.copies[SPEC.group]
     state.copies[SPEC.group] = tuple(
-        [evolve(one, due=NOW) if one.id == copy else one for one in listed]
+        [evolve(each, due=NOW) if each.id == copy else each for each in listed]
     )
-    settle(state, SPEC.group)
+    index_pending_work(state, SPEC.group)
 
 
-def job_due(state: NodeState, copy: CopyId) -> None:
+def expire_copy_job(state: NodeState, copy: CopyId) -> None:
     state.jobs[copy] = evolve(state.jobs[copy], deadline=NOW)

@@ -14,22 +14,22 @@ from typing import Any
 
 import tlc
 from attrs import define, field
-from recorder import Event, RecordedCluster, Trace
+from recorder import RecordedCluster, Trace, TraceEvent
 from slices import BUDGETS, Slice
-from world import CHECKSUMS, MANIFEST, NEVER_MS, SPEC, client_name, phase
+from world import CHECKSUMS, MANIFEST, NEVER_MS, SPEC, client_name, phase_of_copy
 
 from pinfold.core import commands
 from pinfold.core.client.calls import Call, CloseSessionOp, Do, GetGroup, PutGroup
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.ids import GroupId, HoldKind, NodeName, Peer, Tier
-from pinfold.core.node.state import fills
+from pinfold.core.node.state import tier_usage
 from pinfold.core.reports import Register
 from pinfold.core.requests import EndWrite, Write
 from pinfold.embedded import DIRECTORY, EmbeddedConfig
 from pinfold.transport.inproc import Faults
 
-TRACED = Slice(
+TRACE_SLICE = Slice(
     "traced",
     "what is recorded",
     2,
@@ -50,13 +50,13 @@ DIRECTORY_CONFIG = DirectoryConfig(
     write_ms=1_500,
     move_ms=1_500,
 )
-STORM = Faults(loss=0.1, duplicate=0.1, reorder=0.2, reorder_ms=300, delay_ms=(0, 20))
-BETWEEN_NODES = Faults(loss=0.15, delay_ms=(0, 400))
+NETWORK_FAULTS = Faults(loss=0.1, duplicate=0.1, reorder=0.2, reorder_ms=300, delay_ms=(0, 20))
+NODE_LINK_FAULTS = Faults(loss=0.15, delay_ms=(0, 400))
 
 
-def record(seed: int, events_max: int) -> Trace:
+def record_random_trace(seed: int, events_max: int) -> Trace:
     """Run a cluster with random operations and faults, and return up to `events_max` events."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     config = EmbeddedConfig(
         nodes=("n1", "n2"),
         tiers=((Tier.DRAM, 64),),
@@ -66,8 +66,8 @@ def record(seed: int, events_max: int) -> Trace:
         inventory_ms=900,
         checks=False,
     )
-    cluster = RecordedCluster(config, TRACED, seed)
-    clients = [f"client/s{s}" for s in range(1, TRACED.sessions + 1)]
+    cluster = RecordedCluster(config, TRACE_SLICE, seed)
+    clients = [f"client/s{s}" for s in range(1, TRACE_SLICE.sessions + 1)]
     for client in clients:
         settings = {"lease_ms": 4_000, "keep_session": True, "timeout_ms": 3_000, "seed": seed}
         settings["batch_max"] = 1  # the model has no batches
@@ -76,21 +76,27 @@ def record(seed: int, events_max: int) -> Trace:
     for client in clients:
         cluster.call(client, Do(commands.Ref(GroupId(b"nobody"))))
     cluster.advance(50)
-    cluster.record()
-    if chance.random() < 0.7:
-        cluster.wire.set_all_faults(STORM if chance.random() < 0.7 else Faults(delay_ms=(0, 30)))
-    for one, other in (("node/n1", "node/n2"), ("node/n2", "node/n1")):
-        cluster.wire.set_faults(one, other, BETWEEN_NODES)
-    run = Run(cluster, chance, clients)
-    while len(cluster.trace.events) < events_max and not cluster.trace.ends and run.turns < 400:
-        run.turn()
+    cluster.start_recording()
+    if rng.random() < 0.7:
+        cluster.wire.set_all_faults(
+            NETWORK_FAULTS if rng.random() < 0.7 else Faults(delay_ms=(0, 30))
+        )
+    for source, target in (("node/n1", "node/n2"), ("node/n2", "node/n1")):
+        cluster.wire.set_faults(source, target, NODE_LINK_FAULTS)
+    workload = RandomWorkload(cluster, rng, clients)
+    while (
+        len(cluster.trace.events) < events_max
+        and not cluster.trace.end_reason
+        and workload.iterations < 400
+    ):
+        workload.run_once()
     del cluster.trace.events[events_max:]
     while cluster.trace.events and cluster.trace.events[-1].observed is None:
         cluster.trace.events.pop()
     return cluster.trace
 
 
-KINDS = (
+OPERATION_KINDS = (
     *("put",) * 6,
     "create",
     *("get",) * 6,
@@ -107,176 +113,190 @@ KINDS = (
 """The kinds of client operation, each repeated according to its weight."""
 
 
-class Run:
+class RandomWorkload:
     """The random client operations and faults of one run."""
 
-    def __init__(self, cluster: RecordedCluster, chance: random.Random, clients: list[str]) -> None:
+    def __init__(self, cluster: RecordedCluster, rng: random.Random, clients: list[str]) -> None:
         self.cluster = cluster
-        self.chance = chance
+        self.rng = rng
         self.clients = clients
-        self.turns = 0
+        self.iterations = 0
         self.calls = 0
 
-    def turn(self) -> None:
-        self.turns += 1
-        chance, cluster = self.chance, self.cluster
-        dice = chance.random()
-        if dice < 0.62 and self.clients:
+    def run_once(self) -> None:
+        self.iterations += 1
+        rng, cluster = self.rng, self.cluster
+        draw = rng.random()
+        if draw < 0.62 and self.clients:
             self.calls += 1
-            cluster.tell(chance.choice(self.clients), Call(self.calls, self._op(), 3_000))
-        elif dice < 0.65:
-            cluster.restart_node(chance.choice(("n1", "n2")))
-        elif dice < 0.68:
+            cluster.tell(
+                rng.choice(self.clients), Call(self.calls, self._choose_operation(), 3_000)
+            )
+        elif draw < 0.65:
+            cluster.restart_node(rng.choice(("n1", "n2")))
+        elif draw < 0.68:
             cluster.crash_directory()
             cluster.start_directory()
-        elif dice < 0.70 and len(self.clients) > 1:
+        elif draw < 0.70 and len(self.clients) > 1:
             gone = self.clients.pop()
-            if chance.random() < 0.5:
+            if rng.random() < 0.5:
                 cluster.remove_client(gone)
             else:
                 self.calls += 1
                 cluster.tell(gone, Call(self.calls, CloseSessionOp(), 3_000))
-        elif dice < 0.75:
-            self._alone(chance.choice(("n1", "n2")))
-        elif dice < 0.77:
-            self._late_registration(chance.choice(("n1", "n2")))
-        elif dice < 0.80:
-            self._late_end(chance.choice(("n1", "n2")))
-        elif dice < 0.81:
-            self._write_twice("n1")
-        cluster.advance(chance.choice((0, 1, 5, 20, 60, 200, 400)))
+        elif draw < 0.75:
+            self._partition_node(rng.choice(("n1", "n2")))
+        elif draw < 0.77:
+            self._inject_late_register(rng.choice(("n1", "n2")))
+        elif draw < 0.80:
+            self._inject_late_end_write(rng.choice(("n1", "n2")))
+        elif draw < 0.81:
+            self._inject_repeated_write("n1")
+        cluster.advance(rng.choice((0, 1, 5, 20, 60, 200, 400)))
 
-    def _alone(self, name: str) -> None:
+    def _partition_node(self, name: str) -> None:
         """Partition a node from the directory for a random time."""
         self.cluster.wire.cut(f"node/{name}", DIRECTORY)
-        self.cluster.advance(self.chance.choice((300, 2_000, 5_500)))
+        self.cluster.advance(self.rng.choice((300, 2_000, 5_500)))
         self.cluster.wire.heal(f"node/{name}", DIRECTORY)
 
-    def _late_registration(self, name: str) -> None:
+    def _inject_late_register(self, name: str) -> None:
         """Deliver a duplicate of an earlier `Register` after the node's lease has expired.
 
         The response is lost, so the directory has a registration that the node is unaware of.
         """
         cluster = self.cluster
         wire, config = cluster.wire, cluster.node(name).config
-        if not cluster.was_registered(name):
+        if not cluster.has_sent_register(name):
             return
         wire.cut(config.address, DIRECTORY)
         cluster.advance(2_500)
         state = cluster.node(name).state
         boot = f"{name}-{cluster.boots[name]}"
-        cluster.deliver(
+        cluster.inject_message(
             Register(
-                config.name, boot, config.address, config.capacity, fills(state), config.stores
+                config.name, boot, config.address, config.capacity, tier_usage(state), config.stores
             )
         )
         wire.heal(config.address, DIRECTORY)
 
-    def _late_end(self, name: str) -> None:
+    def _inject_late_end_write(self, name: str) -> None:
         """Deliver an `EndWrite` for an already verified copy, so that the node reports `Sealed`.
 
         A fetched copy is preferred, because the node reported it as `CopyDone` before.
         """
         state = self.cluster.node(name).state
-        there = sorted(
+        verified = sorted(
             (copy.writer != "", copy.id)
             for copy in state.copies.values()
-            if phase(state, copy) == "verified"
+            if phase_of_copy(state, copy) == "verified"
         )
-        if there:
-            end = EndWrite(client_name(1), "again", there[0][1], MANIFEST)
-            self.cluster.deliver(end, f"node/{name}")
+        if verified:
+            end = EndWrite(client_name(1), "again", verified[0][1], MANIFEST)
+            self.cluster.inject_message(end, f"node/{name}")
 
-    def _write_twice(self, name: str) -> None:
+    def _inject_repeated_write(self, name: str) -> None:
         """Write a block twice, as a streaming writer may.
 
         A put cannot cause this, because its last block also ends the write.
         """
         state = self.cluster.node(name).state
-        for copy in [copy for copy in state.copies.values() if phase(state, copy) == "reserved"]:
+        for copy in [
+            copy for copy in state.copies.values() if phase_of_copy(state, copy) == "reserved"
+        ]:
             for token in ("first", "second"):
-                self.cluster.deliver(
+                self.cluster.inject_message(
                     Write(copy.writer, token, copy.id, (0,), CHECKSUMS), f"node/{name}"
                 )
                 self.cluster.advance(50)
 
-    def _op(self) -> Any:
-        chance, state = self.chance, self.cluster.state
-        node = NodeName(chance.choice(("n1", "n2")))
+    def _choose_operation(self) -> Any:
+        rng, state = self.rng, self.cluster.state
+        node = NodeName(rng.choice(("n1", "n2")))
         copies = state.copies.get(SPEC.group, ())
         group = state.groups.get(SPEC.group)
-        kind = chance.choice(KINDS)
+        kind = rng.choice(OPERATION_KINDS)
         if kind == "put":
-            return PutGroup(SPEC, CHECKSUMS, node=node, keep_pin=chance.random() < 0.2)
+            return PutGroup(SPEC, CHECKSUMS, node=node, keep_pin=rng.random() < 0.2)
         if kind == "create":
             return Do(commands.Create(SPEC, node, request="r"))
         if kind == "get":
             return GetGroup(SPEC.group, near=node)
         if kind == "move":
-            return Do(commands.Move(SPEC.group, node, allow_pinned=chance.random() < 0.5))
+            return Do(commands.Move(SPEC.group, node, allow_pinned=rng.random() < 0.5))
         if kind == "cancel" and group is not None:
             return Do(commands.CancelMove(SPEC.group, group.target))
         if kind == "replicate":
             return Do(commands.Replicate(SPEC.group, node))
         if kind == "drop" and copies:
-            return Do(commands.DropReplica(SPEC.group, chance.choice(copies).id))
+            return Do(commands.DropReplica(SPEC.group, rng.choice(copies).id))
         if kind in ("evict", "wait"):
             return Do(commands.Evict(SPEC.group, wait=kind == "wait"))
         if kind == "ref":
             return Do(commands.Ref(SPEC.group, request="r"))
         if kind == "pin":
             return Do(commands.Pin(SPEC.group, near=node, request="r"))
-        return self._release()
+        return self._choose_release()
 
-    def _release(self) -> Any:
+    def _choose_release(self) -> Any:
         holds = sorted(self.cluster.state.holds)
-        if not holds or self.chance.random() < 0.4:
+        if not holds or self.rng.random() < 0.4:
             return Do(commands.ReleaseRequest("r"))
-        hold = self.cluster.state.holds[self.chance.choice(holds)]
+        hold = self.cluster.state.holds[self.rng.choice(holds)]
         return Do(commands.Unpin(hold.id) if hold.kind is HoldKind.PIN else commands.Unref(hold.id))
 
 
-def written(value: Any) -> str:
+def format_tla_value(value: Any) -> str:
     """Format a Python value as TLA+ source."""
     if isinstance(value, bool):
         return "TRUE" if value else "FALSE"
     if isinstance(value, str):
         return f'"{value}"'
     if isinstance(value, tuple):
-        return "<<" + ", ".join(written(one) for one in value) + ">>"
+        return "<<" + ", ".join(format_tla_value(item) for item in value) + ">>"
     if isinstance(value, frozenset):
-        return "{" + ", ".join(written(one) for one in sorted(value)) + "}"
+        return "{" + ", ".join(format_tla_value(item) for item in sorted(value)) + "}"
     return str(value)
 
 
-def module_of(traces: list[list[Event]]) -> str:
-    rows = [
-        "<<" + ",\n".join(written((e.name, e.arguments, e.observed or ())) for e in events) + ">>"
+def format_traces_module(traces: list[list[TraceEvent]]) -> str:
+    lines = [
+        "<<"
+        + ",\n".join(
+            format_tla_value((event.name, event.arguments, event.observed or ()))
+            for event in events
+        )
+        + ">>"
         for events in traces
     ]
     return (
         "---- MODULE pinfold_traces ----\nEXTENDS Naturals\nTraces == <<\n"
-        + ",\n".join(rows)
+        + ",\n".join(lines)
         + "\n>>\n====\n"
     )
 
 
-SETTINGS = TRACED.settings("INVARIANT Safe").replace("SPECIFICATION Spec", "SPECIFICATION TSpec")
+TRACE_CONFIG = TRACE_SLICE.format_config("INVARIANT Safe").replace(
+    "SPECIFICATION Spec", "SPECIFICATION TSpec"
+)
 
 
-def judge(traces: list[list[Event]], folder: Path) -> tuple[set[int], tlc.Verdict]:
+def check_traces(traces: list[list[TraceEvent]], folder: Path) -> tuple[set[int], tlc.TlcResult]:
     """Run TLC on the traces, and return the indices of the accepted ones and TLC's result."""
-    root = TRACED.module().replace("EXTENDS pinfold", "EXTENDS pinfold_trace")
-    tlc.lay_out(
-        folder, traced__tla=root, traced__cfg=SETTINGS, pinfold_traces__tla=module_of(traces)
+    root = TRACE_SLICE.format_module().replace("EXTENDS pinfold", "EXTENDS pinfold_trace")
+    tlc.write_model_files(
+        folder,
+        traced__tla=root,
+        traced__cfg=TRACE_CONFIG,
+        pinfold_traces__tla=format_traces_module(traces),
     )
-    verdict = tlc.run(folder, "traced")
+    verdict = tlc.run_tlc(folder, "traced")
     accepted = {int(number) - 1 for number in re.findall(r'<<"ACCEPTED", (\d+)>>', verdict.text)}
     return accepted, verdict
 
 
 @define
-class Judged:
+class ValidationResult:
     """The result of validating a batch of traces.
 
     `names` counts the actions in accepted traces. `spoilt_at` is the event that was corrupted on
@@ -293,57 +313,59 @@ class Judged:
     differences: list[str] = field(factory=list)
 
 
-def spoil(events: list[Event]) -> tuple[list[Event], int]:
+def corrupt_trace(events: list[TraceEvent]) -> tuple[list[TraceEvent], int]:
     """Corrupt one observation in the second half of a trace.
 
     Return the new trace and the position of the corrupted event, from 1.
     """
-    for at in range(len(events) // 2, len(events)):
-        event = events[at]
+    for index in range(len(events) // 2, len(events)):
+        event = events[index]
         if event.observed is not None and isinstance(event.observed[0], str):
-            seen = (*event.observed[:2], event.observed[2] + 1, *event.observed[3:])
+            observed = (*event.observed[:2], event.observed[2] + 1, *event.observed[3:])
             return [
-                *events[:at],
-                Event(event.name, event.arguments, seen),
-                *events[at + 1 :],
-            ], at + 1
+                *events[:index],
+                TraceEvent(event.name, event.arguments, observed),
+                *events[index + 1 :],
+            ], index + 1
     raise ValueError("no directory step in the second half of the trace")
 
 
-def validate(count: int, events_max: int, folder: Path, seed: int = 1) -> Judged:
+def validate_random_traces(
+    count: int, events_max: int, folder: Path, seed: int = 1
+) -> ValidationResult:
     """Record `count` traces, add a corrupted one, and validate them all with TLC."""
-    begun = time.monotonic()
-    result = Judged()
-    recorded = [record(seed + at, events_max) for at in range(count)]
+    started = time.monotonic()
+    result = ValidationResult()
+    recorded = [record_random_trace(seed + index, events_max) for index in range(count)]
     batch = [trace.events for trace in recorded if len(trace.events) >= 2]
-    longest = max(range(len(batch)), key=lambda at: len(batch[at]))
-    spoilt, result.spoilt_at = spoil(batch[longest])
-    accepted, verdict = judge([*batch, spoilt], folder)
+    longest = max(range(len(batch)), key=lambda index: len(batch[index]))
+    corrupted, result.spoilt_at = corrupt_trace(batch[longest])
+    accepted, verdict = check_traces([*batch, corrupted], folder)
     if verdict.violated:
-        told = verdict.text[verdict.text.index("Error:") :][:6000]
-        result.differences.append(f"a recorded trace violates {verdict.violated}:\n{told}")
+        details = verdict.text[verdict.text.index("Error:") :][:6000]
+        result.differences.append(f"a recorded trace violates {verdict.violated}:\n{details}")
     result.traces, result.events = len(batch), sum(len(events) for events in batch)
     result.accepted = len(accepted - {len(batch)})
-    for at in sorted(accepted - {len(batch)}):
-        for event in batch[at]:
+    for index in sorted(accepted - {len(batch)}):
+        for event in batch[index]:
             result.names[event.name] = result.names.get(event.name, 0) + 1
     if len(batch) in accepted:
         result.differences.append("the corrupted trace was accepted")
-    _, alone = judge([spoilt], folder)
-    result.refused_at = alone.depth
+    _, single = check_traces([corrupted], folder)
+    result.refused_at = single.depth
     if result.refused_at != result.spoilt_at:
         result.differences.append(
             f"the trace was corrupted at event {result.spoilt_at} but rejected at "
             f"{result.refused_at}"
         )
-    for at in [at for at in range(len(batch)) if at not in accepted][:3]:
-        _, alone = judge([batch[at]], folder)
-        told = "\n".join(
-            f"  {n}: {e.name}{e.arguments} {e.observed}"
-            for n, e in enumerate(batch[at][: alone.depth], 1)
+    for index in [index for index in range(len(batch)) if index not in accepted][:3]:
+        _, single = check_traces([batch[index]], folder)
+        details = "\n".join(
+            f"  {n}: {event.name}{event.arguments} {event.observed}"
+            for n, event in enumerate(batch[index][: single.depth], 1)
         )
         result.differences.append(
-            f"a recorded trace is not a behavior of the model, at event {alone.depth}:\n{told}"
+            f"a recorded trace is not a behavior of the model, at event {single.depth}:\n{details}"
         )
-    result.seconds = time.monotonic() - begun
+    result.seconds = time.monotonic() - started
     return result

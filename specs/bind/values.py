@@ -13,104 +13,111 @@ from typing import Any
 _TOKEN = re.compile(r'\s*("[^"]*"|\|->|<<|>>|[A-Za-z_]\w*|-?\d+|[\[\]{},])')
 
 
-def record(**fields: Any) -> tuple[tuple[str, Any], ...]:
+def make_record(**fields: Any) -> tuple[tuple[str, Any], ...]:
     return tuple(sorted(fields.items()))
 
 
-def parse(text: str) -> Any:
+def parse_tla_value(text: str) -> Any:
     """Parse one TLA+ value as TLC prints it."""
     tokens = _TOKEN.findall(text)
-    value, at = _value(tokens, 0)
-    if at != len(tokens):
+    value, position = _parse_value(tokens, 0)
+    if position != len(tokens):
         raise ValueError(f"more than one value: {text[:200]}")
     return value
 
 
-def _value(tokens: list[str], at: int) -> tuple[Any, int]:
-    token = tokens[at]
+def _parse_value(tokens: list[str], position: int) -> tuple[Any, int]:
+    token = tokens[position]
     if token == "[":
-        return _record(tokens, at + 1)
+        return _parse_record(tokens, position + 1)
     if token in ("<<", "{"):
         end = ">>" if token == "<<" else "}"
         items: list[Any] = []
-        at += 1
-        while tokens[at] != end:
-            item, at = _value(tokens, at)
+        position += 1
+        while tokens[position] != end:
+            item, position = _parse_value(tokens, position)
             items.append(item)
-            if tokens[at] == ",":
-                at += 1
-        return (tuple(items) if end == ">>" else frozenset(items)), at + 1
+            if tokens[position] == ",":
+                position += 1
+        return (tuple(items) if end == ">>" else frozenset(items)), position + 1
     if token.startswith('"'):
-        return token[1:-1], at + 1
+        return token[1:-1], position + 1
     if token in ("TRUE", "FALSE"):
-        return token == "TRUE", at + 1
+        return token == "TRUE", position + 1
     if token == "None":
-        return None, at + 1
-    return (int(token) if token.lstrip("-").isdigit() else token), at + 1
+        return None, position + 1
+    return (int(token) if token.lstrip("-").isdigit() else token), position + 1
 
 
-def _record(tokens: list[str], at: int) -> tuple[Any, int]:
+def _parse_record(tokens: list[str], position: int) -> tuple[Any, int]:
     fields: list[tuple[str, Any]] = []
-    while tokens[at] != "]":
-        name = tokens[at]
-        value, at = _value(tokens, at + 2)
+    while tokens[position] != "]":
+        name = tokens[position]
+        value, position = _parse_value(tokens, position + 2)
         fields.append((name, value))
-        if tokens[at] == ",":
-            at += 1
-    return tuple(sorted(fields)), at + 1
+        if tokens[position] == ",":
+            position += 1
+    return tuple(sorted(fields)), position + 1
 
 
-class Pool:
+class ValuePool:
     """An intern table that numbers values in order of first appearance."""
 
     def __init__(self) -> None:
         self.number: dict[Any, int] = {}
         self.items: list[Any] = []
 
-    def put(self, value: Any) -> int:
-        known = self.number.get(value)
-        if known is None:
-            known = self.number[value] = len(self.items)
+    def intern_value(self, value: Any) -> int:
+        number = self.number.get(value)
+        if number is None:
+            number = self.number[value] = len(self.items)
             self.items.append(value)
-        return known
+        return number
 
 
-class States:
+class StatePool:
     """An intern table for model states: `(directory, nodes, messages, budgets)`, each by number."""
 
     def __init__(self) -> None:
-        self.parts = Pool()
-        self.messages = Pool()
+        self.parts = ValuePool()
+        self.messages = ValuePool()
         self._texts: dict[str, int] = {}
         self._sets: dict[str, frozenset[int]] = {}
 
-    def of_text(
+    def parse_state(
         self, dir_: str, node: str, msgs: str, left: str
     ) -> tuple[int, int, frozenset[int], int]:
         """Parse and intern a state, given the text of its four variables."""
-        return self._part(dir_), self._part(node), self._messages(msgs), self._part(left)
+        return (
+            self._parse_part(dir_),
+            self._parse_part(node),
+            self._parse_messages(msgs),
+            self._parse_part(left),
+        )
 
-    def _part(self, text: str) -> int:
-        known = self._texts.get(text)
-        if known is None:
-            known = self._texts[text] = self.parts.put(parse(text))
-        return known
+    def _parse_part(self, text: str) -> int:
+        number = self._texts.get(text)
+        if number is None:
+            number = self._texts[text] = self.parts.intern_value(parse_tla_value(text))
+        return number
 
-    def _messages(self, text: str) -> frozenset[int]:
-        known = self._sets.get(text)
-        if known is None:
+    def _parse_messages(self, text: str) -> frozenset[int]:
+        interned = self._sets.get(text)
+        if interned is None:
             inner = text.strip()[1:-1]
             numbers = []
-            for one in _records(inner):
-                number = self._texts.get(one)
+            for record_text in _split_records(inner):
+                number = self._texts.get(record_text)
                 if number is None:
-                    number = self._texts[one] = self.messages.put(parse(one))
+                    number = self._texts[record_text] = self.messages.intern_value(
+                        parse_tla_value(record_text)
+                    )
                 numbers.append(number)
-            known = self._sets[text] = frozenset(numbers)
-        return known
+            interned = self._sets[text] = frozenset(numbers)
+        return interned
 
 
-def _records(text: str) -> list[str]:
+def _split_records(text: str) -> list[str]:
     """Split the text of a set of records into the text of each record."""
     found: list[str] = []
     depth = begin = 0

@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from attrs import define, field
 from slices import BUDGETS, Slice
-from values import States, record
+from values import StatePool, make_record
 
 from pinfold.core import effects, orders, reports, requests
 from pinfold.core.commands import OpenSession, Spec
@@ -42,7 +42,7 @@ from pinfold.core.ids import (
 )
 from pinfold.core.node import Node
 from pinfold.core.node.state import Copy as NodeCopy
-from pinfold.core.node.state import Kind, NodeConfig, NodeState, TierRoom
+from pinfold.core.node.state import NodeConfig, NodeState, OpKind, TierRoom
 from pinfold.core.reports import Condition
 
 NOW: Final = 1
@@ -66,14 +66,14 @@ CONFIG: Final = DirectoryConfig(
     absent_limit_ms=NEVER_MS,
     check_all_every=1,
 )
-GONE: Final = record(role="GONE", node=None, absent=False)
-NOTHING: Final = record(ph="none", touch=0, serve=frozenset(), bad=False)
-CONDITIONS: Final = {
+GONE: Final = make_record(role="GONE", node=None, absent=False)
+NO_NODE_COPY: Final = make_record(ph="none", touch=0, serve=frozenset(), bad=False)
+CONDITION_NAMES: Final = {
     Condition.RESERVED: "reserved",
     Condition.VERIFIED: "verified",
     Condition.FREEING: "freeing",
 }
-DURABLE: Final = {
+FACT_NAMES: Final = {
     reports.Sealed: "sealed",
     reports.CopyDone: "done",
     reports.CopyFailed: "failed",
@@ -86,7 +86,7 @@ NOTICES: Final = (
     orders.FencedOff,
     orders.HeartbeatSeen,
 )
-OPS: Final = {orders.Reserve: "reserve", orders.Fetch: "fetch", orders.Free: "free"}
+ORDER_NAMES: Final = {orders.Reserve: "reserve", orders.Fetch: "fetch", orders.Free: "free"}
 
 View = tuple[int, int, frozenset[int], int]
 
@@ -99,7 +99,7 @@ def client_name(s: int) -> Peer:
     return Peer(f"client/s{s}")
 
 
-def node_config(n: int) -> NodeConfig:
+def make_node_config(n: int) -> NodeConfig:
     return NodeConfig(
         node_name(n),
         Peer(f"node/n{n}"),
@@ -123,7 +123,7 @@ class World:
     msgs: dict[int, tuple[str, Any]]
     left: tuple[int, ...]
     sessions: tuple[int, ...]
-    born: tuple[CopyId, ...] = ()
+    copy_ids: tuple[CopyId, ...] = ()
     epochs: tuple[int, ...] = ()
     incarnations: tuple[tuple[int, ...], ...] = ()
     boots: tuple[int, ...] = ()
@@ -134,32 +134,34 @@ class World:
     """The cached interned projections of the directory and of the nodes; -1 if not yet computed."""
 
 
-class Wrong(Exception):
+class AssumptionViolated(Exception):
     """Raised when the state machines violate an assumption of the model."""
 
 
 class Projection:
     """The refinement mapping from worlds to interned model states."""
 
-    def __init__(self, one: Slice, states: States) -> None:
-        self.slice = one
+    def __init__(self, model_slice: Slice, states: StatePool) -> None:
+        self.slice = model_slice
         self.states = states
-        self.copies = range(1, one.copies + 1)
+        self.copies = range(1, model_slice.copies + 1)
 
-    def view(self, world: World) -> View:
-        put, parts = self.states.parts.put, world.parts
+    def project_world(self, world: World) -> View:
+        put, parts = self.states.parts.intern_value, world.parts
         if parts[0] < 0:
-            parts[0] = put(self._directory(world))
+            parts[0] = put(self._project_directory(world))
         if parts[1] < 0:
-            parts[1] = put(tuple([self._node(world, n) for n in range(1, self.slice.nodes + 1)]))
+            parts[1] = put(
+                tuple([self._project_node(world, n) for n in range(1, self.slice.nodes + 1)])
+            )
         return (
             parts[0],
             parts[1],
             frozenset(world.msgs),
-            put(record(**dict(zip(BUDGETS, world.left, strict=True)))),
+            put(make_record(**dict(zip(BUDGETS, world.left, strict=True)))),
         )
 
-    def _directory(self, world: World) -> Any:
+    def _project_directory(self, world: World) -> Any:
         state = world.directory.state
         group = state.groups.get(SPEC.group)
         listed = {copy.id: copy for copy in state.copies.get(SPEC.group, ())}
@@ -170,25 +172,27 @@ class Projection:
                 refs[hold.id.session] = refs.get(hold.id.session, 0) + 1
             elif not hold.lost:
                 pins[(hold.id.session, hold.copy)] = pins.get((hold.id.session, hold.copy), 0) + 1
-        ids = [world.born[c - 1] if c <= len(world.born) else NO_COPY for c in self.copies]
+        ids = [world.copy_ids[c - 1] if c <= len(world.copy_ids) else NO_COPY for c in self.copies]
         names = [node_name(n) for n in range(1, self.slice.nodes + 1)]
         nodes = [state.nodes[name] for name in names]
         writing = group is not None and group.state.name == "WRITING"
-        return record(
+        return make_record(
             term=state.meta.term,
             state="NONE" if group is None else group.state.name,
             reason="NONE" if group is None else group.reason.name,
             epoch=len(world.epochs),
             leaving=group is not None and group.leaving,
-            target=0 if group is None else self.ordinal(world, group.target),
+            target=0 if group is None else self.copy_number(world, group.target),
             writer=world.sessions.index(group.writer) + 1
             if writing and group is not None
             else None,
             created=0
             if group is None
-            else [c.revision for c in world.born].index(group.created) + 1,
-            born=len(world.born),
-            list=tuple([self._copy(listed[i]) if i in listed else GONE for i in ids]),
+            else [c.revision for c in world.copy_ids].index(group.created) + 1,
+            born=len(world.copy_ids),
+            list=tuple(
+                [self._project_directory_copy(listed[i]) if i in listed else GONE for i in ids]
+            ),
             pins=tuple([tuple([pins.get((s, i), 0) for i in ids]) for s in world.sessions]),
             refs=tuple([refs.get(s, 0) for s in world.sessions]),
             open=tuple([s in state.sessions for s in world.sessions]),
@@ -203,119 +207,126 @@ class Projection:
             out=frozenset(),
         )
 
-    def _copy(self, copy: Any) -> Any:
-        return record(role=copy.role.name, node=int(copy.node[1:]), absent=copy.absent)
+    def _project_directory_copy(self, copy: Any) -> Any:
+        return make_record(role=copy.role.name, node=int(copy.node[1:]), absent=copy.absent)
 
-    def ordinal(self, world: World, copy: CopyId) -> int:
-        return 0 if copy == NO_COPY else world.born.index(copy) + 1
+    def copy_number(self, world: World, copy: CopyId) -> int:
+        return 0 if copy == NO_COPY else world.copy_ids.index(copy) + 1
 
-    def _node(self, world: World, n: int) -> Any:
+    def _project_node(self, world: World, n: int) -> Any:
         state = world.nodes[n - 1].state
         link = state.links[0]
-        known = world.incarnations[n - 1]
+        incarnations = world.incarnations[n - 1]
         held = [
-            state.copies.get(world.born[c - 1]) if c <= len(world.born) else None
+            state.copies.get(world.copy_ids[c - 1]) if c <= len(world.copy_ids) else None
             for c in self.copies
         ]
-        return record(
+        return make_record(
             boot=world.boots[n - 1],
-            inc=known.index(link.incarnation) + 1 if link.incarnation else 0,
+            inc=incarnations.index(link.incarnation) + 1 if link.incarnation else 0,
             term=link.term,
             num=link.number,
             reg=link.registered,
-            over=known.index(link.over) + 1 if link.over else 0,
+            over=incarnations.index(link.over) + 1 if link.over else 0,
             fenced=state.fenced,
             has=tuple(
-                [NOTHING if copy is None else self._held(world, state, copy) for copy in held]
+                [
+                    NO_NODE_COPY if copy is None else self._project_node_copy(world, state, copy)
+                    for copy in held
+                ]
             ),
         )
 
-    def _held(self, world: World, state: NodeState, copy: NodeCopy) -> Any:
+    def _project_node_copy(self, world: World, state: NodeState, copy: NodeCopy) -> Any:
         tokens = dict(world.tokens)
         loads = [
-            w
-            for w in state.works.values()
-            if w.kind is Kind.LOAD and w.copy == copy.id and w.token in tokens
+            op
+            for op in state.ops.values()
+            if op.kind is OpKind.LOAD and op.copy == copy.id and op.token in tokens
         ]
-        serve = frozenset([tokens[work.token] for work in loads])
+        serve = frozenset([tokens[op.token] for op in loads])
         touch = sum(
-            [state.touched.get((copy.id, place.instance.tier), 0) for place in copy.places]
+            [state.guard_counts.get((copy.id, place.instance.tier), 0) for place in copy.places]
         ) - len(loads)
-        return record(ph=phase(state, copy), touch=touch, serve=serve, bad=bool(copy.failed))
+        return make_record(
+            ph=phase_of_copy(state, copy), touch=touch, serve=serve, bad=bool(copy.failed)
+        )
 
-    def translate(self, world: World, ready: Ready) -> dict[int, tuple[str, Any]]:
+    def project_messages(self, world: World, ready: Ready) -> dict[int, tuple[str, Any]]:
         """Return the messages that a step has sent, keyed by their interned model messages.
 
         Messages that the model lacks are omitted: responses to clients, `PeerGone`, and a
         `HeartbeatSeen` that requests no inventory.
         """
-        found: dict[int, tuple[str, Any]] = {}
-        for one in (*ready.send, *ready.reply):
-            for target, message in taken_apart(one.target, one.message):
-                named = self._named(world, target, message)
-                if named is not None:
-                    found[self.states.messages.put(named)] = (target, message)
-        return found
+        messages: dict[int, tuple[str, Any]] = {}
+        for output in (*ready.send, *ready.reply):
+            for target, message in split_report(output.target, output.message):
+                projected = self._project_message(world, target, message)
+                if projected is not None:
+                    messages[self.states.messages.intern_value(projected)] = (target, message)
+        return messages
 
-    def _named(self, world: World, target: str, message: Any) -> Any:
+    def _project_message(self, world: World, target: str, message: Any) -> Any:
         n = int(target[6:]) if target.startswith("node/") else 0
         if isinstance(message, orders.Order):
-            return self._order(world, n, message)
+            return self._project_order(world, n, message)
         if isinstance(message, NOTICES):
-            return self._notice(world, n, message)
+            return self._project_notice(world, n, message)
         if isinstance(message, requests.Read):
             c = dict(world.tokens)[message.token]
-            return record(k="read", n=n, src=self.ordinal(world, message.copy), c=c)
+            return make_record(k="read", n=n, src=self.copy_number(world, message.copy), c=c)
         if n and isinstance(message, requests.Blocks | requests.NodeRefused):
             if (
                 isinstance(message, requests.NodeRefused)
                 and message.refusal.reason == "NotVerified"
             ):
                 return None
-            return record(
+            return make_record(
                 k="blocks" if isinstance(message, requests.Blocks) else "refused",
                 c=dict(world.tokens)[message.token],
             )
         if isinstance(message, reports.Register):
             n = int(message.node[1:])
-            over = self._inc(world, n, message.over) if message.over else 0
-            return record(k="register", n=n, boot=int(message.boot.rpartition("-")[2]), over=over)
+            over = self._incarnation_number(world, n, message.over) if message.over else 0
+            return make_record(
+                k="register", n=n, boot=int(message.boot.rpartition("-")[2]), over=over
+            )
         if isinstance(message, reports.Report):
             fact = message.facts[0]
-            return record(
+            return make_record(
                 k="fact",
                 n=int(message.node[1:]),
-                inc=self._inc(world, int(message.node[1:]), message.incarnation),
-                f=DURABLE[type(fact)],
-                c=self.ordinal(world, fact.copy),
+                inc=self._incarnation_number(world, int(message.node[1:]), message.incarnation),
+                f=FACT_NAMES[type(fact)],
+                c=self.copy_number(world, fact.copy),
             )
         if isinstance(message, reports.Inventory):
-            return self._inventory(world, message)
+            return self._project_inventory(world, message)
         return None
 
-    def _inc(self, world: World, n: int, incarnation: int) -> int:
+    def _incarnation_number(self, world: World, n: int, incarnation: int) -> int:
         return world.incarnations[n - 1].index(incarnation) + 1
 
-    def _order(self, world: World, n: int, order: orders.Order) -> Any:
+    def _project_order(self, world: World, n: int, order: orders.Order) -> Any:
         body = order.body
-        src = self.ordinal(world, body.source_copy) if isinstance(body, orders.Fetch) else 0
+        src = self.copy_number(world, body.source_copy) if isinstance(body, orders.Fetch) else 0
         at = int(body.source[1:]) if isinstance(body, orders.Fetch) else None
-        return record(
+        return make_record(
             k="order",
             n=n,
             term=order.term,
-            inc=self._inc(world, n, order.incarnation),
+            inc=self._incarnation_number(world, n, order.incarnation),
             num=order.number,
-            op=OPS[type(body)],
-            c=self.ordinal(world, body.copy),
+            op=ORDER_NAMES[type(body)],
+            c=self.copy_number(world, body.copy),
             src=src,
             at=at,
         )
 
-    def _notice(self, world: World, n: int, notice: Any) -> Any:
-        inc = self._inc(world, n, notice.incarnation)
+    def _project_notice(self, world: World, n: int, notice: Any) -> Any:
+        inc = self._incarnation_number(world, n, notice.incarnation)
         if isinstance(notice, orders.Registered):
-            return record(
+            return make_record(
                 k="registered",
                 n=n,
                 term=notice.term,
@@ -323,31 +334,31 @@ class Projection:
                 inc=inc,
             )
         if isinstance(notice, orders.NameTaken):
-            return record(
+            return make_record(
                 k="taken", n=n, term=notice.term, boot=int(notice.boot.rpartition("-")[2]), inc=inc
             )
         if isinstance(notice, orders.RegisterAgain):
-            return record(k="again", n=n, term=notice.term, inc=inc)
+            return make_record(k="again", n=n, term=notice.term, inc=inc)
         if isinstance(notice, orders.FencedOff):
-            return record(
+            return make_record(
                 k="fenced", n=n, term=notice.term, inc=inc, boot=int(notice.boot.rpartition("-")[2])
             )
-        return record(k="ask", n=n, term=notice.term, inc=inc) if notice.inventory else None
+        return make_record(k="ask", n=n, term=notice.term, inc=inc) if notice.inventory else None
 
-    def _inventory(self, world: World, message: reports.Inventory) -> Any:
+    def _project_inventory(self, world: World, message: reports.Inventory) -> Any:
         n = int(message.node[1:])
-        there = {entry.copy: CONDITIONS[entry.condition] for entry in message.entries}
+        conditions = {entry.copy: CONDITION_NAMES[entry.condition] for entry in message.entries}
         has = [
-            there.get(world.born[c - 1], "none") if c <= len(world.born) else "none"
+            conditions.get(world.copy_ids[c - 1], "none") if c <= len(world.copy_ids) else "none"
             for c in self.copies
         ]
-        inc = self._inc(world, n, message.incarnation)
-        return record(
+        inc = self._incarnation_number(world, n, message.incarnation)
+        return make_record(
             k="inventory", n=n, inc=inc, term=message.term, num=message.number, has=tuple(has)
         )
 
 
-def taken_apart(target: str, message: Any) -> list[tuple[str, Any]]:
+def split_report(target: str, message: Any) -> list[tuple[str, Any]]:
     """Split a report into one report per fact, which is finer than any transport delivers."""
     if isinstance(message, reports.Report):
         return [
@@ -357,7 +368,7 @@ def taken_apart(target: str, message: Any) -> list[tuple[str, Any]]:
     return [(target, message)]
 
 
-def phase(state: NodeState, copy: NodeCopy) -> str:
+def phase_of_copy(state: NodeState, copy: NodeCopy) -> str:
     """Return the model's phase (`ph`) for a copy on a node."""
     if copy.condition is Condition.VERIFIED:
         return "verified"
@@ -365,49 +376,55 @@ def phase(state: NodeState, copy: NodeCopy) -> str:
         return "freeing"
     if copy.failed:
         return "failed"
-    kinds = [work.kind for work in state.works.values() if work.copy == copy.id]
+    kinds = [op.kind for op in state.ops.values() if op.copy == copy.id]
     if copy.id in state.jobs:
-        return "filling" if Kind.STORE in kinds else "checking" if Kind.VERIFY in kinds else "asked"
-    if Kind.STORE in kinds:
+        return (
+            "filling"
+            if OpKind.STORE in kinds
+            else "checking"
+            if OpKind.VERIFY in kinds
+            else "asked"
+        )
+    if OpKind.STORE in kinds:
         return "storing"
-    if Kind.VERIFY in kinds:
+    if OpKind.VERIFY in kinds:
         return "verifying"
-    return "stored" if copy.stored else "reserved"
+    return "stored" if copy.stored_mask else "reserved"
 
 
-def first(one: Slice) -> World:
+def make_initial_world(model_slice: Slice) -> World:
     """Return the initial world of a slice.
 
     Every node is registered and has sent its first inventory, every session is open, and nothing is
     in flight.
     """
     directory = Directory(CONFIG, Directory.blank("spec"))
-    kept = [directory.start(NOW)]
+    outputs = [directory.start(NOW)]
     nodes, incarnations, sessions = [], [], []
-    for n in range(1, one.nodes + 1):
-        node = Node(node_config(n), f"n{n}-1")
+    for n in range(1, model_slice.nodes + 1):
+        node = Node(make_node_config(n), f"n{n}-1")
         nodes.append(node)
-        kept += talk(directory, node, Tick())
+        outputs += exchange_until_idle(directory, node, Tick())
         incarnations.append((directory.state.nodes[node_name(n)].incarnation,))
-    for s in range(1, one.sessions + 1):
-        kept.append(directory.step(OpenSession(client_name(s), f"token{s}", "", 100_000), NOW))
-        sessions.append(kept[-1].reply[0].message.answer.session)
+    for s in range(1, model_slice.sessions + 1):
+        outputs.append(directory.step(OpenSession(client_name(s), f"token{s}", "", 100_000), NOW))
+        sessions.append(outputs[-1].reply[0].message.answer.session)
     tables: dict[str, dict[Any, Any]] = {}
-    for ready in kept if one.budget.get("restart") else ():
-        tables = written(tables, ready.persist)
+    for ready in outputs if model_slice.budget.get("restart") else ():
+        tables = apply_writes(tables, ready.persist)
     return World(
         directory,
         tuple(nodes),
         {},
-        one.left(),
+        model_slice.initial_budgets(),
         tuple(sessions),
         incarnations=tuple(incarnations),
-        boots=(1,) * one.nodes,
+        boots=(1,) * model_slice.nodes,
         tables=tables,
     )
 
 
-def talk(directory: Directory, node: Node, event: Any) -> list[Ready]:
+def exchange_until_idle(directory: Directory, node: Node, event: Any) -> list[Ready]:
     """Give a node an event, and exchange messages with the directory until none is left.
 
     Return the outputs of the directory's steps.
@@ -424,48 +441,55 @@ def talk(directory: Directory, node: Node, event: Any) -> list[Ready]:
     return steps
 
 
-def written(
+def apply_writes(
     tables: dict[str, dict[Any, Any]], writes: tuple[effects.Write, ...]
 ) -> dict[str, dict[Any, Any]]:
     """Return the tables after one commit, without modifying the original ones."""
     after = dict(tables)
     for table in {table: None for table, _, _ in writes}:
         after[table] = dict(after.get(table, {}))
-    for table, key, row in writes:
-        if row is None:
+    for table, key, stored in writes:
+        if stored is None:
             after[table].pop(key, None)
         else:
-            after[table][key] = row
+            after[table][key] = stored
     return after
 
 
-def learnt(world: World, ready: Ready) -> World:
+def track_directory_ids(world: World, ready: Ready) -> World:
     """Add the copy IDs, epochs and incarnations that a directory step has issued to the world.
 
     Only epochs in committed writes count, in the order of the writes.
     """
     state = world.directory.state
-    born = sorted(
-        [copy.id for copy in state.copies.get(SPEC.group, ()) if copy.id not in world.born]
+    new_copies = sorted(
+        [copy.id for copy in state.copies.get(SPEC.group, ()) if copy.id not in world.copy_ids]
     )
     epochs = list(world.epochs)
-    for table, _, row in ready.persist:
-        if table == effects.GROUPS and row is not None:
-            epoch = row.group.epoch
+    for table, _, stored in ready.persist:
+        if table == effects.GROUPS and stored is not None:
+            epoch = stored.group.epoch
             if epochs and epoch < epochs[-1]:
-                raise Wrong(f"EPOCH-1: epoch {epoch} after {epochs[-1]}")
+                raise AssumptionViolated(f"EPOCH-1: epoch {epoch} after {epochs[-1]}")
             if not epochs or epoch > epochs[-1]:
                 epochs.append(epoch)
-    given = []
-    for n, known in enumerate(world.incarnations, 1):
+    all_incarnations = []
+    for n, incarnations in enumerate(world.incarnations, 1):
         incarnation = state.nodes[node_name(n)].incarnation
-        given.append(known if incarnation in known else (*known, incarnation))
-    return evolve(world, born=(*world.born, *born), epochs=tuple(epochs), incarnations=tuple(given))
+        all_incarnations.append(
+            incarnations if incarnation in incarnations else (*incarnations, incarnation)
+        )
+    return evolve(
+        world,
+        copy_ids=(*world.copy_ids, *new_copies),
+        epochs=tuple(epochs),
+        incarnations=tuple(all_incarnations),
+    )
 
 
-def heard(world: World, node: Node) -> World:
+def track_fetch_tokens(world: World, node: Node) -> World:
     """Add a node's new fetch tokens to the world, each mapped to its copy's model number."""
     tokens = dict(world.tokens)
-    for token, copy in node.state.tokens.items():
-        tokens.setdefault(token, world.born.index(copy) + 1)
+    for token, copy in node.state.fetch_tokens.items():
+        tokens.setdefault(token, world.copy_ids.index(copy) + 1)
     return evolve(world, tokens=tuple(tokens.items()))

@@ -10,7 +10,7 @@ import pytest
 
 from pinfold.backends.tier import TierCorrupt, TierError, TierFull, TierIo, TierLost, TierRefused
 from pinfold.backends.tiers.dram import DramTier
-from pinfold.backends.tiers.executor import InlineByteWork, ThreadedByteWork
+from pinfold.backends.tiers.executor import InlineExecutor, ThreadedExecutor
 from pinfold.backends.tiers.memory_tier import MemoryTier, PhantomTier
 from pinfold.backends.tiers.remote import RemoteDirectoryStore
 from pinfold.backends.tiers.ssd import SsdTier
@@ -41,7 +41,7 @@ from pinfold.core.ids import NO_COPY, CopyId, NodeName, Reason, Tier
 from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.core.requests import Payload
 from pinfold.testing.samples import Sample, make_sample
-from pinfold.testing.tiers import TierConformance, expect
+from pinfold.testing.tiers import TierConformance, expect_error
 from tests.support.executor_harness import STORE, Work, at, clone, do, dram, settle, ssd_store
 
 put, assert_readable = TierConformance.put, TierConformance.assert_readable
@@ -52,7 +52,7 @@ def make(request: pytest.FixtureRequest) -> Iterator[Callable[..., Work]]:
     made: list[Work] = []
 
     def build(tiers: dict[Tier, Any], stores: dict[NodeName, Any] | None = None) -> Work:
-        kind = InlineByteWork if request.param == "inline" else ThreadedByteWork
+        kind = InlineExecutor if request.param == "inline" else ThreadedExecutor
         made.append(kind(tiers, stores))
         return made[-1]
 
@@ -111,7 +111,7 @@ def test_a_group_goes_through_all_tiers_and_comes_back(
 
 
 def test_without_bytes_the_same_work_ends_in_the_same_manifests() -> None:
-    work = InlineByteWork.without_bytes([Tier.DRAM, Tier.SSD], [STORE])
+    work = InlineExecutor.without_payloads([Tier.DRAM, Tier.SSD], [STORE])
     one = dram(1)
     away = CopyId(0, 2, 0)
     do(work, StoreBlocks(1, one.instance, one.spec, one.blocks, one.checksums))
@@ -125,10 +125,10 @@ def test_without_bytes_the_same_work_ends_in_the_same_manifests() -> None:
     assert do(work, ListStore(5, STORE)) == StoreListed(5, STORE, (away,))
     shared = {STORE: PhantomTier()}
     do(
-        InlineByteWork.without_bytes([], shared),
+        InlineExecutor.without_payloads([], shared),
         StoreBlocks(1, at(away, Tier.REMOTE_SSD), one.spec, (), ()),
     )
-    assert do(InlineByteWork.without_bytes([], shared), ListStore(2, STORE)) == StoreListed(
+    assert do(InlineExecutor.without_payloads([], shared), ListStore(2, STORE)) == StoreListed(
         2, STORE, (away,)
     )
 
@@ -373,7 +373,7 @@ def test_a_tier_that_lies_about_a_manifest_is_not_believed(make: Callable[..., W
 
 def test_completions_of_a_delayed_tier_wait_for_resume_and_others_do_not() -> None:
     slow, fast, one = MemoryTier(), MemoryTier(), dram(1)
-    work = InlineByteWork({Tier.DRAM: fast, Tier.SSD: slow})
+    work = InlineExecutor({Tier.DRAM: fast, Tier.SSD: slow})
     put(fast, one)
     slow.delay()
     work.submit(clone(1, one))
@@ -396,8 +396,8 @@ def test_a_memory_tier_loses_and_crashes_on_command() -> None:
     assert (durable.copies(), volatile.copies(), volatile.used_bytes) == ((one.copy,), (), 0)
     assert_readable(durable, one)
     durable.lose(one.copy)
-    expect(TierLost, durable.load, one.instance, one.spec, (0,))
-    expect(TierRefused, durable.fail, "no-such-operation")
+    expect_error(TierLost, durable.load, one.instance, one.spec, (0,))
+    expect_error(TierRefused, durable.fail, "no-such-operation")
 
 
 # ---- the port

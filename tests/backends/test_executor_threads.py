@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from pinfold.backends.tier import ByteTier, TierRefused
-from pinfold.backends.tiers.executor import ThreadedByteWork
+from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core.commands import Spec
 from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, ReleaseInstance, StoreBlocks
@@ -19,7 +19,7 @@ from pinfold.core.events import BlocksLoaded, BlocksStored, InstanceReleased, Wo
 from pinfold.core.ids import CopyId, Reason, Tier
 from pinfold.core.requests import Payload
 from pinfold.testing.samples import make_sample
-from pinfold.testing.tiers import TierConformance, expect
+from pinfold.testing.tiers import TierConformance, expect_error
 from tests.support.executor_harness import at, clone, dram, settle, ssd_store
 
 put, assert_readable = TierConformance.put, TierConformance.assert_readable
@@ -60,11 +60,11 @@ def gate() -> Iterator[Gate]:
 
 
 @pytest.fixture
-def threaded() -> Iterator[Callable[..., ThreadedByteWork]]:
-    made: list[ThreadedByteWork] = []
+def threaded() -> Iterator[Callable[..., ThreadedExecutor]]:
+    made: list[ThreadedExecutor] = []
 
-    def build(tiers: dict[Tier, ByteTier], **options: Any) -> ThreadedByteWork:
-        made.append(ThreadedByteWork(tiers, **options))
+    def build(tiers: dict[Tier, ByteTier], **options: Any) -> ThreadedExecutor:
+        made.append(ThreadedExecutor(tiers, **options))
         return made[-1]
 
     yield build
@@ -73,7 +73,7 @@ def threaded() -> Iterator[Callable[..., ThreadedByteWork]]:
 
 
 def test_a_slow_disk_delays_its_own_work_alone(
-    threaded: Callable[..., ThreadedByteWork], gate: Gate
+    threaded: Callable[..., ThreadedExecutor], gate: Gate
 ) -> None:
     memory, one = MemoryTier(), dram(9)
     work = threaded({Tier.DRAM: memory, Tier.SSD: gate})
@@ -86,7 +86,7 @@ def test_a_slow_disk_delays_its_own_work_alone(
 
 
 def test_work_about_one_copy_keeps_its_order_whatever_tier_it_is_for(
-    threaded: Callable[..., ThreadedByteWork], gate: Gate
+    threaded: Callable[..., ThreadedExecutor], gate: Gate
 ) -> None:
     memory, one = MemoryTier(), dram(1)
     put(memory, one)
@@ -104,7 +104,7 @@ def test_work_about_one_copy_keeps_its_order_whatever_tier_it_is_for(
     assert memory.copies() == ()
 
 
-def test_many_copies_on_few_workers_all_end(threaded: Callable[..., ThreadedByteWork]) -> None:
+def test_many_copies_on_few_workers_all_end(threaded: Callable[..., ThreadedExecutor]) -> None:
     memory, ssd = MemoryTier(), MemoryTier()
     work = threaded({Tier.DRAM: memory, Tier.SSD: ssd}, workers=3)
     samples = [dram(number, 2 * number) for number in range(40)]
@@ -123,7 +123,7 @@ def test_many_copies_on_few_workers_all_end(threaded: Callable[..., ThreadedByte
 
 
 def test_too_much_work_ends_at_once_and_giving_back_has_room(
-    threaded: Callable[..., ThreadedByteWork], gate: Gate
+    threaded: Callable[..., ThreadedExecutor], gate: Gate
 ) -> None:
     work = threaded({Tier.SSD: gate}, workers=1, limit=2)
     for number in (1, 2, 3):
@@ -143,7 +143,7 @@ def test_too_much_work_ends_at_once_and_giving_back_has_room(
 
 
 def test_a_poll_loop_is_woken_once_per_batch(
-    threaded: Callable[..., ThreadedByteWork], gate: Gate
+    threaded: Callable[..., ThreadedExecutor], gate: Gate
 ) -> None:
     woken: list[int] = []
     work = threaded({Tier.SSD: gate}, workers=1, wake=lambda: woken.append(1))
@@ -160,7 +160,7 @@ def test_a_poll_loop_is_woken_once_per_batch(
 
 
 def test_the_bytes_of_a_job_are_the_caller_s_again_when_it_is_told_as_done(
-    threaded: Callable[..., ThreadedByteWork], gate: Gate
+    threaded: Callable[..., ThreadedExecutor], gate: Gate
 ) -> None:
     one = make_sample(1)
     memory = [bytearray(block) for block in one.data]
@@ -181,7 +181,7 @@ def test_the_bytes_of_a_job_are_the_caller_s_again_when_it_is_told_as_done(
 
 
 def test_a_bug_in_a_worker_wakes_the_loop_and_is_raised(
-    threaded: Callable[..., ThreadedByteWork],
+    threaded: Callable[..., ThreadedExecutor],
 ) -> None:
     class Broken(MemoryTier):
         def release(self, instance: Instance) -> None:
@@ -195,14 +195,14 @@ def test_a_bug_in_a_worker_wakes_the_loop_and_is_raised(
 
 
 def test_close_does_not_wait_for_a_stuck_worker_and_drops_what_waits(gate: Gate) -> None:
-    work = ThreadedByteWork({Tier.SSD: gate}, workers=1)
+    work = ThreadedExecutor({Tier.SSD: gate}, workers=1)
     work.submit(ssd_store(1, 1))
     work.submit(ssd_store(2, 2))
     assert gate.reached.wait(20)
     begun = monotonic()
     assert not work.close(timeout_s=0.1)
     assert monotonic() - begun < 5
-    expect(TierRefused, work.submit, ssd_store(3, 3))
+    expect_error(TierRefused, work.submit, ssd_store(3, 3))
     gate.open.set()
     assert work.close(timeout_s=10)
     assert [completion.job for completion in work.poll()] == [1]
@@ -210,8 +210,8 @@ def test_close_does_not_wait_for_a_stuck_worker_and_drops_what_waits(gate: Gate)
 
 
 def test_byte_work_needs_a_worker_and_room() -> None:
-    expect(TierRefused, lambda: ThreadedByteWork({}, workers=0))
-    expect(TierRefused, lambda: ThreadedByteWork({}, limit=0))
+    expect_error(TierRefused, lambda: ThreadedExecutor({}, workers=0))
+    expect_error(TierRefused, lambda: ThreadedExecutor({}, limit=0))
 
 
 def test_hung_store_neither_fills_the_local_queue_nor_blocks_reads_of_its_source(gate, threaded):

@@ -11,17 +11,19 @@ import pytest
 
 from pinfold import Key, Layout, Tier
 from pinfold.backends.tier import TierCorrupt, TierIo
-from pinfold.backends.tiers.executor import ThreadedByteWork, TierSet
+from pinfold.backends.tiers.executor import ThreadedExecutor, TierSet
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import SsdTier
-from pinfold.client.calls import put
+from pinfold.client.calls import make_put_request
 from pinfold.core.effects import CloneInstance, Instance, ListStore, LoadBlocks, ReleaseInstance
 from pinfold.core.events import BlocksLoaded, InstanceCloned, InstanceReleased, WorkFailed
 from pinfold.core.ids import CopyId, manifest_hash
 from tests.support.zmq_harness import run
 
 PUTS = [
-    put(Key("t", "m", "r", Layout(), str(at), 2), [os.urandom(200_000 + at), os.urandom(7)]).op
+    make_put_request(
+        Key("t", "m", "r", Layout(), str(at), 2), [os.urandom(200_000 + at), os.urandom(7)]
+    ).op
     for at in range(8)
 ]
 CLONES = [
@@ -72,12 +74,12 @@ def test_a_run_syncs_its_bytes_once_before_any_name_appears(tiers, tmp_path, mon
         "fsync",
         lambda _: crashes.append(shutil.copytree(tmp_path / "ssd", tmp_path / str(len(crashes)))),
     )
-    assert {type(done) for done in tiers.run_together(CLONES)} == {InstanceCloned}
+    assert {type(done) for done in tiers.run_batch(CLONES)} == {InstanceCloned}
     assert list(map(reopened, crashes)) == [[], list(range(8))]
 
 
 def test_a_released_copy_returns_its_space_and_leaves_its_neighbors(tiers, ssd, tmp_path):
-    tiers.run_together(CLONES)
+    tiers.run_batch(CLONES)
     for clone in CLONES[::2]:
         ssd.release(clone.target)
     (blocks,) = {path.stat().st_blocks for path in tmp_path.glob("ssd/*.blocks")}
@@ -87,7 +89,7 @@ def test_a_released_copy_returns_its_space_and_leaves_its_neighbors(tiers, ssd, 
 
 
 def test_corruption_costs_only_the_copy_that_it_hits(tiers, ssd, tmp_path):
-    tiers.run_together(CLONES)
+    tiers.run_batch(CLONES)
     with next(tmp_path.glob("ssd/*.blocks")).open("r+b") as file:
         os.pwrite(file.fileno(), bytes(16), 5_000)
     with pytest.raises(TierCorrupt):
@@ -97,7 +99,7 @@ def test_corruption_costs_only_the_copy_that_it_hits(tiers, ssd, tmp_path):
 
 def test_a_failed_sync_fails_the_whole_run_and_leaves_nothing(tiers, ssd, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fsync", fail)
-    assert {type(done) for done in tiers.run_together(CLONES)} == {WorkFailed}
+    assert {type(done) for done in tiers.run_batch(CLONES)} == {WorkFailed}
     assert (ssd.copies(), ssd.used_bytes, os.listdir(tmp_path / "ssd")) == ((), 0, ["lock"])
 
 
@@ -114,15 +116,15 @@ def test_no_copy_is_published_from_a_file_whose_sync_has_failed(ssd, monkeypatch
 
 def test_without_hard_links_each_copy_gets_its_own_file(tiers, ssd, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "link", fail)
-    tiers.run_together(CLONES)
+    tiers.run_batch(CLONES)
     ssd.close()
     assert reopened(tmp_path / "ssd") == list(range(8))
 
 
 def test_queued_releases_complete_together(tiers, ssd, monkeypatch):
-    tiers.run_together(CLONES)
+    tiers.run_batch(CLONES)
     go, pending, release = threading.Event(), [], ssd.release
-    work = ThreadedByteWork(tiers.tiers, workers=1)
+    work = ThreadedExecutor(tiers.tiers, workers=1)
     monkeypatch.setattr(
         ssd,
         "release",
@@ -147,7 +149,7 @@ def test_writes_behind_a_slow_sync_form_a_run_and_delay_no_read(tiers, monkeypat
     go, syncs, done, store = threading.Event(), [], [], MemoryTier()
     monkeypatch.setattr(os, "fsync", lambda fd: (syncs.append(fd), go.wait()))
     monkeypatch.setattr(store, "copies", lambda _: go.wait() and ())
-    work = ThreadedByteWork(tiers.tiers, {"hung": store}, workers=1)
+    work = ThreadedExecutor(tiers.tiers, {"hung": store}, workers=1)
     try:
         work.submit(ListStore(98, "hung"))
         work.submit(CLONES[1])

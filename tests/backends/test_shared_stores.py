@@ -15,12 +15,12 @@ pytest.importorskip("zstandard")
 
 from obstore.store import MemoryStore
 
-from pinfold.backends.checksums import checksums
+from pinfold.backends.checksums import compute_checksums
 from pinfold.backends.tier import TierCorrupt, TierIo, TierLost
 from pinfold.backends.tiers import objects, shared
 from pinfold.backends.tiers.bucket import BucketStore
-from pinfold.backends.tiers.executor import ThreadedByteWork
-from pinfold.backends.tiers.filetier import published_name
+from pinfold.backends.tiers.executor import ThreadedExecutor
+from pinfold.backends.tiers.filetier import published_file_name
 from pinfold.backends.tiers.remote import RemoteDirectoryStore
 from pinfold.backends.tiers.tierset import TierSet
 from pinfold.core.effects import ListStore, ReleaseInstance
@@ -28,7 +28,7 @@ from pinfold.core.events import StoreListed
 from pinfold.core.ids import manifest_hash
 from pinfold.settings.sources import ConfigError, load
 from pinfold.testing.samples import make_sample
-from pinfold.testing.tiers import FileTierConformance, TierConformance, expect
+from pinfold.testing.tiers import FileTierConformance, TierConformance, expect_error
 from tests.support.processes import until
 
 
@@ -40,7 +40,7 @@ class SharedStoreChecks:
     compress = False
 
     def test_pages_cover_the_store_once(self, monkeypatch):
-        monkeypatch.setattr(shared, "PAGE_NAMES", 2)
+        monkeypatch.setattr(shared, "NAMES_PER_PAGE", 2)
         store, samples = self.fresh(), [self.sample(number) for number in range(8, 13)]
         for sample in samples:
             self.put(store, sample)
@@ -80,7 +80,7 @@ class SharedStoreChecks:
         self.put(steward, one)
         steward.fence(0, 9)
         assert listed(steward, fence=(0, 10), sought=(one.copy,)).found
-        expect(TierIo, late.fence, 0, 9)
+        expect_error(TierIo, late.fence, 0, 9)
         late.release_in(9, one.instance)
         self.assert_readable(steward, one)
         late.release_in(10, one.instance)
@@ -89,7 +89,7 @@ class SharedStoreChecks:
     def test_both_formats_are_readable_and_verified(self):
         data = (bytes(100_000), os.urandom(3_000), b"", b"kv" * 50_000)
         one = self.sample(1, tuple(map(len, data)))
-        sums = checksums(one.spec.checksum, data)
+        sums = compute_checksums(one.spec.checksum, data)
         one = evolve(
             one,
             data=data,
@@ -98,14 +98,14 @@ class SharedStoreChecks:
         )
         self.write(store := self.fresh(), one, (1, 3, 2, 0))
         store.verify(one.instance, one.spec, one.manifest)
-        raw = self.read_raw(name := published_name(one.copy))
+        raw = self.read_raw(name := published_file_name(one.copy))
         assert (len(raw) < 8_000) == self.compress
         self.compress = not self.compress
         self.assert_readable(other := self.fresh(), one)
         flipped = [raw[:at] + bytes([raw[at] ^ 0xFF]) + raw[at + 1 :] for at in range(-20, -1, 3)]
         for damaged in (*flipped, raw[:-1], b""):
             self.write_raw(name, damaged)
-            expect(TierCorrupt, other.find, one.copy)
+            expect_error(TierCorrupt, other.find, one.copy)
 
 
 class TestCompressedFolder(SharedStoreChecks, FileTierConformance):
@@ -146,7 +146,7 @@ def test_a_bucket_never_deletes_an_adopted_object_wherever_the_deletion_stalls(
     if stalls_before < 2:
         TierConformance.assert_readable(steward, one)
     else:
-        expect(TierLost, steward.find, one.copy)
+        expect_error(TierLost, steward.find, one.copy)
     steward.release_in(5, one.instance)
     assert steward.copies() == ()
 
@@ -154,7 +154,7 @@ def test_a_bucket_never_deletes_an_adopted_object_wherever_the_deletion_stalls(
 def test_a_backlog_of_deletions_does_not_block_the_store(tmp_path):
     store, resume = RemoteDirectoryStore(tmp_path), Event()
     store.release = lambda _: resume.wait()
-    work = ThreadedByteWork({}, {"cold": store}, limit=4)
+    work = ThreadedExecutor({}, {"cold": store}, limit=4)
     try:
         for job in range(8):
             work.submit(ReleaseInstance(job, evolve(make_sample(job).instance, place="cold")))
@@ -167,7 +167,7 @@ def test_a_backlog_of_deletions_does_not_block_the_store(tmp_path):
 
 def test_a_bucket_url_survives_a_configuration_file(tmp_path):
     (file := tmp_path / "pinfold.toml").write_text(
-        load({"stores": "cold= S3://bucket/a/B/ , 2TB, ZSTD"}).toml()
+        load({"stores": "cold= S3://bucket/a/B/ , 2TB, ZSTD"}).to_toml()
     )
     store = load(file=file).settings.stores["cold"]
     assert (store.path, store.capacity_bytes, store.compression) == (

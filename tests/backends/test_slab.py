@@ -42,16 +42,20 @@ def tier() -> Iterator[DramTier]:
 
 def mapped(tier: DramTier) -> Slab:
     """As another process sees it."""
-    return Slab(mmap.mmap(tier.shared, 0, mmap.MAP_SHARED, mmap.PROT_READ))
+    return Slab(mmap.mmap(tier.shared_fd, 0, mmap.MAP_SHARED, mmap.PROT_READ))
 
 
 def read(slab: Slab, wanted: Sample) -> GotGroup | None:
-    entry = slab.find(wanted.spec.group)
+    entry = slab.find_entry(wanted.spec.group)
     return (
         None
         if entry is None
-        else shared_memory._taken(
-            slab, NODE, entry, GetGroup(wanted.spec.group), partial(shared_memory._copied, None)
+        else shared_memory._read_entry(
+            slab,
+            NODE,
+            entry,
+            GetGroup(wanted.spec.group),
+            partial(shared_memory._copy_blocks, None),
         )
     )
 
@@ -96,9 +100,9 @@ def test_the_newest_copy_of_a_group_is_found(tier: DramTier) -> None:
 def test_a_reader_can_not_write(tier: DramTier) -> None:
     slab = mapped(tier)
     with pytest.raises(TypeError):
-        slab.room[0] = 1
+        slab.data[0] = 1
     with pytest.raises(PermissionError):
-        mmap.mmap(tier.shared, 0)
+        mmap.mmap(tier.shared_fd, 0)
 
 
 def test_a_python_without_the_word_for_it_shares_memory_as_well(
@@ -209,11 +213,11 @@ def test_whatever_changes_under_a_reader_he_gets_one_whole_instance(
     tier: DramTier, old: Sample, new: Sample, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Without the help of checksums."""
-    monkeypatch.setattr(shared_memory, "checksums", lambda name, data: AllEqual())
+    monkeypatch.setattr(shared_memory, "compute_checksums", lambda name, data: AllEqual())
     assert not list(mixtures(tier, old, new))
 
 
-WITHDRAW = Slab.withdraw
+WITHDRAW = Slab.withdraw_instance
 
 
 def stamps_stay(slab: Slab, instance: Instance) -> None:
@@ -228,6 +232,6 @@ def stamps_stay(slab: Slab, instance: Instance) -> None:
 def test_without_a_second_look_he_would_not(
     tier: DramTier, name: str, fault: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shared_memory, "checksums", lambda name, data: AllEqual())
+    monkeypatch.setattr(shared_memory, "compute_checksums", lambda name, data: AllEqual())
     monkeypatch.setattr(Slab, name, fault)
     assert next(mixtures(tier), None) is not None

@@ -15,12 +15,12 @@ from pinfold.backends.metadata.ceiling import CeilingStore
 from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.backends.metadata.memory import Fault, MemoryStore
 from pinfold.core.directory import Directory
-from pinfold.core.directory.state import OWN, RECORD_TYPES, Mark, Meta, Node, Purged, Restored
+from pinfold.core.directory.state import RECORD_TYPES, SELF_KEY, Mark, Meta, Node, Purged, Restored
 from pinfold.core.driver import Outcome
 from pinfold.core.effects import MARKS, META, NODES, PURGES, RESTORED, Write
 from pinfold.core.ids import NodeName, Peer
-from pinfold.verify.simulator import plan, run_plan
-from pinfold.verify.simulator.faulty_io import Later
+from pinfold.verify.simulator import make_plan, run_plan
+from pinfold.verify.simulator.faulty_io import DeferredTask
 
 AHEAD = 100
 
@@ -31,13 +31,15 @@ class World:
     def __init__(self) -> None:
         self.inner = MemoryStore(RECORD_TYPES, store_id="s")
         self.told: list[str] = []
-        self.beside: list[Later] = []
-        self.store = CeilingStore(self.inner, tell=self.told.append, ahead=AHEAD, beside=self.begin)
+        self.beside: list[DeferredTask] = []
+        self.store = CeilingStore(
+            self.inner, on_error=self.told.append, headroom=AHEAD, run_in_background=self.begin
+        )
         self.store.fence(1)
         assert self.commit(0) is Outcome.DONE
 
-    def begin(self, work: Callable[[], Outcome]) -> Later:
-        self.beside.append(Later(work))
+    def begin(self, work: Callable[[], Outcome]) -> DeferredTask:
+        self.beside.append(DeferredTask(work))
         return self.beside[-1]
 
     def finish(self) -> None:
@@ -71,7 +73,7 @@ def test_the_first_commit_of_a_term_waits_for_its_ceiling_and_the_next_ones_for_
 
 def test_a_purge_is_on_the_disk_before_anybody_is_told_of_it(world: World) -> None:
     purged = (PURGES, "('t', '')", Purged("t", ""))
-    world.store._next = 0
+    world.store._renew_at_revision = 0
     world.commit(1)  # another write is under way
     assert world.commit(2, purged) is Outcome.DONE
     assert world.inner.load()[PURGES] == {purged[1]: purged[2]}
@@ -133,8 +135,8 @@ def test_a_later_term_is_noticed_while_a_ceiling_is_being_written(world: World) 
 
 def test_nobody_waits_for_the_disk_to_learn_of_a_later_term(tmp_path: Path) -> None:
     with LmdbStore(tmp_path / "store", RECORD_TYPES) as inner, ThreadPoolExecutor(1) as other:
-        store = CeilingStore(inner, tell=str)
-        with inner._database._gate:  # as while a commit is synced
+        store = CeilingStore(inner, on_error=str)
+        with inner._database._lock:  # as while a commit is synced
             assert other.submit(lambda: store.term).result(10) == 0
 
 
@@ -161,7 +163,7 @@ def test_marks_outlast_a_write_that_has_failed(world: World) -> None:
 
 def test_what_is_left_is_a_restore_from_nothing_for_either_kind_of_directory(world: World) -> None:
     tables = world.store.load()
-    assert tables[RESTORED] == {OWN: Restored(AHEAD)}
+    assert tables[RESTORED] == {SELF_KEY: Restored(AHEAD)}
     state = Directory.load(tables)
     assert state.meta.revision == AHEAD
     assert not state.groups
@@ -180,6 +182,6 @@ def test_a_holder_that_says_nothing_hears_with_its_next_renewal_that_it_holds_no
         ["crash_directory", [1, 2]],
         ["wait", [1_500]],
     ]
-    outcome = run_plan(plan(0, profile="memory", actions=actions))
+    outcome = run_plan(make_plan(0, profile="memory", actions=actions))
     assert outcome.verdict == "fine", outcome.what
     assert outcome.faults["holds given up in time"] == 1

@@ -98,7 +98,7 @@ def test_only_a_store_that_was_closed_is_opened_without_a_look_at_all_pages(
     monkeypatch.setattr("lmdb.verify.verify", lambda folder: walks.append(folder) or [])
     with LmdbStore(full, KIT_SCHEMA, readonly=True):
         pass
-    LmdbStore(full, KIT_SCHEMA)._lock.let_go()  # type: ignore[union-attr]
+    LmdbStore(full, KIT_SCHEMA)._lock.release()  # type: ignore[union-attr]
     assert not walks
     with LmdbStore(full, KIT_SCHEMA):
         assert len(walks) == 1

@@ -28,7 +28,7 @@ def test_scans_backups_and_crash_images_have_every_commit(tmp_path, monkeypatch)
                 store.commit([("rows", key, row) for key, row in changes.items()]) is Outcome.DONE
             )
             expected = {key: row for key, row in (expected | changes).items() if row}
-            journaled.add(store._database.get(lmdb_journal._key(0)) is not None)
+            journaled.add(store._database.get(lmdb_journal._entry_key(0)) is not None)
             assert [row[1:] for row in store.scan()] == sorted(expected.items())
             image = tmp_path / str(step)
             store.backup(image) if step % 2 else shutil.copytree(tmp_path / "store", image)
@@ -54,7 +54,7 @@ def test_a_full_store_keeps_what_it_has_confirmed_and_opens_again(tmp_path):
 def test_a_damaged_journal_entry_is_named(tmp_path):
     with LmdbStore(tmp_path, SCHEMA, journal=True) as store:
         store.commit([("rows", key, (key,)) for key in range(20)])
-        key = lmdb_journal._key(0)
+        key = lmdb_journal._entry_key(0)
         store._database.write({key: store._database.get(key)[:-1]})
         with pytest.raises(StoreDamaged, match="journal"):
             store.load()

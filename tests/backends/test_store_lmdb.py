@@ -28,7 +28,7 @@ from pinfold.backends.base import (
 from pinfold.backends.metadata import lmdb_database
 from pinfold.backends.metadata.lmdb import IDENTITY_KEY, LmdbStore
 from pinfold.backends.metadata.memory import Fault
-from pinfold.backends.metadata.records import seal
+from pinfold.backends.metadata.records import add_checksum
 from pinfold.core.driver import Outcome
 from pinfold.testing import KIT_SCHEMA, StoreConformance
 from pinfold.testing.records import Small
@@ -248,7 +248,7 @@ def test_a_database_of_the_other_lmdb_is_refused(tmp_path: Path) -> None:
 
 def test_a_store_of_a_later_format_is_refused(made: Path) -> None:
     with lmdb.open(str(made)) as env, env.begin(write=True) as transaction:
-        transaction.put(IDENTITY_KEY, seal(IDENTITY_KEY, b'{"format": 2, "more": 1}'))
+        transaction.put(IDENTITY_KEY, add_checksum(IDENTITY_KEY, b'{"format": 2, "more": 1}'))
     assert "format 2" in str(refusal(made, StoreVersion))
 
 
@@ -408,7 +408,7 @@ def test_scans_that_were_dropped_hold_nothing(tmp_path: Path) -> None:
 def test_a_reader_that_was_killed_does_not_make_the_file_grow_for_ever(
     made: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lmdb_database, "CLEARED_EVERY", 3)
+    monkeypatch.setattr(lmdb_database, "READER_CHECK_COMMITS", 3)
     with LmdbStore(made, KIT_SCHEMA) as store:
         store.commit(rows(10, 600))
         with started("look", made) as reader:

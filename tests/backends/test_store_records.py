@@ -14,10 +14,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.backends.base import StoreDamaged, StoreUnfit, StoreVersion
-from pinfold.backends.metadata.records import RECORD_BYTES_MAX, RecordCodec, seal, unseal
-from pinfold.backends.metadata.validation import Shapes, decode_key, encode_key
+from pinfold.backends.metadata.records import (
+    RECORD_BYTES_MAX,
+    RecordCodec,
+    add_checksum,
+    verify_checksum,
+)
+from pinfold.backends.metadata.validation import SchemaValidator, decode_key, encode_key
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
-from pinfold.testing.records import DURABLE, KEYS, KIT_SCHEMA, SAMPLES, Small
+from pinfold.testing.records import KEYS, KIT_SCHEMA, SAMPLES, TUPLE_RECORDS, Small
 
 CODEC = RecordCodec(KIT_SCHEMA)
 
@@ -69,9 +74,13 @@ def test_records_come_back(name: str) -> None:
     assert decoded(*encoded("samples", name, SAMPLES[name])) == ("samples", name, SAMPLES[name])
 
 
-@pytest.mark.parametrize("name", DURABLE)
+@pytest.mark.parametrize("name", TUPLE_RECORDS)
 def test_plain_tuples_come_back(name: str) -> None:
-    assert decoded(*encoded("facts", name, DURABLE[name])) == ("facts", name, DURABLE[name])
+    assert decoded(*encoded("facts", name, TUPLE_RECORDS[name])) == (
+        "facts",
+        name,
+        TUPLE_RECORDS[name],
+    )
 
 
 def test_every_flipped_bit_is_damage_that_names_its_place() -> None:
@@ -93,12 +102,12 @@ def test_a_value_under_another_key_is_damage() -> None:
 def test_bytes_with_a_right_checksum_are_still_not_trusted(body: bytes) -> None:
     key = CODEC.encode_key("small", 1)
     with pytest.raises((StoreDamaged, StoreVersion)):
-        decoded(key, seal(key, body))
+        decoded(key, add_checksum(key, body))
 
 
 @pytest.mark.parametrize("value", [b"", b"abc", b"\0" * 4])
 def test_short_values_are_not_sealed(value: bytes) -> None:
-    assert unseal(b"key", value) is None or value == b"\0" * 4
+    assert verify_checksum(b"key", value) is None or value == b"\0" * 4
 
 
 def test_a_table_of_a_newer_pinfold_is_refused() -> None:
@@ -193,7 +202,7 @@ def test_text_that_cannot_be_encoded_is_refused() -> None:
 @pytest.mark.parametrize("name", ["", "a b", "a\0b", "t\u00e4", "x" * 65])
 def test_names_of_tables_are_plain(name: str) -> None:
     with pytest.raises(ValueError, match="invalid table name"):
-        Shapes({name: tuple})
+        SchemaValidator({name: tuple})
 
 
 @given(st.data(), st.sampled_from(sorted(RECORD_TYPES)))
@@ -210,7 +219,7 @@ def test_any_record_of_the_core_comes_back_or_is_refused(data: st.DataObject, ta
 
 def test_a_value_is_msgpack_of_version_and_plain_form() -> None:
     key, value = encoded("small", 1, Small(5, "t"))
-    assert msgspec.msgpack.decode(unseal(key, value) or b"") == [1, [5, "t", b""]]
+    assert msgspec.msgpack.decode(verify_checksum(key, value) or b"") == [1, [5, "t", b""]]
 
 
 @pytest.mark.parametrize(

@@ -18,16 +18,16 @@ import pinfold
 from pinfold.backends.tier import TierCorrupt, TierIo
 from pinfold.backends.tiers import bucket, objects
 from pinfold.backends.tiers.bucket import BucketStore
-from pinfold.backends.tiers.filetier import partial_name, published_name
+from pinfold.backends.tiers.filetier import partial_file_name, published_file_name
 from pinfold.backends.tiers.memory_tier import MemoryTier
-from pinfold.backends.tiers.objects import Objects
+from pinfold.backends.tiers.objects import BucketFiles
 from pinfold.backends.tiers.tierset import TierSet
 from pinfold.core.effects import CloneInstance, Instance
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.settings.keys import file_of
+from pinfold.settings.keys import key_file_path
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import FolderTierConformance as Suite
-from pinfold.testing.tiers import expect
+from pinfold.testing.tiers import expect_error
 from tests.backends.test_shared_stores import SharedStoreChecks
 from tests.support.processes import PINFOLD, in_process, until
 from tests.support.seaweed import BUCKET, fetch, seaweed
@@ -68,25 +68,25 @@ def key(number):
 
 class TestBucket(SharedStoreChecks, Suite):
     def open_in(self, directory):
-        self.raw = Objects(url := f"s3://{BUCKET}/{self.folder.name}/{directory.name}")
+        self.raw = BucketFiles(url := f"s3://{BUCKET}/{self.folder.name}/{directory.name}")
         return BucketStore(url, compress=self.compress)
 
     def read_raw(self, name):
         return self.raw.start(name, 1 << 30)[0]
 
     def write_raw(self, name, content):
-        self.raw.put(name, bytes(content))
+        self.raw.put_object(name, bytes(content))
 
     def turn_a_bit(self, tier, sample, block):
         data = sample.data[block]
         flipped = bytes([data[0] ^ 4]) + data[1:]
-        if staged := tier._objects.staged.get(partial_name(sample.copy)):
+        if staged := tier._objects.staged.get(partial_file_name(sample.copy)):
             staged.seek(0)
             staged.seek(staged.read().index(data))
             staged.write(flipped)
         else:
             self.write_raw(
-                name := published_name(sample.copy), self.read_raw(name).replace(data, flipped)
+                name := published_file_name(sample.copy), self.read_raw(name).replace(data, flipped)
             )
 
     def outages(self):
@@ -95,13 +95,13 @@ class TestBucket(SharedStoreChecks, Suite):
             self.raw.remove(name)
         yield "an emptied prefix"
         for name, content in saved.items():
-            self.raw.put(name, content)
+            self.raw.put_object(name, content)
 
     def test_no_other_user_may_read_the_bytes(self):
         self.put(self.fresh(), one := self.sample(1))
         with pytest.raises(HTTPError, match="403") as refused:
             fetch(
-                f"{os.environ['AWS_ENDPOINT_URL']}/{BUCKET}/{self.folder.name}/tier/{published_name(one.copy)}"
+                f"{os.environ['AWS_ENDPOINT_URL']}/{BUCKET}/{self.folder.name}/tier/{published_file_name(one.copy)}"
             )
         refused.value.close()
 
@@ -111,7 +111,7 @@ class TestCompressedBucket(TestBucket):
 
 
 def test_a_large_object_is_staged_on_disk_and_read_in_parallel_ranges(url, monkeypatch):
-    monkeypatch.setattr(objects, "STAGED_BYTES", 1 << 20)
+    monkeypatch.setattr(objects, "STAGED_BYTES_MAX", 1 << 20)
     store, one = BucketStore(url), make_sample(1, (2 << 20,) * 16)
     Suite.write(store, one)
     assert [file._rolled for file in store._objects.staged.values()] == [True]
@@ -138,12 +138,12 @@ def test_a_large_object_is_staged_on_disk_and_read_in_parallel_ranges(url, monke
 def test_an_object_truncated_after_its_header_was_read_is_corrupt(url):
     Suite.put(store := BucketStore(url), one := make_sample(1))
     Suite.assert_readable(store, one)
-    Objects(url).put(published_name(one.copy), b"short")
-    expect(TierCorrupt, store.load, one.instance, one.spec, one.blocks)
+    BucketFiles(url).put_object(published_file_name(one.copy), b"short")
+    expect_error(TierCorrupt, store.load, one.instance, one.spec, one.blocks)
 
 
 def test_a_bucket_that_hangs_at_startup_is_marked_later(url, server, monkeypatch):
-    monkeypatch.setattr(bucket, "STARTUP_S", 0.1)
+    monkeypatch.setattr(bucket, "STARTUP_TIMEOUT_S", 0.1)
     store = BucketStore(url)
     with frozen(server), pytest.raises(TierIo, match="did not respond"):
         store.claim("c1 cold", marked=False, used=False)
@@ -194,7 +194,7 @@ def test_a_cluster_survives_a_frozen_bucket_and_a_new_cluster_serves_its_groups(
     )
     data = [[os.urandom(1 << 20), bytes([number]) * (1 << 20)] for number in range(12)]
     monkeypatch.setenv("PINFOLD_CONFIG", str(options.data / "pinfold.toml"))
-    monkeypatch.setenv("PINFOLD_KEYS_FILE", str(file_of(options.data / "keys", "admin")))
+    monkeypatch.setenv("PINFOLD_KEYS_FILE", str(key_file_path(options.data / "keys", "admin")))
 
     def read(numbers):
         for number in numbers:

@@ -14,14 +14,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.backends import checksums as sums
-from pinfold.backends.tier import ByteTier, TierLost, TierRefused, runs
+from pinfold.backends.tier import ByteTier, TierLost, TierRefused, split_into_runs
 from pinfold.backends.tiers.dram import DramTier
 from pinfold.backends.tiers.memory_tier import PhantomTier
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import Runs, Tier
 from pinfold.testing.samples import Sample, make_sample
-from pinfold.testing.tiers import TierConformance, expect
-from pinfold.transport.queues import labelled, owned, unpack_part
+from pinfold.testing.tiers import TierConformance, expect_error
+from pinfold.transport.queues import build_payload_frames, copy_if_borrowed, parse_payload_frame
 
 
 class TestDramTier(TierConformance):
@@ -35,7 +35,7 @@ class TestDramTier(TierConformance):
 
     def turn_a_bit(self, tier: ByteTier, sample: Sample, block: int) -> None:
         assert isinstance(tier, DramTier)
-        tier._slab[tier._where[sample.copy, sample.instance.slots][block][0][0]] ^= 1
+        tier._slab[tier._block_pieces[sample.copy, sample.instance.slots][block][0][0]] ^= 1
 
 
 class TestDramTierWithXxh3(TestDramTier):
@@ -76,15 +76,15 @@ def test_one_slot_twice_is_a_bug_and_nothing_is_taken() -> None:
 )
 def test_what_does_not_fit_the_slab_is_refused(made: Sample, sentence: str) -> None:
     tier = DramTier(4)
-    assert sentence in str(expect(TierRefused, TierConformance.write, tier, made))
+    assert sentence in str(expect_error(TierRefused, TierConformance.write, tier, made))
     assert tier.copies() == ()
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_does_not_keep_the_slab() -> None:
     tier = DramTier(4)
-    tier._toucher.join()  # it has the memory, too
-    inode = os.fstat(tier.shared).st_ino
+    tier._prefault_thread.join()  # it has the memory, too
+    inode = os.fstat(tier.shared_fd).st_ino
     child = os.fork()
     if child == 0:
         os._exit(f" {inode} " in Path("/proc/self/maps").read_text())
@@ -94,7 +94,7 @@ def test_a_forked_child_does_not_keep_the_slab() -> None:
 
 
 def test_a_slab_without_slots_is_refused() -> None:
-    expect(TierRefused, DramTier, 0)
+    expect_error(TierRefused, DramTier, 0)
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,9 @@ def test_blocks_lie_in_any_slots(runs: Runs) -> None:
 def test_any_contiguous_buffer_is_taken_and_no_other() -> None:
     tier, one = DramTier(4), make_sample(1, (96,), slots=(0,))
     shaped = numpy.frombuffer(one.data[0], dtype=numpy.float32).reshape(4, 6)
-    expect(TierRefused, tier.write, one.instance, one.spec, (0,), one.checksums, (shaped[:, ::2],))
+    expect_error(
+        TierRefused, tier.write, one.instance, one.spec, (0,), one.checksums, (shaped[:, ::2],)
+    )
     tier.write(one.instance, one.spec, (0,), one.checksums, (shaped,))
     tier.verify(one.instance, one.spec, one.manifest)
     TierConformance.assert_readable(tier, one)
@@ -121,13 +123,13 @@ def test_any_contiguous_buffer_is_taken_and_no_other() -> None:
 def test_phantom_bytes_have_the_same_manifest_as_real_ones() -> None:
     tier, one = PhantomTier(), make_sample(1)
     tier.write(one.instance, one.spec, (0, 1, 2), one.checksums[:3], ())
-    expect(TierLost, tier.verify, one.instance, one.spec, one.manifest)
+    expect_error(TierLost, tier.verify, one.instance, one.spec, one.manifest)
     tier.write(one.instance, one.spec, (3,), one.checksums[3:], ())
-    expect(TierLost, tier.load, one.instance, one.spec, (0,))
+    expect_error(TierLost, tier.load, one.instance, one.spec, (0,))
     assert tier.verify(one.instance, one.spec, one.manifest) == one.manifest
     assert tier.load(one.instance, one.spec, (2, 0)) == ((one.checksums[2], one.checksums[0]), ())
     assert tier.scan().found[0].checksums == one.checksums
-    expect(TierRefused, tier.write, one.instance, one.spec, (0,), (), ())
+    expect_error(TierRefused, tier.write, one.instance, one.spec, (0,), (), ())
     tier.release(one.instance)
     assert tier.copies() == ()
 
@@ -137,22 +139,24 @@ def test_phantom_bytes_have_the_same_manifest_as_real_ones() -> None:
 
 def test_checksums_fit_63_bits_and_differ_by_algorithm() -> None:
     data: list[Any] = [b"", b"a", bytes(1000), memoryview(b"abc")]
-    assert sums.checksums("crc32", data) == tuple(zlib.crc32(each) for each in data)
-    fast = sums.checksums("xxh3", data)
+    assert sums.compute_checksums("crc32", data) == tuple(zlib.crc32(each) for each in data)
+    fast = sums.compute_checksums("xxh3", data)
     assert all(0 <= each < 2**63 for each in fast)
     assert len(set(fast)) == 4
-    assert sums.NAMES == ("crc32", "xxh3", "dot63")
+    assert sums.CHECKSUM_NAMES == ("crc32", "xxh3", "dot63")
 
 
 def test_an_unknown_checksum_is_refused_by_name() -> None:
-    assert "'md5'" in str(expect(TierRefused, sums.checksum, "md5"))
+    assert "'md5'" in str(expect_error(TierRefused, sums.get_checksum_function, "md5"))
 
 
 def test_a_missing_library_is_one_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sums, "_made", {})
+    monkeypatch.setattr(sums, "_functions", {})
     monkeypatch.setitem(sys.modules, "xxhash", None)
-    assert "pip install 'pinfold[tiers]'" in str(expect(TierRefused, sums.checksum, "xxh3"))
-    sums.checksum("crc32")
+    assert "pip install 'pinfold[tiers]'" in str(
+        expect_error(TierRefused, sums.get_checksum_function, "xxh3")
+    )
+    sums.get_checksum_function("crc32")
 
 
 @given(
@@ -164,7 +168,7 @@ def test_runs_keep_the_order_and_the_bound(
     sizes: list[int], picks: list[int], bytes_max: int
 ) -> None:
     blocks = [pick % len(sizes) for pick in picks] if sizes else []
-    cut = list(runs(sizes, blocks, bytes_max))
+    cut = list(split_into_runs(sizes, blocks, bytes_max))
     assert [block for run in cut for block in run] == blocks
     for run in cut:
         assert run == list(range(run[0], run[0] + len(run)))
@@ -178,8 +182,8 @@ def test_copies_can_be_sent_from_where_they_are() -> None:
     _, data = tier.load(one.instance, one.spec, (0, 1, 2))
 
     def is_sent_in_place(frame: Sequence[Any]) -> bool:
-        (shot,) = labelled([list(frame)], 7)
-        assert unpack_part(memoryview(owned(shot))) == (1, 7, b"".join(frame))
+        (shot,) = build_payload_frames([list(frame)], 7)
+        assert parse_payload_frame(memoryview(copy_if_borrowed(shot))) == (1, 7, b"".join(frame))
         return isinstance(shot, memoryview)
 
     assert [is_sent_in_place(frame) for frame in (data[::-1], data[:2], data, data)] == [

@@ -17,13 +17,13 @@ import torch
 
 from pinfold.backends.tier import ByteTier, TierCorrupt, TierFull, TierIo, TierLost
 from pinfold.backends.tiers import hbm
-from pinfold.backends.tiers.executor import ThreadedByteWork
-from pinfold.backends.tiers.hbm import AtOnce, HbmTier
+from pinfold.backends.tiers.executor import ThreadedExecutor
+from pinfold.backends.tiers.hbm import CpuCopyEngine, HbmTier
 from pinfold.core.effects import ReleaseInstance, StoreBlocks
 from pinfold.core.events import BlocksStored, InstanceReleased, WorkFailed
 from pinfold.core.ids import Tier
 from pinfold.testing.samples import Sample, make_sample
-from pinfold.testing.tiers import TierConformance, expect
+from pinfold.testing.tiers import TierConformance, expect_error
 from tests.support.executor_harness import settle
 from tests.support.processes import until
 
@@ -39,10 +39,10 @@ class TestHbmTier(TierConformance):
 
     def turn_a_bit(self, tier: ByteTier, sample: Sample, block: int) -> None:
         assert isinstance(tier, HbmTier)
-        tier._slab[tier._where[sample.copy, sample.instance.slots][block][0][0]] ^= 1
+        tier._slab[tier._block_pieces[sample.copy, sample.instance.slots][block][0][0]] ^= 1
 
 
-class Late(AtOnce):
+class Late(CpuCopyEngine):
     """Copies when it is let."""
 
     def __init__(self) -> None:
@@ -79,7 +79,7 @@ def test_a_copy_that_has_begun_holds_its_slots_whoever_gives_it_up() -> None:
     """The release waits in line, so that nobody else gets the slots under a late copy."""
     engine = Late()
     tier, one = HbmTier(8, engine=lambda: engine, device="cpu"), sample(1)
-    work = ThreadedByteWork({Tier.HBM: tier})
+    work = ThreadedExecutor({Tier.HBM: tier})
     work.submit(StoreBlocks(1, one.instance, one.spec, (0,), one.checksums[:1], one.data[:1]))
     work.submit(ReleaseInstance(2, one.instance))
     until(lambda: engine.waiting, "the copy has begun")
@@ -95,17 +95,19 @@ def test_a_device_that_never_signals_is_lost_with_all_that_it_had() -> None:
     engine = Late()
     engine.held = False
     told: list[str] = []
-    tier = HbmTier(8, engine=lambda: engine, device="cpu", lost_s=0.05, tell_lost=told.append)
+    tier = HbmTier(
+        8, engine=lambda: engine, device="cpu", timeout_s=0.05, on_device_lost=told.append
+    )
     one, two = sample(1), sample(2)
     TierConformance.put(tier, one)
     engine.held = True
-    work = ThreadedByteWork({Tier.HBM: tier})
+    work = ThreadedExecutor({Tier.HBM: tier})
     work.submit(StoreBlocks(1, two.instance, two.spec, (0,), two.checksums[:1], two.data[:1]))
     (failed,) = settle(work, 1)
     assert isinstance(failed, WorkFailed)
     work.close()
     assert "copy timed out after 0.05 s" in str(
-        expect(TierLost, tier.load, one.instance, one.spec, (0,))
+        expect_error(TierLost, tier.load, one.instance, one.spec, (0,))
     )
     assert told == ["a device copy timed out after 0.05 s"], "once"
     tier.close()
@@ -116,21 +118,21 @@ def test_a_device_that_never_signals_is_lost_with_all_that_it_had() -> None:
 def test_a_tier_that_does_not_wait_for_its_device_is_found_out(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(HbmTier, "_await", lambda *_: None)
+    monkeypatch.setattr(HbmTier, "_wait_for_event", lambda *_: None)
     with pytest.raises(TierCorrupt):
         test_a_device_that_never_signals_is_lost_with_all_that_it_had()
 
 
 def test_no_room_and_no_device_are_said(monkeypatch: pytest.MonkeyPatch) -> None:
     if not torch.cuda.is_available():
-        assert "cuda can't be used" in str(expect(TierIo, HbmTier, 1))
+        assert "cuda can't be used" in str(expect_error(TierIo, HbmTier, 1))
 
     def full(*_: Any, **__: Any) -> Any:
         raise torch.OutOfMemoryError("CUDA out of memory.\nMore lines")
 
     monkeypatch.setattr(hbm.torch, "zeros", full)
     assert (
-        str(expect(TierFull, HbmTier, 1, "cpu"))
+        str(expect_error(TierFull, HbmTier, 1, "cpu"))
         == "cannot allocate 4096 bytes on cpu: CUDA out of memory."
     )
 

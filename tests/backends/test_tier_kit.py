@@ -9,7 +9,7 @@ import pytest
 from pinfold.backends.tier import FolderTier
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.testing.faulty_tiers import BAD_TIERS, BadTier, MemoryTierKit, SsdTierKit
-from pinfold.testing.tiers import FolderTierConformance, kit_tests, run_kit
+from pinfold.testing.tiers import FolderTierConformance, list_suite_tests, run_kit
 
 
 class TestMemoryTier(MemoryTierKit):
@@ -34,7 +34,7 @@ def test_a_bad_tier_fails_its_own_test_and_no_other(bad: BadTier) -> None:
 
 @pytest.mark.parametrize("kit", [MemoryTierKit, SsdTierKit])
 def test_every_test_of_the_kit_has_a_bad_tier(kit: type[MemoryTierKit] | type[SsdTierKit]) -> None:
-    assert set(kit_tests(kit)) <= {bad.test for bad in BAD_TIERS}
+    assert set(list_suite_tests(kit)) <= {bad.test for bad in BAD_TIERS}
 
 
 def test_under_pytest_a_failure_of_the_kit_shows_what_it_has_seen(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, Tier
 from pinfold.testing.disk import RecordingFiles
 from pinfold.testing.samples import make_sample
-from pinfold.testing.tiers import FileTierConformance, TierConformance, expect
+from pinfold.testing.tiers import FileTierConformance, TierConformance, expect_error
 
 put, write, assert_readable = (
     TierConformance.put,
@@ -39,15 +39,15 @@ def test_what_one_node_publishes_another_reads_and_a_third_deletes(tmp_path: Pat
     writer, reader, steward = (RemoteDirectoryStore(tmp_path / "store") for _ in range(3))
     one = make_sample(1)
     write(writer, one)
-    expect(TierLost, reader.load, one.instance, one.spec, (0,))
+    expect_error(TierLost, reader.load, one.instance, one.spec, (0,))
     assert reader.scan().found == ()
     writer.verify(one.instance, one.spec, one.manifest)
     assert_readable(reader, one)
     assert reader.scan().found[0].manifest == one.manifest
     steward.release(one.instance)
     steward.release(one.instance)
-    expect(TierLost, reader.load, one.instance, one.spec, (0,))
-    expect(TierLost, writer.load, one.instance, one.spec, (0,))
+    expect_error(TierLost, reader.load, one.instance, one.spec, (0,))
+    expect_error(TierLost, writer.load, one.instance, one.spec, (0,))
 
 
 def test_what_a_dead_writer_left_is_named_and_can_be_released(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_a_writer_whose_object_was_deleted_cannot_publish_it(tmp_path: Path) -> 
     one = make_sample(1)
     write(writer, one)
     steward.release(one.instance)
-    expect(TierLost, writer.verify, one.instance, one.spec, one.manifest)
+    expect_error(TierLost, writer.verify, one.instance, one.spec, one.manifest)
     assert steward.copies() == ()
     writer.release(one.instance)
 
@@ -100,9 +100,9 @@ def test_a_second_writer_of_one_object_is_refused(tmp_path: Path) -> None:
     one, two = RemoteDirectoryStore(tmp_path / "store"), RemoteDirectoryStore(tmp_path / "store")
     sample = make_sample(1)
     write(one, sample, (0,))
-    expect(TierRefused, write, two, sample)
+    expect_error(TierRefused, write, two, sample)
     put(one, sample)
-    expect(TierRefused, write, two, sample)
+    expect_error(TierRefused, write, two, sample)
     assert_readable(two, sample)
 
 
@@ -111,7 +111,7 @@ def test_the_limit_counts_what_all_nodes_wrote(tmp_path: Path) -> None:
     put(one, make_sample(1))
     put(two, make_sample(2))
     assert one.used_bytes == two.used_bytes > 8192
-    expect(TierFull, put, one, make_sample(3))
+    expect_error(TierFull, put, one, make_sample(3))
     two.release(make_sample(1).instance)
     put(one, make_sample(3))
 

@@ -14,12 +14,12 @@ from attrs import evolve
 from pinfold.backends.tier import TierCorrupt, TierFull, TierIo, TierLost, TierRefused
 from pinfold.backends.tiers import blockfile
 from pinfold.backends.tiers.files import Files
-from pinfold.backends.tiers.filetier import parse_name, published_name
+from pinfold.backends.tiers.filetier import parse_file_name, published_file_name
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core.ids import CopyId, manifest_hash
 from pinfold.testing.faulty_tiers import SsdTierKit
 from pinfold.testing.samples import make_sample
-from pinfold.testing.tiers import TierConformance, expect
+from pinfold.testing.tiers import TierConformance, expect_error
 
 put, write, assert_readable = (
     TierConformance.put,
@@ -44,7 +44,7 @@ def test_the_format_is_the_one_that_version_2_names() -> None:
     becomes of old files.
     """
     one = make_sample(7)
-    header = blockfile.encode(one.copy, one.spec, one.checksums, one.manifest)
+    header = blockfile.encode_header(one.copy, one.spec, one.checksums, one.manifest)
     assert len(header) == 4096
     assert header.startswith(b"pinfold\n\x02\x00")
     assert (
@@ -57,20 +57,22 @@ def test_a_header_comes_back_as_it_was(tmp_path: Path) -> None:
     one = make_sample(7, (5,) * 3000)
     tier = SsdTier(tmp_path / "t")
     put(tier, one)
-    where = blockfile.geometry(one.copy, one.spec)
+    where = blockfile.compute_file_layout(one.copy, one.spec)
     assert where.data_offset > 4096
     assert where.data_offset % 4096 == 0
-    raw = (tmp_path / "t" / published_name(one.copy)).read_bytes()
+    raw = (tmp_path / "t" / published_file_name(one.copy)).read_bytes()
     assert len(raw) == where.file_bytes == tier.used_bytes
     assert raw[where.data_offset :] == b"".join(one.data)
-    header = blockfile.decode("f", raw[: where.data_offset], len(raw))
-    assert header == blockfile.Header(one.copy, one.spec, one.checksums, one.manifest, where)
+    header = blockfile.decode_header("f", raw[: where.data_offset], len(raw))
+    assert header == blockfile.BlockFileHeader(
+        one.copy, one.spec, one.checksums, one.manifest, where
+    )
     tier.close()
 
 
 def test_names_are_copy_ids_and_nothing_else() -> None:
-    assert parse_name("c0.12.3.blocks") == (CopyId(0, 12, 3), True)
-    assert parse_name("c0.12.3.part") == (CopyId(0, 12, 3), False)
+    assert parse_file_name("c0.12.3.blocks") == (CopyId(0, 12, 3), True)
+    assert parse_file_name("c0.12.3.part") == (CopyId(0, 12, 3), False)
     for stranger in (
         "c0.12.3",
         "c0.12.blocks",
@@ -79,16 +81,18 @@ def test_names_are_copy_ids_and_nothing_else() -> None:
         "xc0.1.1.part",
         "c-1.-1.-1.part",
     ):
-        assert parse_name(stranger) is None
+        assert parse_file_name(stranger) is None
 
 
 def test_every_turned_bit_of_a_file_is_found(tmp_path: Path) -> None:
     one = make_sample(1)
     tier = SsdTier(tmp_path / "t")
     put(tier, one)
-    path = tmp_path / "t" / published_name(one.copy)
+    path = tmp_path / "t" / published_file_name(one.copy)
     whole = path.read_bytes()
-    padding = range(whole.rindex(b"}") + 1, blockfile.geometry(one.copy, one.spec).data_offset)
+    padding = range(
+        whole.rindex(b"}") + 1, blockfile.compute_file_layout(one.copy, one.spec).data_offset
+    )
     for at in [at for at in range(len(whole)) if at not in padding or at % 16 == 0]:
         broken = bytearray(whole)
         broken[at] ^= 1 << at % 8
@@ -106,7 +110,7 @@ def test_every_length_but_the_right_one_is_found(tmp_path: Path) -> None:
     one = make_sample(1)
     tier = SsdTier(tmp_path / "t")
     put(tier, one)
-    path = tmp_path / "t" / published_name(one.copy)
+    path = tmp_path / "t" / published_file_name(one.copy)
     whole = path.read_bytes()
     for length in (0, 1, 31, 32, 33, 4095, 4096, 4097, len(whole) - 1, len(whole) + 1):
         path.write_bytes(whole.ljust(length, b"\0")[:length])
@@ -121,7 +125,7 @@ def test_another_format_version_is_refused_with_a_sentence_and_kept(tmp_path: Pa
     tier = SsdTier(tmp_path / "t")
     put(tier, one)
     tier.close()
-    path = tmp_path / "t" / published_name(one.copy)
+    path = tmp_path / "t" / published_file_name(one.copy)
     raw = bytearray(path.read_bytes())
     raw[8] = 9
     path.write_bytes(raw)
@@ -131,7 +135,7 @@ def test_another_format_version_is_refused_with_a_sentence_and_kept(tmp_path: Pa
         "c0.1.0.blocks has format version 9; this pinfold reads version 2"
     ]
     assert (report.found, report.damaged) == ((), ())
-    expect(TierRefused, tier.load, one.instance, one.spec, (0,))
+    expect_error(TierRefused, tier.load, one.instance, one.spec, (0,))
     assert path.read_bytes() == raw
     assert tier.used_bytes == len(raw)
     tier.close()
@@ -142,9 +146,11 @@ def test_another_copys_file_under_this_name_is_not_read(tmp_path: Path) -> None:
     tier = SsdTier(tmp_path / "t")
     put(tier, one)
     tier.close()
-    (tmp_path / "t" / published_name(one.copy)).rename(tmp_path / "t" / published_name(two.copy))
+    (tmp_path / "t" / published_file_name(one.copy)).rename(
+        tmp_path / "t" / published_file_name(two.copy)
+    )
     tier = SsdTier(tmp_path / "t")
-    expect(TierCorrupt, tier.load, two.instance, two.spec, (0,))
+    expect_error(TierCorrupt, tier.load, two.instance, two.spec, (0,))
     assert "contains a different copy, c0.1.0" in tier.scan().damaged[0].sentence
     tier.close()
 
@@ -154,16 +160,16 @@ def test_another_copys_file_under_this_name_is_not_read(tmp_path: Path) -> None:
 
 def test_room_is_counted_over_the_life_of_the_directory(tmp_path: Path) -> None:
     one, two = make_sample(1), make_sample(2)
-    each = blockfile.geometry(one.copy, one.spec).file_bytes
+    each = blockfile.compute_file_layout(one.copy, one.spec).file_bytes
     tier = SsdTier(tmp_path / "t", capacity_bytes=each + 100)
     write(tier, one, (0,))
     assert tier.used_bytes == each
-    expect(TierFull, write, tier, two)
+    expect_error(TierFull, write, tier, two)
     put(tier, one)
     tier.close()
     tier = SsdTier(tmp_path / "t", capacity_bytes=each + 100)
     assert tier.used_bytes == each
-    expect(TierFull, write, tier, two)
+    expect_error(TierFull, write, tier, two)
     tier.release(one.instance)
     tier.release(one.instance)
     assert tier.used_bytes == 0
@@ -195,10 +201,10 @@ def test_a_failing_call_is_a_typed_error_and_nothing_is_published(
 
     with monkeypatch.context() as patch:
         patch.setattr(os, call, failing)
-        raised = expect(error, put, tier, one)
+        raised = expect_error(error, put, tier, one)
     assert os.strerror(number) in str(raised)
     assert tier.scan().found == ()
-    expect(TierLost, tier.load, one.instance, one.spec, (0,))
+    expect_error(TierLost, tier.load, one.instance, one.spec, (0,))
     tier.release(one.instance)
     assert (tier.copies(), tier.used_bytes) == ((), 0)
     put(tier, two)
@@ -224,7 +230,7 @@ def test_what_was_given_up_or_refused_leaves_neither_a_file_nor_a_descriptor(
         raise OSError(errno.ENOSPC, "full")
 
     monkeypatch.setattr(os, "posix_fallocate", full)
-    expect(TierFull, write, tier, two)
+    expect_error(TierFull, write, tier, two)
     assert open_files(tmp_path / "t") == [str(tmp_path / "t" / "lock")]
     assert os.listdir(tmp_path / "t") == ["lock"]
     tier.close()
@@ -244,9 +250,9 @@ def test_after_a_failed_fsync_a_second_one_is_not_believed(
         fsync(fd)
 
     monkeypatch.setattr(os, "fsync", failing)
-    assert not expect(TierIo, tier.verify, one.instance, one.spec, one.manifest).definite
+    assert not expect_error(TierIo, tier.verify, one.instance, one.spec, one.manifest).definite
     assert "can no longer be published" in str(
-        expect(TierIo, tier.verify, one.instance, one.spec, one.manifest)
+        expect_error(TierIo, tier.verify, one.instance, one.spec, one.manifest)
     )
     assert len(calls) == 1
     tier.close()
@@ -262,8 +268,8 @@ def test_a_name_that_may_not_be_durable_is_taken_back(
         raise TierIo("the directory can't be synced", definite=False)
 
     monkeypatch.setattr(Files, "sync_directory", failing)
-    expect(TierIo, tier.verify, one.instance, one.spec, one.manifest)
-    expect(TierLost, tier.load, one.instance, one.spec, (0,))
+    expect_error(TierIo, tier.verify, one.instance, one.spec, one.manifest)
+    expect_error(TierLost, tier.load, one.instance, one.spec, (0,))
     assert os.listdir(tmp_path / "t") == ["lock"]
     tier.close()
 
@@ -295,13 +301,13 @@ def test_a_file_system_without_allocation_is_served_too(
 
 def test_a_directory_that_cannot_be_is_one_sentence(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    expect(TierRefused, SsdTier, tmp_path / "file")
-    expect(TierLost, SsdTier, tmp_path / "no" / "parent")
+    expect_error(TierRefused, SsdTier, tmp_path / "file")
+    expect_error(TierLost, SsdTier, tmp_path / "no" / "parent")
 
 
 def test_the_lock_names_its_holder_and_ends_with_it(tmp_path: Path) -> None:
     tier = SsdTier(tmp_path / "t")
-    assert str(os.getpid()) in str(expect(TierRefused, SsdTier, tmp_path / "t"))
+    assert str(os.getpid()) in str(expect_error(TierRefused, SsdTier, tmp_path / "t"))
     tier.close()
     SsdTier(tmp_path / "t").close()
 
@@ -310,14 +316,14 @@ def test_a_quick_scan_reads_headers_only_and_loads_verify(tmp_path: Path) -> Non
     tier, one = SsdTier(tmp_path / "t"), make_sample(1)
     put(tier, one)
     tier.close()
-    path = tmp_path / "t" / published_name(one.copy)
+    path = tmp_path / "t" / published_file_name(one.copy)
     raw = bytearray(path.read_bytes())
     raw[-1] ^= 1
     path.write_bytes(raw)
     tier = SsdTier(tmp_path / "t")
     assert len(tier.scan(verify_bytes=False).found) == 1
     assert tier.scan().found == ()
-    expect(TierCorrupt, tier.load, one.instance, one.spec, (3,))
+    expect_error(TierCorrupt, tier.load, one.instance, one.spec, (3,))
     assert tier.load(one.instance, one.spec, (0,))[0] == one.checksums[:1]
     tier.close()
 

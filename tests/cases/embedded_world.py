@@ -12,7 +12,7 @@ from pinfold.core import answers as a
 from pinfold.core import commands as c
 from pinfold.core.client import Client
 from pinfold.core.client.calls import Call, Do, Done, Failed, GetGroup, GotGroup, PutDone, PutGroup
-from pinfold.core.client.state import ClientConfig, audit
+from pinfold.core.client.state import ClientConfig, audit_client_state
 from pinfold.core.directory.state import DirectoryConfig, StoreSpec
 from pinfold.core.ids import GroupId, Key, Layout, NodeName, Peer, Tier, group_id
 from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
@@ -118,7 +118,7 @@ class Cluster(EmbeddedCluster):
     def tier(self, node: str, tier: Tier = Tier.DRAM) -> MemoryTier:
         bytework = self.members[f"node/{node}"].bytework
         assert bytework is not None
-        found = bytework._set.tiers[tier]
+        found = bytework._tier_set.tiers[tier]
         assert isinstance(found, MemoryTier)
         return found
 
@@ -136,7 +136,7 @@ class Cluster(EmbeddedCluster):
         assert self.findings() == []
         for member in self.members.values():
             if isinstance(member.machine, Client):
-                assert audit(member.machine.state, member.machine.config) == ()
+                assert audit_client_state(member.machine.state, member.machine.config) == ()
                 assert not member.machine.state.holds
 
 

@@ -22,8 +22,10 @@ from tests.cases.switches import everywhere, wrapped
 
 
 def wrapped_create(patch: pytest.MonkeyPatch, around: Any) -> None:
-    whole = directory._BODIES[commands.Create]
-    patch.setitem(directory._BODIES, commands.Create, lambda *given: around(whole, *given))
+    whole = directory._COMMAND_HANDLERS[commands.Create]
+    patch.setitem(
+        directory._COMMAND_HANDLERS, commands.Create, lambda *given: around(whole, *given)
+    )
 
 
 def counted_down_by_eviction_only(patch: pytest.MonkeyPatch) -> None:
@@ -32,7 +34,7 @@ def counted_down_by_eviction_only(patch: pytest.MonkeyPatch) -> None:
         if copy.role is not ledger.FREEING:
             turn.state.used[copy.node] = turn.state.used.get(copy.node, 0) + copy.slots
 
-    wrapped(patch, ledger._left, left)
+    wrapped(patch, ledger._on_copy_removed, left)
 
 
 def reserve_before_looking(patch: pytest.MonkeyPatch) -> None:
@@ -51,10 +53,10 @@ def one_stage_is_forgotten(patch: pytest.MonkeyPatch) -> None:
 
     def end_job(whole: Any, turn: Any, copy: Any) -> None:
         job = turn.state.jobs.get(copy)
-        if job is None or not job.storing:
+        if job is None or not job.storing_mask:
             whole(turn, copy)
 
-    wrapped(patch, freeing.end_job, end_job)
+    wrapped(patch, freeing.cancel_copy_job, end_job)
 
 
 def sizes_are_summed(patch: pytest.MonkeyPatch) -> None:
@@ -63,14 +65,14 @@ def sizes_are_summed(patch: pytest.MonkeyPatch) -> None:
     def entry(whole: Any, config: Any, copy: Any) -> Any:
         return evolve(whole(config, copy), slots=len(copy.spec.sizes))
 
-    wrapped(patch, node_links._entry, entry)
+    wrapped(patch, node_links._make_inventory_entry, entry)
 
 
 def acknowledged_when_admitting(patch: pytest.MonkeyPatch) -> None:
     """Ends of copies between tiers are heard when something is reserved, and not before."""
     waiting_ends: list[Any] = []
-    kind, whole = node.DONE[events.InstanceCloned]
-    reserve = node.ORDERS[orders.Reserve]
+    kind, whole = node.COMPLETION_HANDLERS[events.InstanceCloned]
+    reserve = node.ORDER_HANDLERS[orders.Reserve]
 
     def take_reserve(turn: Any, order: Any, body: Any) -> None:
         while waiting_ends:
@@ -78,16 +80,16 @@ def acknowledged_when_admitting(patch: pytest.MonkeyPatch) -> None:
         reserve(turn, order, body)
 
     patch.setitem(
-        node.DONE,
+        node.COMPLETION_HANDLERS,
         events.InstanceCloned,
         (kind, lambda turn, work, event: waiting_ends.append((work, event))),
     )
-    patch.setitem(node.ORDERS, orders.Reserve, take_reserve)
+    patch.setitem(node.ORDER_HANDLERS, orders.Reserve, take_reserve)
 
 
 def swept_when_creating(patch: pytest.MonkeyPatch) -> None:
-    sweep = timers._timed_copies
-    patch.setattr(timers, "_timed_copies", lambda turn: None)
+    sweep = timers._expire_due_copies
+    patch.setattr(timers, "_expire_due_copies", lambda turn: None)
 
     def create(whole: Any, turn: Any, session: Any, hold: Any, body: Any) -> Any:
         sweep(turn)
@@ -100,10 +102,10 @@ def asks_again_at_once(patch: pytest.MonkeyPatch) -> None:
     """A call that has to wait does not wait."""
 
     def sleep(turn: Any, record: Any, *_: Any) -> None:
-        turn.update(record, step="pause", waits=record.waits + 1, sleep_until=turn.now)
-        turn.wake(turn.now)
+        turn.update_call(record, step="pause", waits=record.waits + 1, sleep_until=turn.now)
+        turn.wake_at(turn.now)
 
-    everywhere(patch, client_steps.sleep, sleep)
+    everywhere(patch, client_steps.pause_call, sleep)
 
 
 def dropped_at_the_end(patch: pytest.MonkeyPatch) -> None:
@@ -113,7 +115,7 @@ def dropped_at_the_end(patch: pytest.MonkeyPatch) -> None:
         whole(turn, copy, wanted=wanted)
         turn.state.copies.pop(copy.id, None)
 
-    wrapped(patch, freeing.let_go, let_go)
+    wrapped(patch, freeing.start_freeing, let_go)
 
 
 # ---- crowds
@@ -144,7 +146,7 @@ def all_wait_for_all(patch: pytest.MonkeyPatch) -> None:
         told: str = whole(turn, waiter)
         return told
 
-    wrapped(patch, queries._outcome, outcome)
+    wrapped(patch, queries._wait_outcome, outcome)
 
 
 def tries_in_a_tight_loop(patch: pytest.MonkeyPatch) -> None:
@@ -152,9 +154,9 @@ def tries_in_a_tight_loop(patch: pytest.MonkeyPatch) -> None:
 
     def next_due(whole: Any, turn: Any) -> int:
         due: int = whole(turn)
-        return turn.now if turn.state.short_of_room else due
+        return turn.now if turn.state.eviction_blocked else due
 
-    wrapped(patch, timers.next_due, next_due)
+    wrapped(patch, timers.next_tick_time, next_due)
 
 
 def accepted_between_guard_and_write(patch: pytest.MonkeyPatch) -> None:
@@ -165,4 +167,4 @@ def accepted_between_guard_and_write(patch: pytest.MonkeyPatch) -> None:
             g = evolve(g, state=State.LOCAL, target=NO_COPY, source=NO_COPY)
         return whole(turn, g, on, c, k)
 
-    wrapped(patch, ledger.happen, happen)
+    wrapped(patch, ledger.try_transition, happen)

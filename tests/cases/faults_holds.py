@@ -12,9 +12,9 @@ from pinfold.core.commands import Batch, Evict
 from pinfold.core.directory import machine as directory
 from pinfold.core.directory.handlers import creation
 from pinfold.core.directory.records import holds, ledger, table
-from pinfold.core.directory.records.ledger import change, read_off
+from pinfold.core.directory.records.ledger import apply_transition, gather_facts
 from pinfold.core.directory.records.table import On
-from pinfold.core.directory.records.transitions import NOWHERE
+from pinfold.core.directory.records.transitions import NULL_COPY
 from pinfold.core.directory.state import Copy
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import GroupId
@@ -28,14 +28,16 @@ def only_what_was_read(patch: pytest.MonkeyPatch) -> None:
     def release_request(turn: Any, session: Any, request: str) -> RequestReleased:
         state, owner = turn.state, holds.owner_of(turn.state, session)
         found = [
-            hold for hold in holds.each(state) if (hold.owner, hold.request) == (owner, request)
+            hold
+            for hold in holds.iter_holds(state)
+            if (hold.owner, hold.request) == (owner, request)
         ]
         read = [hold for hold in found if state.access[hold.group][2] >= READ_AFTER_THE_PIN]
         for hold in read:
-            holds.release(turn, session, hold.id, hold.kind)
+            holds.release_hold(turn, session, hold.id, hold.kind)
         return RequestReleased(request, len(read), turn.revision)
 
-    patch.setattr(holds, "release_request", release_request)
+    patch.setattr(holds, "handle_release_request", release_request)
 
 
 def unknown_release_is_silent(patch: pytest.MonkeyPatch) -> None:
@@ -45,7 +47,7 @@ def unknown_release_is_silent(patch: pytest.MonkeyPatch) -> None:
             return Released(GroupId(b""), hold_id, turn.revision)
         return answer
 
-    wrapped(patch, holds.release, quiet)
+    wrapped(patch, holds.release_hold, quiet)
 
 
 def clamped_count(patch: pytest.MonkeyPatch) -> None:
@@ -60,7 +62,7 @@ def clamped_count(patch: pytest.MonkeyPatch) -> None:
             return Released(turn.state.group_of[copy], hold_id, turn.revision)
         return release(turn, session, hold_id, *given)
 
-    wrapped(patch, holds.release, clamped)
+    wrapped(patch, holds.release_hold, clamped)
 
 
 def record_before_hold(patch: pytest.MonkeyPatch) -> None:
@@ -74,11 +76,11 @@ def record_before_hold(patch: pytest.MonkeyPatch) -> None:
             patch.setitem(
                 table.TABLE,
                 (state, on, role),
-                table.Row(
+                table.Transition(
                     row.state,
                     on,
                     row.role,
-                    (*row.to, state),
+                    (*row.next_states, state),
                     row.checks,
                     body,
                     row.others,
@@ -95,28 +97,28 @@ def free_whenever_freeing(patch: pytest.MonkeyPatch) -> None:
     def again(changed: Any, turn: Any, was: Copy, copy: Copy) -> None:
         changed(turn, was, copy)
         if copy.role is was.role is ledger.FREEING:
-            ledger.order_freeing(turn, copy)
+            ledger.order_copy_deletion(turn, copy)
 
-    wrapped(patch, ledger._changed, again)
+    wrapped(patch, ledger._on_copy_changed, again)
 
 
 def batch_past_the_checks(patch: pytest.MonkeyPatch) -> None:
     def apply(turn: Any, session: Any, hold: Any, body: Any) -> Any:
         group = turn.state.groups.get(body.group) if isinstance(body, Evict) else None
-        row = None if group is None else table.find(group, On.EVICT, NOWHERE)
+        row = None if group is None else table.find_transition(group, On.EVICT, NULL_COPY)
         if group is None or row is None:
             return real(turn, session, hold, body)
-        known = read_off(turn, group, NOWHERE, others=1)
+        known = gather_facts(turn, group, NULL_COPY, others=1)
         turn.next_revision()
-        change(turn, group, row, NOWHERE, known)
+        apply_transition(turn, group, row, NULL_COPY, known)
         return EvictAccepted(group.id, False, turn.revision, turn.revision)
 
     def apply_batch(batch: Any, turn: Any, session: Any, first: Any, body: Batch) -> Any:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(directory, "apply", apply)
+            inner.setattr(directory, "apply_command", apply)
             return batch(turn, session, first, body)
 
-    real = directory.apply
+    real = directory.apply_command
     wrapped(patch, directory.apply_batch, apply_batch)
 
 
@@ -124,10 +126,10 @@ def put_without_a_hold(patch: pytest.MonkeyPatch) -> None:
     def reserve(whole: Any, turn: Any, session: Any, hold: Any, *given: Any) -> Any:
         answer = whole(turn, session, hold, *given)
         if hold in turn.state.holds:
-            holds.drop(turn, turn.state.holds[hold])
+            holds.delete_hold(turn, turn.state.holds[hold])
         return answer
 
-    wrapped(patch, creation._reserve, reserve)
+    wrapped(patch, creation._reserve_copy, reserve)
 
 
 def release_from_reading_only(patch: pytest.MonkeyPatch) -> None:
@@ -135,7 +137,7 @@ def release_from_reading_only(patch: pytest.MonkeyPatch) -> None:
 
     def let_go(whole: Any, turn: Any, record: Any) -> Any:
         if record.hold is not None and record.step != "read":
-            record = turn.update(record, hold=None)
+            record = turn.update_call(record, hold=None)
         return whole(turn, record)
 
-    wrapped(patch, client_steps.let_go, let_go)
+    wrapped(patch, client_steps.release_call_resources, let_go)

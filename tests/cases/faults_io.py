@@ -37,16 +37,16 @@ def whose_it_is_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     """A file is read for the copy whose name it has, whatever its header says."""
 
     def read_header(whole: Any, tier: Any, copy: Any) -> Any:
-        name = filetier.published_name(copy)
+        name = filetier.published_file_name(copy)
         length = tier._files.size(name)
         wanted = (
-            filetier.header_bytes(name, tier._files.read(name, 0, filetier.PREAMBLE_BYTES))
+            filetier.parse_header_length(name, tier._files.read(name, 0, filetier.PREAMBLE_BYTES))
             if length >= 32
             else 0
         )
         if not wanted or length < wanted:
             return whole(tier, copy)
-        header = filetier.decode(name, tier._files.read(name, 0, wanted), length)
+        header = filetier.decode_header(name, tier._files.read(name, 0, wanted), length)
         return attrs.evolve(header, copy=copy)
 
     wrapped_method(patch, filetier.FileTier, "_read_header", read_header)
@@ -56,13 +56,13 @@ def errors_go_up(patch: pytest.MonkeyPatch) -> None:
     """Byte work does not end in `WorkFailed` but in the tier's own error."""
 
     def run(whole: Any, tiers: Any, work: Any) -> Any:
-        return tiers._do(work)
+        return tiers._dispatch_transfer(work)
 
     wrapped_method(patch, executor.TierSet, "run", run)
 
 
 def no_breaker(patch: pytest.MonkeyPatch) -> None:
-    everywhere(patch, pacing.failed, lambda found, now, limits: pacing.CLOSED)
+    everywhere(patch, pacing.breaker_after_failure, lambda found, now, limits: pacing.CLOSED)
 
 
 def full_is_a_success(patch: pytest.MonkeyPatch) -> None:
@@ -76,7 +76,7 @@ def full_is_a_success(patch: pytest.MonkeyPatch) -> None:
                 return events.BlocksStored(work.job, work.instance.copy)
             raise
 
-    wrapped_method(patch, executor.TierSet, "_do", do)
+    wrapped_method(patch, executor.TierSet, "_dispatch_transfer", do)
 
 
 def shortfalls_are_not_told(patch: pytest.MonkeyPatch) -> None:
@@ -85,7 +85,7 @@ def shortfalls_are_not_told(patch: pytest.MonkeyPatch) -> None:
     def nothing(turn: Any, work: Any) -> None:
         return None
 
-    everywhere(patch, tiers.fell_short, nothing)
+    everywhere(patch, tiers.reduce_capacity, nothing)
 
 
 def any_slot_will_do(patch: pytest.MonkeyPatch) -> None:
@@ -101,7 +101,7 @@ def in_one_piece(patch: pytest.MonkeyPatch) -> None:
         whole(turn, job)
         turn.config = config
 
-    wrapped(patch, copy_jobs.ask, ask)
+    wrapped(patch, copy_jobs.request_missing_blocks, ask)
 
 
 # ---- wires
@@ -114,17 +114,17 @@ def snapshot_at_once(patch: pytest.MonkeyPatch) -> None:
 
     def heartbeat(turn: Any, event: Any) -> None:
         heard = turn.state.numbers.get(event.node, 0)
-        membership.heartbeat(turn, attrs.evolve(event, number=heard))
+        membership.apply_heartbeat(turn, attrs.evolve(event, number=heard))
 
-    patch.setitem(directory._HANDLERS, reports.Heartbeat, heartbeat)
+    patch.setitem(directory._EVENT_HANDLERS, reports.Heartbeat, heartbeat)
 
 
 def numbers_are_not_compared(patch: pytest.MonkeyPatch) -> None:
     """A node hears neither that the term is another one nor that an inventory is wanted, and nobody
     hears what it repeats.
     """
-    patch.setitem(directory._HANDLERS, reports.Heartbeat, membership.heartbeat)
-    patch.setitem(node.HANDLERS, orders.HeartbeatSeen, lambda turn, event: turn.drop())
+    patch.setitem(directory._EVENT_HANDLERS, reports.Heartbeat, membership.apply_heartbeat)
+    patch.setitem(node.HANDLERS, orders.HeartbeatSeen, lambda turn, event: turn.ignore_event())
 
 
 def router_by_default(patch: pytest.MonkeyPatch) -> None:
@@ -147,7 +147,7 @@ def sends_wait(patch: pytest.MonkeyPatch) -> None:
         again: bool = whole(ends, *shot)
         return again
 
-    wrapped_method(patch, sockets._Ends, "_send", send)
+    wrapped_method(patch, sockets._ZmqSocket, "_send_frame", send)
 
 
 def answers_in_order(patch: pytest.MonkeyPatch) -> None:
@@ -157,7 +157,7 @@ def answers_in_order(patch: pytest.MonkeyPatch) -> None:
         waiting = [token for token, exchange in turn.state.exchanges.items() if exchange.target]
         whole(turn, attrs.evolve(event, token=waiting[0]) if waiting else event)
 
-    wrapped(patch, client.node_answered, node_answered)
+    wrapped(patch, client.on_node_answer, node_answered)
 
 
 def linger_by_default(patch: pytest.MonkeyPatch) -> None:
@@ -165,7 +165,7 @@ def linger_by_default(patch: pytest.MonkeyPatch) -> None:
         whole(socket, limits)
         socket.setsockopt(zmq.LINGER, 30_000)
 
-    wrapped(patch, sockets._configure, configure)
+    wrapped(patch, sockets._configure_socket, configure)
 
 
 def anybody_s_socket(patch: pytest.MonkeyPatch) -> None:
@@ -175,7 +175,7 @@ def anybody_s_socket(patch: pytest.MonkeyPatch) -> None:
         if self._closed:
             raise WireClosed("the wire is closed")
 
-    patch.setattr(PolledBase, "_check", check)
+    patch.setattr(PolledBase, "_check_owner", check)
 
 
 def woken_by_edges(patch: pytest.MonkeyPatch) -> None:
@@ -197,7 +197,7 @@ def woken_by_edges(patch: pytest.MonkeyPatch) -> None:
                 handler()
         return []
 
-    wrapped_method(patch, sockets.Selector, "turn", turn)
+    wrapped_method(patch, sockets.Selector, "run_once", turn)
 
 
 def unpickles(patch: pytest.MonkeyPatch) -> None:
@@ -212,7 +212,7 @@ def unpickles(patch: pytest.MonkeyPatch) -> None:
                 return whole(frame, **named)
         return whole(frame, **named)
 
-    wrapped(patch, codec.open_parcel, open_parcel)
+    wrapped(patch, codec.split_batch, open_parcel)
 
 
 # ---- identity
@@ -248,7 +248,7 @@ def grows_under_a_transaction(patch: pytest.MonkeyPatch) -> None:
                 else:
                     transaction.put(key, value)
         except lmdb.MapFullError as error:
-            grown = database._grow()
+            grown = database._grow_map()
             transaction.abort()
             if not grown:
                 return Outcome.NOT_DONE, StoreFull(str(error))
@@ -256,7 +256,7 @@ def grows_under_a_transaction(patch: pytest.MonkeyPatch) -> None:
         transaction.commit()
         return Outcome.DONE, None
 
-    wrapped_method(patch, lmdb_database.Database, "_write", write)
+    wrapped_method(patch, lmdb_database.Database, "_write_transaction", write)
 
 
 def handles_survive_a_fork(patch: pytest.MonkeyPatch) -> None:
@@ -271,7 +271,7 @@ def handles_survive_a_fork(patch: pytest.MonkeyPatch) -> None:
 
 
 def no_registry_of_paths(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(locks, "_flock", lambda descriptor, kind: True)
+    patch.setattr(locks, "_try_flock", lambda descriptor, kind: True)
 
 
 def writable_map(patch: pytest.MonkeyPatch) -> None:

@@ -38,14 +38,14 @@ def starts_forget_what_starts_have_given(patch: pytest.MonkeyPatch) -> None:
         state.node_leases.clear()
         return whole(state, config)
 
-    wrapped(patch, leases.fix, fix)
+    wrapped(patch, leases.persist_lease_expiries, fix)
 
 
 def time_of_waits_is_not_kept(patch: pytest.MonkeyPatch) -> None:
     """The checkpoint is lost: time that only a dead holder's lease counts by dies with the
     directory.
     """
-    everywhere(patch, leases.must_save, lambda turn: False)
+    everywhere(patch, leases.needs_clock_save, lambda turn: False)
 
 
 def checked_before_the_copy_only(patch: pytest.MonkeyPatch) -> None:
@@ -56,20 +56,20 @@ def checked_before_the_copy_only(patch: pytest.MonkeyPatch) -> None:
         believed = tuple(known[block] for block in work.loaded) if known else event.checksums
         whole(turn, work, evolve(event, checksums=believed))
 
-    kind, whole = node.DONE[events.BlocksLoaded]
+    kind, whole = node.COMPLETION_HANDLERS[events.BlocksLoaded]
     patch.setitem(
-        node.DONE,
+        node.COMPLETION_HANDLERS,
         events.BlocksLoaded,
         (kind, lambda turn, work, event: blocks_loaded(whole, turn, work, event)),
     )
-    assert whole is node_io.blocks_loaded
+    assert whole is node_io.on_blocks_loaded
 
 
 def one_way_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     """A guard for mapped memory asks for nothing."""
     patch.setattr(
         guards,
-        "why_unreadable",
+        "read_refusal",
         lambda copy: ("", "") if copy is not None else ("StaleCopy", "copy_known"),
     )
 
@@ -80,9 +80,9 @@ def stale_is_a_success(patch: pytest.MonkeyPatch) -> None:
     def stale(turn: Any, record: Any, refusal: Any) -> None:
         route = record.route
         got = GotGroup(route.group, route, (), "", (), route.tier, None)
-        client_get.finish(turn, record, Done(got))
+        client_get.finish_call(turn, record, Done(got))
 
-    everywhere(patch, client_get.stale, stale)
+    everywhere(patch, client_get.on_stale_route, stale)
 
 
 def instants_travel(patch: pytest.MonkeyPatch) -> None:
@@ -97,7 +97,7 @@ def instants_travel(patch: pytest.MonkeyPatch) -> None:
                 body = evolve(send.message.body, deadline_ms=1_000_000 + copy.due)
                 turn.send[number] = effects.Send(send.target, evolve(send.message, body=body))
 
-    wrapped(patch, ledger.order_making, order_making)
+    wrapped(patch, ledger.order_copy_creation, order_making)
 
 
 def recovery_sweeps(patch: pytest.MonkeyPatch) -> None:
@@ -124,7 +124,7 @@ def the_last_word_has_the_name(patch: pytest.MonkeyPatch) -> None:
         if known is not None and known.boot != event.boot:
             event = evolve(event, over=known.incarnation)
             if known.alive:
-                membership.lapse(turn, known)
-        membership.register(turn, event)
+                membership.expire_node_lease(turn, known)
+        membership.on_register(turn, event)
 
-    patch.setitem(directory._HANDLERS, reports.Register, register)
+    patch.setitem(directory._EVENT_HANDLERS, reports.Register, register)

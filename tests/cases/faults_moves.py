@@ -10,7 +10,7 @@ from pinfold.core import commands, effects
 from pinfold.core.directory import machine as directory
 from pinfold.core.directory.handlers import pinning
 from pinfold.core.directory.records import ledger, migration
-from pinfold.core.directory.records.ledger import NO_COPIES, copy_in
+from pinfold.core.directory.records.ledger import NO_COPIES, find_copy
 from pinfold.core.ids import NO_COPY, Role
 from tests.cases.switches import everywhere, wrapped
 
@@ -23,10 +23,10 @@ def exists_by_the_record(patch: pytest.MonkeyPatch) -> None:
             return next(iter(turn.state.copies.get(group, NO_COPIES)), None)
 
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(pinning, "readable_copy", any_copy)
-            return directory.queries.locate(turn, event)
+            inner.setattr(pinning, "choose_readable_copy", any_copy)
+            return directory.queries.handle_locate(turn, event)
 
-    patch.setitem(directory._HANDLERS, commands.Locate, directory._query(locate))
+    patch.setitem(directory._EVENT_HANDLERS, commands.Locate, directory._make_query_handler(locate))
 
 
 def no_second_pull(patch: pytest.MonkeyPatch) -> None:
@@ -35,7 +35,7 @@ def no_second_pull(patch: pytest.MonkeyPatch) -> None:
     def already_there(turn: Any, group: Any, target: Any) -> Any:
         return [copy for copy in turn.state.copies.get(group.id, NO_COPIES) if copy.node == target]
 
-    everywhere(patch, migration.already_there, already_there)
+    everywhere(patch, migration.current_copies_at, already_there)
 
 
 def retired_for_good(patch: pytest.MonkeyPatch) -> None:
@@ -43,12 +43,12 @@ def retired_for_good(patch: pytest.MonkeyPatch) -> None:
 
     def read_off(whole: Any, turn: Any, group: Any, *rest: Any, **known: Any) -> Any:
         found = whole(turn, group, *rest, **known)
-        named = copy_in(turn.state.copies.get(group.id, NO_COPIES), found.promote)
+        named = find_copy(turn.state.copies.get(group.id, NO_COPIES), found.promote)
         if named is not None and named.role is Role.RETIRING:
             found.promote = NO_COPY
         return found
 
-    wrapped(patch, ledger.read_off, read_off)
+    wrapped(patch, ledger.gather_facts, read_off)
 
 
 def commit_at_the_target_only(patch: pytest.MonkeyPatch) -> None:
@@ -59,4 +59,4 @@ def commit_at_the_target_only(patch: pytest.MonkeyPatch) -> None:
         turn.persist[:] = [write for write in turn.persist if write[0] != effects.GROUPS]
         return answer
 
-    wrapped(patch, migration.done, done)
+    wrapped(patch, migration.on_copy_done, done)

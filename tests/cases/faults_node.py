@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.tiers.executor import ThreadedByteWork
+from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core import events, node, orders, requests
 from pinfold.core.evolve import evolve
 from pinfold.core.node import copy_jobs, freeing, guards, tiering
 from pinfold.core.node import io as node_io
-from pinfold.core.node.allocator import count_of, give
-from pinfold.core.node.context import Turn
-from pinfold.core.node.state import Stage, place_of
+from pinfold.core.node.allocator import count_slots, release_slots
+from pinfold.core.node.context import StepContext
+from pinfold.core.node.state import Stage, find_place_in_tier
 from tests.cases.switches import everywhere, wrapped, wrapped_method
 
 
@@ -32,14 +32,14 @@ def reference_in_the_codec(patch: pytest.MonkeyPatch) -> None:
     def start(whole: Any, turn: Any, copy: Any, source: Any, tier: Any) -> bool:
         begun: bool = whole(turn, copy, source, tier)
         if begun:
-            turn.count_guard(copy.id, source.instance.tier, 1)
+            turn.adjust_guard_count(copy.id, source.instance.tier, 1)
         return begun
 
-    wrapped(patch, tiering._start, start)
+    wrapped(patch, tiering._start_local_move, start)
 
 
 def no_cleanup_on_failure(patch: pytest.MonkeyPatch) -> None:
-    everywhere(patch, tiering._give_up, lambda turn, copy, target: None)
+    everywhere(patch, tiering._abort_local_move, lambda turn, copy, target: None)
 
 
 def freed_again(patch: pytest.MonkeyPatch) -> None:
@@ -47,7 +47,7 @@ def freed_again(patch: pytest.MonkeyPatch) -> None:
     gone: dict[Any, Any] = {}
 
     def released(whole: Any, turn: Any, work: Any, event: Any) -> None:
-        place = place_of(turn.state.copies[work.copy], work.tier)
+        place = find_place_in_tier(turn.state.copies[work.copy], work.tier)
         gone[work.copy] = (work.tier, place.slots if place is not None else ())
         whole(turn, work, event)
 
@@ -55,12 +55,12 @@ def freed_again(patch: pytest.MonkeyPatch) -> None:
         if body.copy in gone and body.copy not in turn.state.copies:
             tier, slots = gone[body.copy]
             turn.state.slots[tier] = evolve(
-                turn.state.slots[tier], used=turn.state.slots[tier].used - count_of(slots)
+                turn.state.slots[tier], used=turn.state.slots[tier].used - count_slots(slots)
             )
-        freeing.take_free(turn, order, body)
+        freeing.on_free(turn, order, body)
 
-    wrapped_entry(patch, node.DONE, events.InstanceReleased, released)
-    patch.setitem(node.ORDERS, orders.Free, take_free)
+    wrapped_entry(patch, node.COMPLETION_HANDLERS, events.InstanceReleased, released)
+    patch.setitem(node.ORDER_HANDLERS, orders.Free, take_free)
 
 
 def source_let_go_at_once(patch: pytest.MonkeyPatch) -> None:
@@ -69,14 +69,14 @@ def source_let_go_at_once(patch: pytest.MonkeyPatch) -> None:
     def start(whole: Any, turn: Any, copy: Any, source: Any, tier: Any) -> bool:
         begun: bool = whole(turn, copy, source, tier)
         if begun:
-            job = max(turn.state.works)
-            work = turn.state.works[job]
-            turn.state.works[job] = evolve(work, touches=(*work.touches[1:], *work.touches[1:]))
-            turn.count_guard(copy.id, source.instance.tier, -1)
-            turn.count_guard(copy.id, tier, 1)
+            job = max(turn.state.ops)
+            work = turn.state.ops[job]
+            turn.state.ops[job] = evolve(work, guarded=(*work.guarded[1:], *work.guarded[1:]))
+            turn.adjust_guard_count(copy.id, source.instance.tier, -1)
+            turn.adjust_guard_count(copy.id, tier, 1)
         return begun
 
-    wrapped(patch, tiering._start, start)
+    wrapped(patch, tiering._start_local_move, start)
 
 
 def freed_under_the_last_guard(patch: pytest.MonkeyPatch) -> None:
@@ -87,13 +87,13 @@ def freed_under_the_last_guard(patch: pytest.MonkeyPatch) -> None:
         for place in copy.places if copy is not None else ():
             if (
                 place.stage is Stage.RETIRING
-                and turn.state.touched.get((copy_id, place.instance.tier)) == 1
+                and turn.state.guard_counts.get((copy_id, place.instance.tier)) == 1
             ):
-                turn.set_place(copy, evolve(place, stage=Stage.RELEASING))
-                freeing.release(turn, copy_id, place.instance)
+                turn.update_place(copy, evolve(place, stage=Stage.RELEASING))
+                freeing.submit_release(turn, copy_id, place.instance)
         whole(turn, copy_id)
 
-    wrapped(patch, freeing.settle, settle)
+    wrapped(patch, freeing.reclaim_unguarded, settle)
 
 
 def one_more_completion(patch: pytest.MonkeyPatch) -> None:
@@ -101,29 +101,29 @@ def one_more_completion(patch: pytest.MonkeyPatch) -> None:
 
     def let_go(whole: Any, turn: Any, copy: Any, *, wanted: bool) -> None:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(freeing, "settle", lambda turn, copy_id: None)
+            inner.setattr(freeing, "reclaim_unguarded", lambda turn, copy_id: None)
             whole(turn, copy, wanted=wanted)
 
-    wrapped(patch, freeing.let_go, let_go)
+    wrapped(patch, freeing.start_freeing, let_go)
 
 
 def deadline_forgets_only(patch: pytest.MonkeyPatch) -> None:
     def drive_jobs(whole: Any, turn: Any) -> None:
         for job in list(turn.state.jobs.values()):
             if job.deadline <= turn.now:
-                freeing.end_job(turn, job.copy)
+                freeing.cancel_copy_job(turn, job.copy)
         whole(turn)
 
-    wrapped(patch, copy_jobs.drive_jobs, drive_jobs)
+    wrapped(patch, copy_jobs.run_copy_job_timers, drive_jobs)
 
 
 def every_end_is_done(patch: pytest.MonkeyPatch) -> None:
     """The source's no ends the job as a success."""
 
     def peer_refused(turn: Any, event: Any) -> None:
-        job = copy_jobs._job_of(turn, event.token, event.copy)
+        job = copy_jobs._find_fetch_job(turn, event.token, event.copy)
         if job is not None:
-            copy_jobs._done(turn, job)
+            copy_jobs._complete_copy_job(turn, job)
 
     patch.setitem(node.HANDLERS, requests.NodeRefused, peer_refused)
 
@@ -134,7 +134,7 @@ def slots_back_at_abort(patch: pytest.MonkeyPatch) -> None:
         copy = turn.state.copies.get(request.copy)
         if copy is not None and copy.failed:
             place = copy.places[0]
-            turn.state.slots[place.instance.tier] = give(
+            turn.state.slots[place.instance.tier] = release_slots(
                 turn.state.slots[place.instance.tier], place.slots
             )
 
@@ -152,7 +152,7 @@ def peers_by_name(patch: pytest.MonkeyPatch) -> None:
         for guard in [
             guard for guard in turn.state.guards.values() if guard.owner.startswith(owner)
         ]:
-            guards.end_guard(turn, guard)
+            guards.release_guard(turn, guard)
 
     patch.setitem(node.HANDLERS, orders.PeerGone, peer_gone)
 
@@ -163,7 +163,7 @@ def buffers_back_when_queued(patch: pytest.MonkeyPatch) -> None:
         for buffer in getattr(effect, "data", ()):
             buffer[:] = bytes(len(buffer))
 
-    wrapped_method(patch, ThreadedByteWork, "submit", submit)
+    wrapped_method(patch, ThreadedExecutor, "submit", submit)
 
 
 def guards_by_name(patch: pytest.MonkeyPatch) -> None:
@@ -172,7 +172,7 @@ def guards_by_name(patch: pytest.MonkeyPatch) -> None:
     def count_guard(whole: Any, turn: Any, copy_id: Any, tier: Any, change: int) -> None:
         whole(turn, copy_id, turn.state.copies[copy_id].places[0].instance.tier, change)
 
-    wrapped_method(patch, Turn, "count_guard", count_guard)
+    wrapped_method(patch, StepContext, "adjust_guard_count", count_guard)
 
 
 def counted_when_published(patch: pytest.MonkeyPatch) -> None:
@@ -180,11 +180,11 @@ def counted_when_published(patch: pytest.MonkeyPatch) -> None:
 
     def published(whole: Any, tier: Any, header: Any) -> None:
         whole(tier, header)
-        tier._sizes[header.copy] = header.geometry.file_bytes
-        tier.used_bytes += header.geometry.file_bytes
+        tier._sizes[header.copy] = header.layout.file_bytes
+        tier.used_bytes += header.layout.file_bytes
 
-    patch.setattr(SsdTier, "_admit", lambda tier, copy, file_bytes: None)
-    wrapped_method(patch, SsdTier, "_published", published)
+    patch.setattr(SsdTier, "_reserve_space", lambda tier, copy, file_bytes: None)
+    wrapped_method(patch, SsdTier, "_on_published", published)
 
 
 def room_without_bytes(patch: pytest.MonkeyPatch) -> None:
@@ -193,7 +193,7 @@ def room_without_bytes(patch: pytest.MonkeyPatch) -> None:
     def fetch_failed(turn: Any, work: Any, event: Any) -> None:
         job = turn.state.jobs.get(work.copy)
         if job is not None:
-            node_io.become_verified(turn, turn.state.copies[work.copy], job.manifest)
-            copy_jobs._done(turn, job)
+            node_io.mark_verified(turn, turn.state.copies[work.copy], job.manifest)
+            copy_jobs._complete_copy_job(turn, job)
 
-    everywhere(patch, copy_jobs.fetch_failed, fetch_failed)
+    everywhere(patch, copy_jobs.on_fetch_failed, fetch_failed)

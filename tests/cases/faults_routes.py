@@ -15,13 +15,13 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import HoldId
 from pinfold.core.node import copy_jobs, guards
 from pinfold.core.node import registration as node_links
-from pinfold.core.node.context import Turn
+from pinfold.core.node.context import StepContext
 from tests.cases.switches import everywhere, wrapped, wrapped_method
 
 
 def overwrite_on_retry(patch: pytest.MonkeyPatch) -> None:
     """A job that is ordered again begins again, over what it has."""
-    everywhere(patch, copy_jobs.is_known, lambda turn, copy_id: False)
+    everywhere(patch, copy_jobs.report_if_duplicate, lambda turn, copy_id: False)
 
 
 def asserts_at_completion(patch: pytest.MonkeyPatch) -> None:
@@ -29,7 +29,7 @@ def asserts_at_completion(patch: pytest.MonkeyPatch) -> None:
         assert group.state in table.MOVING, f"completion of {copy.id} in {group.state.name}"
         return whole(turn, group, copy, manifest)
 
-    wrapped(patch, migration.done, done)
+    wrapped(patch, migration.on_copy_done, done)
 
 
 def loss_is_not_told(patch: pytest.MonkeyPatch) -> None:
@@ -37,7 +37,7 @@ def loss_is_not_told(patch: pytest.MonkeyPatch) -> None:
         if not isinstance(fact, reports.CopyLost):
             whole(turn, fact, shard)
 
-    wrapped_method(patch, Turn, "tell", tell)
+    wrapped_method(patch, StepContext, "report_fact", tell)
 
 
 def place_from_the_dump(patch: pytest.MonkeyPatch) -> None:
@@ -48,7 +48,7 @@ def place_from_the_dump(patch: pytest.MonkeyPatch) -> None:
         turn.state.comparing[name] = evolve(work, number=sum(map(len, work.parts)))
         whole(turn, name)
 
-    wrapped(patch, reconcile.compare_some, compare_some)
+    wrapped(patch, reconcile.compare_inventory_batch, compare_some)
 
 
 def batch_stops_at_the_first_no(patch: pytest.MonkeyPatch) -> None:
@@ -59,7 +59,7 @@ def batch_stops_at_the_first_no(patch: pytest.MonkeyPatch) -> None:
                 answers.append(answers[-1])
             else:
                 answers.append(
-                    directory.apply(
+                    directory.apply_command(
                         turn, session, HoldId(first.session, first.sequence, ordinal), body
                     )
                 )
@@ -91,16 +91,16 @@ def the_first_owner_is_remembered(patch: pytest.MonkeyPatch) -> None:
         link = turn.state.links[order.shard]
         return (link.number == 0 or order.term == link.term) and whole(turn, order)
 
-    wrapped(patch, node_links.passes, passes)
+    wrapped(patch, node_links.try_accept_order, passes)
 
 
 def takeover_frees_the_room(patch: pytest.MonkeyPatch) -> None:
     """Whether a late writer can be ruled out is not asked."""
-    patch.setitem(node.HANDLERS, events.WriterUncertain, lambda turn, event: turn.drop())
+    patch.setitem(node.HANDLERS, events.WriterUncertain, lambda turn, event: turn.ignore_event())
 
 
 def anybody_may_end(patch: pytest.MonkeyPatch) -> None:
     def why_unwritable(whole: Any, copy: Any, client: str) -> Any:
         return whole(copy, client if copy is None else copy.writer)
 
-    wrapped(patch, guards.why_unwritable, why_unwritable)
+    wrapped(patch, guards.write_refusal, why_unwritable)

@@ -68,7 +68,7 @@ def without_check(patch: pytest.MonkeyPatch, name: str, on: table.On | None = No
     found = 0
     for key, row in list(table.TABLE.items()):
         kept = tuple(check for check in row.checks if check.name != name)
-        if kept != row.checks and on in (None, row.on):
+        if kept != row.checks and on in (None, row.event):
             patch.setitem(table.TABLE, key, attrs.evolve(row, checks=kept))
             found += 1
     assert found, f"no row has a check {name}"

@@ -67,7 +67,7 @@ def test_c21_cancel_abort_room_that_is_being_written_is_not_given_away_and_does_
         assert node.read(C2).data == (content("H", 0), content("H", 1)), stage
         assert freed_of(node, C1) == 1, stage
         assert node.used() == 2 + len(slots_of(node, C3)), stage
-        assert node.node.state.jobs == node.node.state.works == {}
+        assert node.node.state.jobs == node.node.state.ops == {}
 
 
 def test_c22_cancel_abort_a_transfer_whose_end_is_never_told_is_ended_by_its_deadline() -> None:
@@ -187,11 +187,11 @@ def deliver_one(cluster: Cluster) -> bool:
     delivery = cluster.wire.deliver_next(cluster.now)
     if delivery is not None:
         if delivery.target in cluster.members:
-            cluster._step(cluster.members[delivery.target], delivery.message)
+            cluster._step_member(cluster.members[delivery.target], delivery.message)
         return True
     for member in cluster.members.values():
         for completion in member.bytework.poll() if member.bytework is not None else ():
-            cluster._step(member, completion)
+            cluster._step_member(member, completion)
             return True
     return False
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from pinfold.core import commands as c
 from pinfold.core import orders
 from pinfold.core.answers import Created, Exists, Joined, MoveAccepted, ReplicaAccepted
-from pinfold.core.audit import audit
+from pinfold.core.audit import audit_cluster
 from pinfold.core.client.calls import CancelCall, GetGroup
 from pinfold.core.effects import CloneInstance, StoreBlocks
 from pinfold.core.ids import CopyId, NodeName, Reason, Tier
@@ -209,7 +209,7 @@ def test_c65_capacity_each_stage_of_an_abort_lowers_the_count_of_what_is_under_w
         for number in range(10):
             node.order(orders.Free(copy_id(first + number)))
         node.complete_all()
-        assert node.node.state.jobs == node.node.state.tokens == {}
+        assert node.node.state.jobs == node.node.state.fetch_tokens == {}
         assert node.used() == 0
 
     put = client_put("g")
@@ -254,7 +254,7 @@ def test_c66_capacity_what_has_two_places_is_counted_twice_and_what_is_shared_by
         listed = sum(one.slots for one in node.node.inventory())
         assert listed == sum(tier.used for tier in slots.values())
         for tier in slots.values():
-            assert sum([page.bit_count() for page in tier.free]) + tier.used == tier.capacity
+            assert sum([page.bit_count() for page in tier.free_bitmap]) + tier.used == tier.capacity
         if not node.works:
             break
         assert node.running(CloneInstance) or len(node.works) == len(node.node.state.moves)
@@ -268,7 +268,7 @@ def test_c66_capacity_what_has_two_places_is_counted_twice_and_what_is_shared_by
     settle(world)
     assert (used(world, N1), used(world, N2)) == (1, 0)
     stray = CopyId(0, 1, 5)
-    found = audit(world.state, {N1: [*world.entries(N1), entry(stray)]}, world.config)
+    found = audit_cluster(world.state, {N1: [*world.entries(N1), entry(stray)]}, world.config)
     assert [finding.kind for finding in found] == ["orphan_copy"]
     world.inventory(N1, [*world.entries(N1), entry(stray)])
     assert orders.Free(stray) in world.orders(orders.Free, N1)

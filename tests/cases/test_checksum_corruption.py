@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from pinfold.backends.tiers.executor import InlineByteWork
-from pinfold.backends.tiers.filetier import published_name
+from pinfold.backends.tiers.executor import InlineExecutor
+from pinfold.backends.tiers.filetier import published_file_name
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core import events, orders, reports
 from pinfold.core.effects import Instance, LoadBlocks
@@ -90,13 +90,13 @@ def test_c74_corruption_what_is_on_disk_is_read_as_what_it_is_or_not_at_all(tmp_
         for sample in (one, other, good):
             kept(tier, sample)
         room = tier.used_bytes
-        work = InlineByteWork({Tier.SSD: tier})
-        fault(folder / published_name(one.copy), folder / published_name(other.copy))
+        work = InlineExecutor({Tier.SSD: tier})
+        fault(folder / published_file_name(one.copy), folder / published_file_name(other.copy))
         for restarted in (False, True):
             if restarted:
                 tier.close()
                 tier = SsdTier(folder)
-                work = InlineByteWork({Tier.SSD: tier})
+                work = InlineExecutor({Tier.SSD: tier})
                 report = tier.scan()
                 assert one.copy not in [found.copy for found in report.found]
                 assert good.copy in [found.copy for found in report.found]

@@ -16,7 +16,7 @@ from pinfold.core.answers import Exists
 from pinfold.core.errors import PeerError
 from pinfold.core.ids import CopyId, Key, Layout, Role, State, Tier, group_id, manifest_hash
 from pinfold.testing import make_sample
-from pinfold.transport.codec import decode, encode
+from pinfold.transport.codec import decode_message, encode_message
 from tests.cases.helpers import fetched, small_node
 from tests.support.directory_harness import MANIFEST, N2, OTHER_MANIFEST, World, id_of, spec_of
 from tests.support.node_harness import copy_id, fetch_of
@@ -110,15 +110,15 @@ def test_c100_mismatch_every_field_of_a_layout_is_part_of_what_a_group_is() -> N
     node.complete_all()
     assert not [fact for fact in node.facts() if isinstance(fact, reports.CopyDone)]
 
-    head = encode(requests.NodeStat(requests.Peer("client/a"), "t"), "client/a")[0]
-    assert decode([head])[1].token == "t"
+    head = encode_message(requests.NodeStat(requests.Peer("client/a"), "t"), "client/a")[0]
+    assert decode_message([head])[1].token == "t"
     renamed = bytes(head).replace(b"NodeStat", b"NodeStaz")
     for odd, why in (
         (bytes(head) + b"\xc0", "truncated message batch"),
         (renamed, "unknown message type"),
     ):
         with pytest.raises(PeerError, match=why):
-            decode([odd])
+            decode_message([odd])
 
 
 SCRIPT = """

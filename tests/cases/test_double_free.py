@@ -9,7 +9,7 @@ from pinfold.core.client.calls import GetGroup
 from pinfold.core.effects import LoadBlocks, ReleaseInstance
 from pinfold.core.events import InstanceReleased
 from pinfold.core.ids import HoldId, MovePolicy, Role, Tier
-from pinfold.core.node.allocator import take
+from pinfold.core.node.allocator import allocate_slots
 from pinfold.core.requests import Blocks, Read
 from tests.cases.helpers import free_all, free_orders, freed_of
 from tests.support.client_harness import Script, blocks_of, hold_of, pinned, put_of
@@ -91,7 +91,7 @@ def test_c12_double_free_a_list_that_names_a_group_twice_frees_it_once() -> None
     node.register()
     node.put(C1, "g")
     node.put(C2, "h")
-    free_before = node.node.state.slots[Tier.DRAM].room
+    free_before = node.node.state.slots[Tier.DRAM].free_slots
     node.step(read_of(C1))
     for _ in range(2):
         node.order(orders.Free(C1))
@@ -102,10 +102,10 @@ def test_c12_double_free_a_list_that_names_a_group_twice_frees_it_once() -> None
     node.changes_nothing(InstanceReleased(release.job, C1))
     node.order(orders.Free(C1))  # after it has gone: the truth again, and no slots
     node.complete_all()
-    assert node.node.state.slots[Tier.DRAM].room == free_before + 2
+    assert node.node.state.slots[Tier.DRAM].free_slots == free_before + 2
     assert freed_of(node, C1) == 2
     assert len(node.answers(Blocks)) == 1
-    drained = take(node.node.state.slots[Tier.DRAM], free_before + 2)
+    drained = allocate_slots(node.node.state.slots[Tier.DRAM], free_before + 2)
     assert drained is not None
     kept = node.node.state.copies[C2].places[0].slots
     assert len({*slots_in(drained[1]), *slots_in(kept)}) == free_before + 4

@@ -119,7 +119,7 @@ def test_c67_lost_wakeup_no_duty_of_the_house_depends_on_new_work() -> None:
         node.put(copy_id(number), str(number))
     node.complete(node.work(CloneInstance))
     assert node.facts()[-1] == TierChanged(C1, Tier.SSD)
-    assert C1 not in [copy for copy, _ in node.node.state.touched]
+    assert C1 not in [copy for copy, _ in node.node.state.guard_counts]
     node.complete(node.work(ReleaseInstance))
     assert node.running(CloneInstance)  # still above the low mark: the next one goes down
     node.complete_all()
@@ -163,7 +163,7 @@ def test_c68_lost_wakeup_what_has_timed_out_is_cleared_away_although_nothing_can
     for _ in range(node.node.config.guard_stuck_ms // 500 + 4):
         node.tick(500)
     beat = node.messages(Heartbeat)[-1]
-    assert any("CLONE" in line and str(C1) in line for line in beat.stuck)
+    assert any("move between tiers" in line and str(C1) in line for line in beat.stuck)
     node.complete_all()
     node.tick(1_000)
     assert node.messages(Heartbeat)[-1].stuck == ()

@@ -6,7 +6,7 @@ from pathlib import Path
 from attrs import evolve
 
 from pinfold.backends.tier import TierFull
-from pinfold.backends.tiers.blockfile import geometry
+from pinfold.backends.tiers.blockfile import compute_file_layout
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core import commands as c
 from pinfold.core import orders, reports, requests
@@ -195,7 +195,7 @@ def test_c36_migrate_race_what_one_group_has_on_disk_ends_with_no_other(tmp_path
     """
     folder = tmp_path / "ssd"
     a, b, d = (make_sample(number) for number in (1, 2, 3))
-    room = sum(geometry(one.copy, one.spec).file_bytes for one in (a, b, d))
+    room = sum(compute_file_layout(one.copy, one.spec).file_bytes for one in (a, b, d))
     tier = SsdTier(folder, capacity_bytes=room)
     for one in (a, b, d):
         written(tier, one)
@@ -208,7 +208,7 @@ def test_c36_migrate_race_what_one_group_has_on_disk_ends_with_no_other(tmp_path
     assert full
     tier.verify(a.instance, a.spec, a.manifest)
     tier.release(a.instance)  # announced, used and evicted before the others are published
-    assert tier.used_bytes == room - geometry(a.copy, a.spec).file_bytes
+    assert tier.used_bytes == room - compute_file_layout(a.copy, a.spec).file_bytes
     tier.verify(b.instance, b.spec, b.manifest)
     assert tuple(bytes(block) for block in tier.load(b.instance, b.spec, b.blocks)[1]) == b.data
     tier.close()  # a crash: the third was written and never published
@@ -217,7 +217,7 @@ def test_c36_migrate_race_what_one_group_has_on_disk_ends_with_no_other(tmp_path
     report = again.scan()
     assert [found.copy for found in report.found] == [b.copy]
     assert len(report.removed) == 1
-    assert again.used_bytes == geometry(b.copy, b.spec).file_bytes
+    assert again.used_bytes == compute_file_layout(b.copy, b.spec).file_bytes
     again.release(b.instance)
     again.release(b.instance)
     assert (again.used_bytes, again.copies()) == (0, ())

@@ -9,7 +9,7 @@ from pinfold.core import orders, reports
 from pinfold.core.answers import EvictAccepted, MoveAccepted
 from pinfold.core.effects import CloneInstance
 from pinfold.core.ids import NO_COPY, CopyId, Reason, Role, State, Tier
-from pinfold.core.node.allocator import count_of
+from pinfold.core.node.allocator import count_slots
 from pinfold.testing import make_sample
 from tests.cases.helpers import free_all, freed_of, pin_and_unpin, settle, used
 from tests.support.directory_harness import N1, N2, STORE, World, id_of
@@ -32,7 +32,8 @@ def pressed(copies: int = 4) -> NodeWorld:
 def guards(world: NodeWorld, copy: CopyId) -> list[int]:
     state = world.node.state
     return [
-        state.touched.get((copy, place.instance.tier), 0) for place in state.copies[copy].places
+        state.guard_counts.get((copy, place.instance.tier), 0)
+        for place in state.copies[copy].places
     ]
 
 
@@ -106,7 +107,7 @@ def test_c08_ref_leak_a_write_to_the_slow_tier_that_fails_gives_everything_back(
         world.complete_all()
         assert any(isinstance(fact, reports.TierChanged) for fact in world.facts())
         places = [place for copy in world.node.state.copies.values() for place in copy.places]
-        ssd = sum(count_of(place.slots) for place in places if place.instance.tier is Tier.SSD)
+        ssd = sum(count_slots(place.slots) for place in places if place.instance.tier is Tier.SSD)
         assert world.used(Tier.SSD) == ssd > 0
 
     directory = World(stores=10)

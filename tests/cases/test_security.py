@@ -15,7 +15,7 @@ from pinfold.core.errors import PeerError
 from pinfold.core.ids import CopyId, Peer
 from pinfold.settings import DirectorySettings, NodeSettings
 from pinfold.transport.base import MIB
-from pinfold.transport.codec import decode, encode
+from pinfold.transport.codec import decode_message, encode_message
 from pinfold.transport.envelope import Hello
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.cases import zmq_world
@@ -66,10 +66,10 @@ class Marker:
 
 def hostile(marker: Path) -> list[list[bytes]]:
     """Messages that nobody should be able to make anything of."""
-    write = encode(
+    write = encode_message(
         requests.Write(Peer("x"), "t", CopyId(0, 1, 0), (0,), (0,), (b"abc",)), "client/x"
     )
-    head = bytes(encode(stat(1), "client/x")[0])
+    head = bytes(encode_message(stat(1), "client/x")[0])
     return [
         [pickle.dumps(Marker(marker))],
         [b"PF\x01\x00" + pickle.dumps(Marker(marker))],
@@ -110,11 +110,11 @@ def test_c103_security_bytes_from_the_network_are_data(tmp_path: Path) -> None:
             server, until=lambda _: sum(server.counters.problems.values()) >= len(messages)
         )
         assert not marker.exists()
-        assert len(server._seats.all()) == 0
+        assert len(server._inbound.list_links()) == 0
         stranger = raw_dealer(stack, server.address)
-        stranger.send(encode(Hello("client/s", "1"), "client/s", store="another store")[0])
+        stranger.send(encode_message(Hello("client/s", "1"), "client/s", store="another store")[0])
         zmq_world.run(server, until=lambda _: server.counters.problems.get("WrongStore"))
-        assert len(server._seats.all()) == 0
+        assert len(server._inbound.list_links()) == 0
         greedy = raw_dealer(stack, server.address)
         greedy.send(bytes(3 * MIB))
         host, port = server.address.removeprefix("tcp://").split(":")
@@ -130,7 +130,7 @@ def test_c103_security_bytes_from_the_network_are_data(tmp_path: Path) -> None:
         assert settings.bind.startswith("tcp://127.0.0.1:")
     for frames in hostile(marker):
         with pytest.raises(PeerError):
-            decode(frames)
+            decode_message(frames)
     assert not marker.exists()
 
 

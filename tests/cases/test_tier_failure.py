@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from pinfold.backends.tier import TierIo
-from pinfold.backends.tiers.filetier import published_name
+from pinfold.backends.tiers.filetier import published_file_name
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core import answers as a
@@ -42,7 +42,7 @@ def test_c79_tier_failure_a_file_that_vanished_is_a_miss_and_not_the_end(tmp_pat
     cluster = Cluster("n1", tiers=TWO_TIERS, tiers_of=tiers_of)
     copies = {name: cluster.put(name, tier=Tier.SSD).copy for name in ("F", "G", "H")}
     cluster.put("M", tier=Tier.DRAM)
-    (folder / published_name(copies["G"])).unlink()
+    (folder / published_file_name(copies["G"])).unlink()
     outcomes = {}
     for name in ("F", "G", "H", "M"):
         cluster.begin("client/a", name, GetGroup(key_of(name)))

@@ -5,7 +5,7 @@ import threading
 import weakref
 from itertools import permutations
 
-from pinfold.backends.tiers.executor import ThreadedByteWork
+from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core import events, orders, reports, requests
 from pinfold.core.effects import LoadBlocks, ReleaseInstance, StoreBlocks, VerifyInstance
@@ -212,7 +212,7 @@ def test_c42_use_after_free_a_staging_buffer_is_not_lent_again_before_its_copy_h
     until then and lets go after; the verification of what it wrote waits behind it.
     """
     device, sample = Device(), make_sample(1)
-    work = ThreadedByteWork({Tier.SSD: device}, workers=2)
+    work = ThreadedExecutor({Tier.SSD: device}, workers=2)
     try:
         pool = [Staging(block) for block in sample.data]
         lent = [weakref.ref(buffer) for buffer in pool]

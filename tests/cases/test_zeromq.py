@@ -14,7 +14,7 @@ import zmq
 from pinfold.core import commands as c
 from pinfold.core import orders, requests
 from pinfold.core.answers import Answered, Created
-from pinfold.core.audit import audit
+from pinfold.core.audit import audit_cluster
 from pinfold.core.client import Client
 from pinfold.core.client.calls import AskNode, Call, Done
 from pinfold.core.client.state import ClientConfig
@@ -140,7 +140,7 @@ def test_c48_zeromq_a_view_that_has_missed_something_is_made_whole_again() -> No
         address = directory.wire.address
         directory.wire.close()
         gone = copies[3]
-        tier = next(iter(node.bytework._set.tiers.values()))
+        tier = next(iter(node.bytework._tier_set.tiers.values()))
         tier.lose(gone)
         node.do(requests.Read(ME, "r", gone, (0,)))  # found out, and told to nobody
         assert gone not in node.machine.state.copies or not node.machine.state.copies[gone].places
@@ -154,7 +154,9 @@ def test_c48_zeromq_a_view_that_has_missed_something_is_made_whole_again() -> No
 
 def findings(directory: Party, node: Party) -> list[str]:
     there = {NodeName("n1"): node.machine.inventory()}
-    found = audit(directory.machine.state, there, directory.machine.config, holds_expected=True)
+    found = audit_cluster(
+        directory.machine.state, there, directory.machine.config, holds_expected=True
+    )
     return [finding.kind for finding in found]
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from pinfold.backends.metadata.memory import MemoryStore
-from pinfold.backends.tiers.executor import InlineByteWork
+from pinfold.backends.tiers.executor import InlineExecutor
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core.answers import Answered
 from pinfold.core.directory import Directory
@@ -40,8 +40,8 @@ def now_ms() -> int:
 def apart() -> Iterator[None]:
     """As between two machines with a firewall: all goes by ZeroMQ, and nothing past it."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("pinfold.transport.dialer.connect", lambda *_: None)
-        patch.setattr("pinfold.transport.dialer.connect_plain", lambda *_: None)
+        patch.setattr("pinfold.transport.dialer.connect_unix", lambda *_: None)
+        patch.setattr("pinfold.transport.dialer.connect_tcp", lambda *_: None)
         yield
 
 
@@ -166,7 +166,7 @@ def node_at(directory: str, name: str = "n1", **more: Any) -> Party:
         **more,
     )
     party = Party(
-        Node(config, f"{name}-1"), wire, bytework=InlineByteWork({Tier.DRAM: MemoryTier()})
+        Node(config, f"{name}-1"), wire, bytework=InlineExecutor({Tier.DRAM: MemoryTier()})
     )
     party.do(Tick())
     return party

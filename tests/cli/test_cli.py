@@ -456,7 +456,7 @@ def test_doctor_finds_a_cluster_that_is_well(cli: Cli, cluster: LocalCluster) ->
 def test_doctor_names_a_node_that_a_client_s_machine_can_t_reach(
     cli: Cli, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(probe, "why_unreached", lambda endpoint: "timed out")
+    monkeypatch.setattr(probe, "describe_connect_failure", lambda endpoint: "timed out")
     found = [
         line for line in cli("doctor", "--json", code=1).data["findings"] if line["what"] == "node"
     ]
@@ -506,10 +506,10 @@ def test_up_runs_a_cluster_until_it_is_asked_to_end() -> None:
         pids = [document["directory"]["pid"], *(node["pid"] for node in document["nodes"].values())]
         assert all(Path(f"/proc/{pid}").exists() for pid in pids)
         node = document["nodes"]["n1"]
-        boot = probe.node_status(node["endpoint"], 5_000).boot
+        boot = probe.fetch_node_status(node["endpoint"], 5_000).boot
         os.kill(node["pid"], signal.SIGKILL)  # it is started again, and the others go on
-        assert probe.node_status(node["endpoint"], 30_000).boot != boot
-        assert probe.status(document["endpoint"], 5_000).store_id
+        assert probe.fetch_node_status(node["endpoint"], 30_000).boot != boot
+        assert probe.fetch_status(document["endpoint"], 5_000).store_id
         running.send_signal(signal.SIGTERM)
         assert running.wait(20) == 0
     assert not any(Path(f"/proc/{pid}").exists() for pid in pids)

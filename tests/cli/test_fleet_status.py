@@ -1,6 +1,6 @@
 """`pinfold status` over several cells."""
 
-from pinfold.cli.status import _status_lines
+from pinfold.cli.status import _format_status
 from pinfold.client.cells import merging
 from pinfold.core.answers import StatusReport
 
@@ -14,7 +14,7 @@ def report(counters):
 def test_a_healthy_cell_does_not_hide_the_failover_warnings_of_another():
     healthy = report({"etcd.leader.a": 1, "etcd.lag_ms.b": 0, "etcd.bytes.used": 1})
     at_risk = report({"etcd.leader.c": 1, "etcd.bytes.used": 90})
-    lines = _status_lines(merging.status({"c1": healthy, "c2": at_risk, "c3": None}), [])
+    lines = _format_status(merging.merge_status({"c1": healthy, "c2": at_risk, "c3": None}), [])
     assert [line.split()[0] for line in lines[1:9]] == [
         "c1",
         "leader",

@@ -6,8 +6,8 @@ import json
 import pytest
 
 import pinfold
-from pinfold.core.directory.records.capacity import is_count
-from pinfold.core.node.allocator import new_slots
+from pinfold.core.directory.records.capacity import are_valid_counts
+from pinfold.core.node.allocator import make_slot_pool
 from pinfold.loops.logs import Log
 from pinfold.settings import memory
 from pinfold.settings.sources import ConfigError, load
@@ -82,12 +82,14 @@ def test_a_syntax_error_shows_invisible_characters(tmp_path):
 
 
 def test_the_directory_accepts_the_largest_node():
-    assert is_count(
+    assert are_valid_counts(
         load({"node.ssd": "2Pi", "node.dram": "1Pi", "node.hbm": "1Pi"})
         .settings.node_config("")
         .capacity
     )
-    assert len(set(map(id, new_slots(2**30).free))) == 1, "untouched pages take no memory"
+    assert len(set(map(id, make_slot_pool(2**30).free_bitmap))) == 1, (
+        "untouched pages take no memory"
+    )
 
 
 def test_a_key_that_starts_with_a_hyphen_can_be_revoked(tmp_path, capfd):
@@ -146,7 +148,7 @@ def test_nodes_and_doctor_respect_the_cgroup_limit(tmp_path, monkeypatch, capfd,
         ("--endpoints", "ipc://none", "--set", "directory.bind=ipc://none", "--timeout", "10ms"),
     )
     why = "cgroup memory limit of 256MiB"
-    assert memory.why_too_large(2**27) == ""
+    assert memory.describe_memory_excess(2**27) == ""
     assert why in cli("doctor", code=1).out
     assert why in cli("node", "--name", "n1", "--dram", "200Mi", code=2).err
     assert why in cli("up", "--dram", "100Mi", code=2).err

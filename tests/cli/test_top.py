@@ -14,8 +14,8 @@ from pinfold.core.answers import Holder, HotChain, NodeLine, StatusReport
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import NodeName, Peer, Tier
 from pinfold.core.reports import TierFill
-from pinfold.loops.stats import Figures
-from pinfold.metrics.summary import WINDOW_S, Sight, Sights
+from pinfold.loops.stats import Stats
+from pinfold.metrics.summary import WINDOW_S, ClusterSummary, SummaryWindow
 
 pytest.importorskip("textual", reason="textual is not there: pip install 'pinfold[top]'")
 
@@ -45,27 +45,29 @@ HOLDERS = (Holder("engine-a", 12, 65_000), Holder("client/b", 1, 900))
 REPORT = StatusReport((NODE,), 2, 7, 13, 0, "s", (), holders=HOLDERS)
 
 
-def sight_of(report: StatusReport = REPORT) -> Sight:
+def sight_of(report: StatusReport = REPORT) -> ClusterSummary:
     """A minute in which each second brings three hits, a miss, a move and a refusal, and the disk
     is slow.
     """
-    sights = Sights()
-    directory, node = Figures(), Figures()
+    sights = SummaryWindow()
+    directory, node = Stats(), Stats()
     for second in range(60):
-        directory.count("process.misses")
-        directory.count("process.hits", 3)
-        directory.count("moves_committed")
-        directory.count("process.moved_bytes", 2**20)
-        directory.count("refused_Pinned", 2)
-        directory.took("process.answer", 300)
-        node.count("process.hits.SSD", 3)
-        node.took("process.storage.load.SSD", 40_000 if second > 30 else 900_000)
-        sight = sights.look(report, {"directory": directory.flat(), "node/n1": node.flat()}, second)
+        directory.count_event("process.misses")
+        directory.count_event("process.hits", 3)
+        directory.count_event("moves_committed")
+        directory.count_event("process.moved_bytes", 2**20)
+        directory.count_event("refused_Pinned", 2)
+        directory.record_latency("process.answer", 300)
+        node.count_event("process.hits.SSD", 3)
+        node.record_latency("process.storage.load.SSD", 40_000 if second > 30 else 900_000)
+        sight = sights.summarize(
+            report, {"directory": directory.flatten(), "node/n1": node.flatten()}, second
+        )
     return sight
 
 
 def on_screen(
-    look: Callable[[], Sight], then: Callable[[Top, Pilot[Any]], Awaitable[None]]
+    look: Callable[[], ClusterSummary], then: Callable[[Top, Pilot[Any]], Awaitable[None]]
 ) -> None:
     async def play() -> None:
         app = Top(look, 0.05)
@@ -116,7 +118,7 @@ def test_the_screen_shows_tiers_steps_holds_and_refusals() -> None:
 
 
 def test_a_directory_that_does_not_answer_is_said_and_the_keys_work() -> None:
-    def fail() -> Sight:
+    def fail() -> ClusterSummary:
         raise WorldError("no answer from the directory")
 
     async def look(app: Top, pilot: Pilot[Any]) -> None:

@@ -40,8 +40,8 @@ def test_every_spelling_has_the_id_of_the_plain_key(text, number, pair):
         *ranges,
         text("r"),
     )
-    ids._family.cache_clear()
-    ids._chain.cache_clear()
+    ids._hash_shared_fields.cache_clear()
+    ids._hash_chain_root.cache_clear()
     assert ids.group_id(key).hex() == "0a74f2264997276c7d32cc175920cc73"
     assert {key} == {PLAIN}
 

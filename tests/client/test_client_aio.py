@@ -11,7 +11,7 @@ import pytest
 from pinfold import LocalCache
 from pinfold.client import Connection, loop
 from pinfold.client.aio import AsyncConnection, Connecting, connect_async
-from pinfold.client.buffers import Target
+from pinfold.client.buffers import ReadTarget
 from pinfold.client.loop import CallFailed
 from pinfold.core import commands as c
 from pinfold.core.evolve import evolve
@@ -104,10 +104,10 @@ def test_a_task_that_is_cancelled_ends_when_nobody_writes_into_its_buffer(
         async with world.connect() as cache:
             await cache.put_cache(KEY, BLOCKS)
             if at_hand:
-                monkeypatch.setattr(loop.Loop, "shared", {"node/n1": None})
-                monkeypatch.setattr(cache._nearby, "read", slowly)
+                monkeypatch.setattr(loop.Loop, "shared_memory", {"node/n1": None})
+                monkeypatch.setattr(cache._local_reader, "read", slowly)
             else:
-                monkeypatch.setattr(Target, "land", slowly)
+                monkeypatch.setattr(ReadTarget, "copy_blocks", slowly)
             task = asyncio.create_task(cache.get_into(KEY, bytearray(11)))
             assert await asyncio.to_thread(writes.wait, 5)
             task.cancel()
@@ -180,9 +180,9 @@ def test_many_end_together_when_nobody_writes_into_their_buffers(
     small: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Be it that one of them fails, or that their task is cancelled."""
-    writes, go, land = threading.Event(), threading.Event(), Target.land
+    writes, go, land = threading.Event(), threading.Event(), ReadTarget.copy_blocks
 
-    def slowly(target: Target, blocks: Any) -> Any:
+    def slowly(target: ReadTarget, blocks: Any) -> Any:
         writes.set()
         go.wait(5)
         return land(target, blocks)
@@ -191,7 +191,7 @@ def test_many_end_together_when_nobody_writes_into_their_buffers(
         async with AsyncWorld().connect() as cache:
             other = evolve(KEY, prefix="another")
             await cache.put_many([(KEY, BLOCKS), (other, BLOCKS)])
-            monkeypatch.setattr(Target, "land", slowly)
+            monkeypatch.setattr(ReadTarget, "copy_blocks", slowly)
             into = [(KEY, bytearray(1 if small else 11)), (other, bytearray(11))]
             task = asyncio.create_task(cache.get_into_many(into))
             assert await asyncio.to_thread(writes.wait, 5)

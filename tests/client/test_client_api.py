@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.checksums import best, checksums
+from pinfold.backends.checksums import compute_checksums, fastest_checksum_name
 from pinfold.client import calls, connect, loop
 from pinfold.client.loop import CallFailed, ConnectionEnded
 from pinfold.core import answers as a
@@ -24,7 +24,7 @@ from pinfold.core.client.calls import Ask
 from pinfold.core.client.state import Degradation
 from pinfold.core.errors import WorldError
 from pinfold.core.ids import GroupId, Key, Layout, Peer, group_id
-from pinfold.loops import TURN_MS_MAX
+from pinfold.loops import POLL_MS_MAX
 from pinfold.transport.base import IdentityTaken, MisuseError
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_transport import QueueWire
@@ -71,7 +71,7 @@ def test_put_then_get_gives_the_same_bytes(world: World) -> None:
     assert not world.cache.put_cache(KEY, BLOCKS).created
     got = world.cache.get_cache(KEY)
     assert [bytes(block) for block in got.data] == [bytes(block) for block in BLOCKS]
-    assert got.checksums == checksums(best(), BLOCKS)
+    assert got.checksums == compute_checksums(fastest_checksum_name(), BLOCKS)
     assert world.cache.get_cache(group_id(KEY), blocks=(1,)).data == (BLOCKS[1],)
 
 
@@ -118,7 +118,7 @@ def test_ctrl_c_while_an_answer_is_looked_at_gives_back_what_it_has_brought(
         raise KeyboardInterrupt
 
     world.cache.put_cache(KEY, BLOCKS)
-    monkeypatch.setattr(calls, "verified", interrupted)
+    monkeypatch.setattr(calls, "verify_checksums", interrupted)
     with pytest.raises(KeyboardInterrupt):
         world.cache.get_cache(KEY, keep_pin=True)
     until(lambda: not world.cluster.holds)
@@ -137,7 +137,7 @@ def test_ctrl_c_while_a_call_is_handed_over_gives_back_what_it_has_brought(
         raise KeyboardInterrupt
 
     world.cache.put_cache(KEY, BLOCKS)
-    until(lambda: not world.cache._loop._is_up)
+    until(lambda: not world.cache._loop._is_awake)
     monkeypatch.setattr(world.wire, "wake", interrupted)
     with pytest.raises(KeyboardInterrupt):
         world.cache.pin_cache(KEY)
@@ -167,7 +167,7 @@ def test_pins_and_refs_are_taken_and_given_back(world: World) -> None:
 
 
 def pinned_checksums() -> tuple[int, ...]:
-    return checksums(best(), BLOCKS)
+    return compute_checksums(fastest_checksum_name(), BLOCKS)
 
 
 def test_queries_and_batches(world: World) -> None:
@@ -327,7 +327,7 @@ def test_closing_what_was_never_used_takes_no_time() -> None:
     world = World()
     began = time.monotonic()
     world.cache.close()
-    assert time.monotonic() - began < TURN_MS_MAX / 2_000
+    assert time.monotonic() - began < POLL_MS_MAX / 2_000
 
 
 def test_closing_a_named_session_leaves_it_and_says_what_was_to_be_released() -> None:

@@ -139,7 +139,9 @@ def test_groups_on_this_machine_are_read_without_their_node(
     cache.put_cache(key, blocks, node="n1")
     buffer = bytearray(4096 * 3)
     with connect(cluster.endpoint) as other:
-        until(lambda: other.get_cache(key) and other._loop.shared, "the node shares its memory")
+        until(
+            lambda: other.get_cache(key) and other._loop.shared_memory, "the node shares its memory"
+        )
         cluster.pause("n1")
         try:
             assert [bytes(block) for block in other.get_cache(key, timeout_ms=200).data] == blocks
@@ -169,7 +171,7 @@ def test_what_is_read_last_before_a_connection_ends_counts(
 
     before, read = hits(), 0
     with connect(cluster.endpoint) as other:
-        while not other._loop.shared or read < 5:
+        while not other._loop.shared_memory or read < 5:
             other.get_cache(key)
             read += 1
         for _ in range(3):
@@ -185,7 +187,7 @@ def test_what_this_client_had_evicted_is_not_read_any_more(
     key = key_of("evicted at hand")
     cache.put_cache(key, blocks_of("evicted at hand"), node="n1")
     cache.get_cache(key)
-    until(lambda: cache._loop.shared, "the node shares its memory")
+    until(lambda: cache._loop.shared_memory, "the node shares its memory")
     cluster.pause("n1")
     try:
         cache.evict_cache(key)
@@ -210,7 +212,9 @@ def test_the_memory_of_a_node_goes_with_its_connection_though_nobody_reads_and_a
     key, others = key_of("mapped"), mapped()
     with connect(cluster.endpoint) as cache:
         cache.put_cache(key, blocks_of("mapped"), node="n1")
-        until(lambda: cache.get_cache(key) and cache._loop.shared, "the node shares its memory")
+        until(
+            lambda: cache.get_cache(key) and cache._loop.shared_memory, "the node shares its memory"
+        )
         cache.get_cache(key)
         assert mapped() > others
         child = os.fork()

@@ -109,7 +109,7 @@ def test_a_cancelled_call_ends_when_nothing_reads_its_buffers_any_more(world: Wo
 def test_many_that_are_interrupted_have_let_go_of_their_buffers(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    asked, abandon = list[Any](), world.cache._loop.abandon
+    asked, abandon = list[Any](), world.cache._loop.abandon_call
 
     def submit(*given: Any) -> list[Any]:
         asked.extend(
@@ -121,10 +121,10 @@ def test_many_that_are_interrupted_have_let_go_of_their_buffers(
         raise KeyboardInterrupt
 
     world.wire.silent = True
-    monkeypatch.setattr(world.cache, "_submit", submit)
+    monkeypatch.setattr(world.cache, "_submit_requests", submit)
     monkeypatch.setattr(world.cache._loop, "wait", interrupted)
     monkeypatch.setattr(
-        world.cache._loop, "abandon", lambda answer: Timer(0.05, abandon, (answer,)).start()
+        world.cache._loop, "abandon_call", lambda answer: Timer(0.05, abandon, (answer,)).start()
     )
     with pytest.raises(KeyboardInterrupt):
         world.cache.put_many([(key_of("a"), BLOCKS), (key_of("b"), BLOCKS)])

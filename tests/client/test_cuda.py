@@ -14,7 +14,7 @@ import torch
 
 import pinfold
 from pinfold import Key, Layout, LocalCache, Tier
-from pinfold.backends.checksums import checksum
+from pinfold.backends.checksums import get_checksum_function
 from pinfold.backends.tiers.hbm import HbmTier
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.testing.samples import make_sample
@@ -185,7 +185,7 @@ def test_corrupt_device_memory_is_never_delivered(gpu, cache, algorithm):
 
 
 def test_device_checksum_detects_bit_flips_and_reordering():
-    dot, data = checksum("dot63"), KV.numpy().tobytes()[:8_195]
+    dot, data = get_checksum_function("dot63"), KV.numpy().tobytes()[:8_195]
     flipped = [
         data[:at] + bytes([data[at] ^ 0x80]) + data[at + 1 :] for at in range(0, len(data), 17)
     ]
@@ -235,7 +235,7 @@ def test_graph_capture_does_not_lose_the_device(gpu):
 
 @injects_faults
 def test_event_is_queried_again_after_its_deadline(gpu):
-    tier, one = HbmTier(8, lost_s=0), make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
+    tier, one = HbmTier(8, timeout_s=0), make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
     TierConformance.put(tier, one)
     TierConformance.assert_readable(tier, one)
 

@@ -47,7 +47,7 @@ def test_the_fingerprint_is_cached_until_a_file_changes(checkpoint, tmp_path, mo
     monkeypatch.setattr(identity, "SETTLED_NS", 0)
     folder, file = checkpoint("a"), tmp_path / "a" / "model.safetensors"
     first, before = find_weights(folder), file.stat()
-    identity._cached_fingerprint.cache_clear()
+    identity._hash_files_cached.cache_clear()
     with monkeypatch.context() as patch:
         patch.delattr(identity, "file_digest")
         assert find_weights(folder) == first

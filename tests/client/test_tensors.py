@@ -13,7 +13,7 @@ import torch
 
 import pinfold
 from pinfold import Key, Layout, LocalCache, Tier
-from pinfold.client.buffers import Target
+from pinfold.client.buffers import ReadTarget
 from pinfold.core.ids import group_id
 from tests.support.cuda_double import make_gpu
 
@@ -153,12 +153,12 @@ def test_tensors_that_require_grad_are_accepted(cache):
 @pytest.mark.parametrize("is_shared", [True, False])
 @pytest.mark.parametrize("cancel", [True, False])
 def test_future_is_done_only_when_its_buffer_is_filled(cache, monkeypatch, is_shared, cancel):
-    copying, go, finish = Event(), Event(), Target.finish
+    copying, go, finish = Event(), Event(), ReadTarget.flush_staging
     monkeypatch.setattr(
-        Target, "finish", lambda target: (copying.set(), go.wait(30), finish(target))
+        ReadTarget, "flush_staging", lambda target: (copying.set(), go.wait(30), finish(target))
     )
     if not is_shared:
-        monkeypatch.setattr(type(cache._loop), "shared", {})
+        monkeypatch.setattr(type(cache._loop), "shared_memory", {})
     target = torch.zeros(2, 4, 64, 8)[:, :, :16]
     future = cache.submit_get_into(KEY, target)
     assert copying.wait(10)

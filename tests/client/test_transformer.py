@@ -90,7 +90,7 @@ def test_logits_are_the_same_to_the_bit_wherever_the_kv_has_lain(toy: Toy, tmp_p
 def test_one_flipped_byte_is_a_miss_and_never_wrong_kv(toy: Toy) -> None:
     with LocalCache("4MiB") as cache:
         stored(cache, toy)
-        tier = cache._loop._wire._work._set.tiers[Tier.DRAM]  # type: ignore[attr-defined]
+        tier = cache._loop._wire._storage_executor._tier_set.tiers[Tier.DRAM]  # type: ignore[attr-defined]
         tier._slab[5_000] ^= 1
         with pytest.raises(pinfold.CallFailed, match="Corrupt"):
             fetched(cache)

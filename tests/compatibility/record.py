@@ -14,8 +14,8 @@ from pinfold.backends.lmdb import LmdbStore
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.ids import Tier
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.transport.codec import compose, parcel
-from pinfold.transport.queues import labelled, owned
+from pinfold.transport.codec import encode_envelope, pack_batch
+from pinfold.transport.queues import build_payload_frames, copy_if_borrowed
 from pinfold.transport.zmq import ClientWire
 
 GROUPS = 6
@@ -37,8 +37,13 @@ def record_client(cluster):
 
     class Recorder(ClientWire):
         def send(self, target, message):
-            envelope, payload = compose(message, self.name, store=self.store_id, limits=self.limits)
-            frames = [parcel([envelope]), *map(owned, labelled(payload, 1))]
+            envelope, payload = encode_envelope(
+                message, self.name, store=self.store_id, limits=self.limits
+            )
+            frames = [
+                pack_batch([envelope]),
+                *map(copy_if_borrowed, build_payload_frames(payload, 1)),
+            ]
             sent.append(
                 [
                     "directory" if target == cluster.endpoint else "node",

@@ -19,10 +19,17 @@ from pinfold.backends.lmdb import FILE_KEY, LmdbStore
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.base import LIMITS
-from pinfold.transport.codec import compose, decode, encode, open_envelope, open_parcel, parcel
-from pinfold.transport.codec import finish as attach_payload
+from pinfold.transport.codec import (
+    attach_payload,
+    decode_envelope,
+    decode_message,
+    encode_envelope,
+    encode_message,
+    pack_batch,
+    split_batch,
+)
 from pinfold.transport.envelope import Hello
-from pinfold.transport.queues import PART_BYTES
+from pinfold.transport.queues import PART_HEADER_BYTES
 from pinfold.transport.zmq import ServerWire
 from tests.compatibility.record import GROUPS, VALUES, group
 from tests.support.zmq_harness import raw_dealer, run
@@ -120,13 +127,13 @@ def responses(dealer):
     while True:
         frame = dealer.recv()
         assert frame.startswith(b"PF\x08\0")
-        for raw in open_parcel(frame):
-            got = open_envelope(raw)
+        for raw in split_batch(frame):
+            got = decode_envelope(raw)
             parts = [dealer.recv() for _ in got.groups]
             assert all(part.startswith(b"PP\x08") for part in parts)
-            attach_payload(got, [part[PART_BYTES:] for part in parts])
+            attach_payload(got, [part[PART_HEADER_BYTES:] for part in parts])
             assert (
-                compose(
+                encode_envelope(
                     got.message,
                     got.source,
                     store=got.store,
@@ -148,7 +155,7 @@ def test_a_recorded_protocol_8_client_is_served(data):
         }
         streams = {role: responses(dealer) for role, dealer in dealers.items()}
         for role, (head, *parts) in json.loads((data / "client.json").read_text()):
-            envelope = msgspec.msgpack.decode(open_parcel(bytes.fromhex(head))[0])
+            envelope = msgspec.msgpack.decode(split_batch(bytes.fromhex(head))[0])
             tag, fields = envelope[5]
             # The IDs that this cluster has assigned replace the recorded ones.
             if tag in ("Command", "CloseSession"):
@@ -157,7 +164,7 @@ def test_a_recorded_protocol_8_client_is_served(data):
                 fields[2] = got["Created"].copy
             for _ in range(1_000):  # a write can overtake its reservation
                 for frame in (
-                    parcel([msgspec.msgpack.encode(envelope)], 8),
+                    pack_batch([msgspec.msgpack.encode(envelope)], 8),
                     *map(bytes.fromhex, parts),
                 ):
                     dealers[role].send(frame)
@@ -185,7 +192,7 @@ def test_a_recorded_protocol_8_client_is_served(data):
 def test_a_protocol_8_client_is_welcomed_in_its_own_version():
     with ServerWire() as server, ExitStack() as stack:
         dealer = raw_dealer(stack, server.address)
-        dealer.send(encode(Hello("client/old", "1"), "client/old", version=8)[0])
+        dealer.send(encode_message(Hello("client/old", "1"), "client/old", version=8)[0])
         run(server, until=lambda _: dealer.poll(0))
         assert next(responses(dealer)).nonce == "1"
 
@@ -193,9 +200,9 @@ def test_a_protocol_8_client_is_welcomed_in_its_own_version():
 def test_a_protocol_8_server_is_refused_by_name():
     with ServerWire() as server, ExitStack() as stack:
         dealer = raw_dealer(stack, server.address)
-        dealer.send(encode(Hello(server.address, "1"), server.address, version=8)[0])
+        dealer.send(encode_message(Hello(server.address, "1"), server.address, version=8)[0])
         run(server, until=lambda _: dealer.poll(0))
-        assert decode([dealer.recv()])[1].reason == "WrongVersion"
+        assert decode_message([dealer.recv()])[1].reason == "WrongVersion"
 
 
 def test_every_call_names_a_version_mismatch():

@@ -8,10 +8,10 @@ import pytest
 from attrs import evolve
 
 from pinfold.backends.base import StoreMissing
-from pinfold.backends.checksums import checksums
+from pinfold.backends.checksums import compute_checksums
 from pinfold.backends.tiers.remote import RemoteDirectoryStore
 from pinfold.core.answers import Located, PrefixPinned
-from pinfold.core.audit import Finding, audit
+from pinfold.core.audit import Finding, audit_cluster
 from pinfold.core.client.calls import Ask, Do, Done, PutGroup
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.commands import Locate, PinPrefix, Spec
@@ -21,12 +21,12 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.ids import CopyId, GroupId, NodeName, Peer, Tier, manifest_hash
 from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
-from pinfold.workloads.audit import objects, restless, stored_state
-from pinfold.workloads.generator import Family, generate, members, payload
+from pinfold.workloads.audit import list_unsettled, load_stored_state, scan_shared_store
+from pinfold.workloads.generator import GroupTemplate, generate_requests, make_groups, make_payload
 
 CLIENT = Peer("client/a")
 N1 = NodeName("n1")
-FAMILY = Family()
+FAMILY = GroupTemplate()
 
 
 def cluster_with_groups() -> tuple[EmbeddedCluster, list[GroupId]]:
@@ -35,7 +35,9 @@ def cluster_with_groups() -> tuple[EmbeddedCluster, list[GroupId]]:
     cluster.settle()
     cluster.add_client(ClientConfig(CLIENT, (DIRECTORY,), "a"))
     found = next(
-        found for request in generate(1, 50) if len(found := members(request, 2, FAMILY)) >= 3
+        found
+        for request in generate_requests(1, 50)
+        if len(found := make_groups(request, 2, FAMILY)) >= 3
     )[:3]
     for member in found:
         spec = Spec(member.group, member.key, member.sizes)
@@ -51,7 +53,7 @@ def inventory(cluster: EmbeddedCluster) -> list[InventoryEntry]:
 def kinds(
     state: DirectoryState, entries: list[InventoryEntry], cluster: EmbeddedCluster
 ) -> list[str]:
-    found: list[Finding] = audit(state, {N1: entries}, cluster.config.directory)
+    found: list[Finding] = audit_cluster(state, {N1: entries}, cluster.config.directory)
     return [finding.kind for finding in found]
 
 
@@ -94,7 +96,7 @@ def test_a_record_that_breaks_an_invariant_ends_the_audit() -> None:
     state = cluster.state.copy()
     state.groups[groups[0]] = evolve(state.groups[groups[0]], manifest=b"")
     with pytest.raises(InvariantViolation):
-        audit(state, {N1: inventory(cluster)}, cluster.config.directory)
+        audit_cluster(state, {N1: inventory(cluster)}, cluster.config.directory)
 
 
 # ---- at rest
@@ -104,20 +106,20 @@ def test_a_cluster_is_at_rest_when_nobody_has_a_session_and_nothing_is_under_way
     tmp_path: Path,
 ) -> None:
     cluster, groups = cluster_with_groups()
-    assert any("session" in line for line in restless(cluster.state, {}))
+    assert any("session" in line for line in list_unsettled(cluster.state, {}))
     cluster.remove_client(CLIENT)
     cluster.advance(30_000)
-    assert restless(cluster.state, {}) == []
+    assert list_unsettled(cluster.state, {}) == []
     cluster.crash_node("n1")
     cluster.advance(10_000)
-    assert [line.rpartition(" is ")[2] for line in restless(cluster.state, {})] == ["absent"] * len(
-        groups
-    )
+    assert [line.rpartition(" is ")[2] for line in list_unsettled(cluster.state, {})] == [
+        "absent"
+    ] * len(groups)
 
 
 def test_a_reader_of_records_makes_no_store_where_there_is_none(tmp_path: Path) -> None:
     with pytest.raises(StoreMissing):
-        stored_state(tmp_path / "none")
+        load_stored_state(tmp_path / "none")
     assert not (tmp_path / "none").exists()
 
 
@@ -125,10 +127,10 @@ def test_a_reader_of_records_makes_no_store_where_there_is_none(tmp_path: Path) 
 
 
 def put_object(folder: Path, copy: CopyId, *, publish: bool = True) -> None:
-    member = members(next(generate(1, 1)), 2, FAMILY)[0]
+    member = make_groups(next(generate_requests(1, 1)), 2, FAMILY)[0]
     spec = Spec(member.group, member.key, member.sizes)
-    data = tuple(payload(member.group, block, 4_096) for block in range(member.key.blocks))
-    sums = checksums("crc32", data)
+    data = tuple(make_payload(member.group, block, 4_096) for block in range(member.key.blocks))
+    sums = compute_checksums("crc32", data)
     store = RemoteDirectoryStore(folder)
     instance = Instance(copy, Tier.REMOTE_SSD, (), NodeName("shared"))
     store.write(instance, spec, tuple(range(len(data))), sums, data)
@@ -140,7 +142,7 @@ def put_object(folder: Path, copy: CopyId, *, publish: bool = True) -> None:
 def test_objects_of_a_store_are_read_and_what_is_damaged_is_a_violation(tmp_path: Path) -> None:
     put_object(tmp_path, CopyId(0, 5, 0))
     put_object(tmp_path, CopyId(0, 6, 0), publish=False)
-    entries, bad = objects(tmp_path)
+    entries, bad = scan_shared_store(tmp_path)
     assert [(entry.copy.revision, entry.condition) for entry in entries] == [
         (5, Condition.VERIFIED),
         (6, Condition.RESERVED),
@@ -150,7 +152,7 @@ def test_objects_of_a_store_are_read_and_what_is_damaged_is_a_violation(tmp_path
     damaged = bytearray(file.read_bytes())
     damaged[-1] ^= 1
     file.write_bytes(damaged)
-    _, bad = objects(tmp_path)
+    _, bad = scan_shared_store(tmp_path)
     assert [finding.kind for finding in bad] == ["violation"]
 
 
@@ -159,7 +161,7 @@ def test_an_object_that_no_record_has_is_not_rest(tmp_path: Path) -> None:
     cluster.remove_client(CLIENT)
     cluster.advance(30_000)
     put_object(tmp_path, CopyId(0, 999, 0))
-    assert restless(cluster.state, {"shared": tmp_path}) == [
+    assert list_unsettled(cluster.state, {"shared": tmp_path}) == [
         "object c0.999.0 in shared is orphaned"
     ]
 

@@ -35,17 +35,17 @@ def churn(puts: int) -> tuple[list[str], float]:
     on average.
     """
     refused: list[str] = []
-    whole = copy_jobs._fail_at_once
+    whole = copy_jobs._reject_order
 
     def fail(turn: Any, body: Any, reason: Any) -> None:
         refused.append(
-            f"{reason.name} of {body.spec.slots} slots, {turn.state.slots[Tier.DRAM].room} were "
-            "free"
+            f"{reason.name} of {body.spec.slots} slots, {turn.state.slots[Tier.DRAM].free_slots} "
+            "were free"
         )
         whole(turn, body, reason)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(copy_jobs, "_fail_at_once", fail)
+        patch.setattr(copy_jobs, "_reject_order", fail)
         cluster = Cluster(
             tiers=((Tier.DRAM, CAPACITY),),
             directory={"high": 1_000, "low": 950},
@@ -72,11 +72,11 @@ def test_a_node_is_filled_by_all_sizes_and_keeps_its_word() -> None:
 def test_if_each_group_had_to_lie_in_one_piece_it_would_not(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    take = allocator.take
+    take = allocator.allocate_slots
 
     def in_one_piece(slots: Any, count: int) -> Any:
         taken = take(slots, count)
         return taken if taken is None or len(taken[1]) < 2 else None
 
-    monkeypatch.setattr("pinfold.core.node.context.take", in_one_piece)
+    monkeypatch.setattr("pinfold.core.node.context.allocate_slots", in_one_piece)
     assert churn(1_000)[0]

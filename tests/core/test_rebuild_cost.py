@@ -22,7 +22,7 @@ COPIES = 1_000
 def test_each_copy_is_listed_at_most_three_times_and_one_inventory_is_in_flight(
     monkeypatch, groups
 ):
-    monkeypatch.setattr(adoption, "ASKED_MAX", 100)
+    monkeypatch.setattr(adoption, "IDENTIFY_PAGE_MAX", 100)
     directory = Directory(DirectoryConfig(), Directory.blank("store"))
     directory.restore(0, 2**30)
     node = Node(
@@ -54,13 +54,15 @@ def test_each_copy_is_listed_at_most_three_times_and_one_inventory_is_in_flight(
     assert (len(directory.state.groups), listed) == (groups, 3 * COPIES - 100)
 
     request = HeartbeatSeen(0, directory.state.meta.term, node.state.links[0].incarnation, True)
-    assert not node.step(request, registration.INVENTORY_PAUSE_MS - 1).send
-    assert node.step(request, registration.INVENTORY_PAUSE_MS).send
+    assert not node.step(request, registration.INVENTORY_IN_FLIGHT_MS - 1).send
+    assert node.step(request, registration.INVENTORY_IN_FLIGHT_MS).send
 
 
 def test_paged_rebuilds_survive_simulated_crashes(monkeypatch):
-    pages, real = [], reconcile._take_page
-    monkeypatch.setattr(adoption, "ASKED_MAX", 1)
-    monkeypatch.setattr(reconcile, "_take_page", lambda *arguments: pages.append(real(*arguments)))
+    pages, real = [], reconcile._on_identify_page
+    monkeypatch.setattr(adoption, "IDENTIFY_PAGE_MAX", 1)
+    monkeypatch.setattr(
+        reconcile, "_on_identify_page", lambda *arguments: pages.append(real(*arguments))
+    )
     assert [simulate(seed, steps=100, profile="memory").code for seed in (5, 6, 7)] == [0, 0, 0]
     assert pages

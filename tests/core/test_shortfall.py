@@ -7,14 +7,14 @@ from __future__ import annotations
 import pytest
 from attrs import evolve
 
-from pinfold.cli.doctor import _cluster
-from pinfold.cli.status import _status_lines
+from pinfold.cli.doctor import _diagnose_cluster
+from pinfold.cli.status import _format_status
 from pinfold.core import commands as c
 from pinfold.core import events, orders, reports
 from pinfold.core.effects import CloneInstance, StoreBlocks
 from pinfold.core.ids import Reason, Role, Tier
 from pinfold.core.node.state import TierRoom
-from pinfold.core.node.tiering import in_memory_alone
+from pinfold.core.node.tiering import list_memory_only_copies
 from pinfold.processes import probe
 from pinfold.settings.sources import load
 from tests.support.directory_harness import CLIENT, N1, N2, World, id_of, spec_of
@@ -36,7 +36,7 @@ def refuse(world: NodeWorld, number: int) -> None:
 
 
 def short_of(world: NodeWorld) -> int:
-    return sum(world.node.state.short.values())
+    return sum(world.node.state.shortfall.values())
 
 
 def told(world: NodeWorld) -> list[int]:
@@ -87,7 +87,7 @@ def test_room_that_is_used_is_not_short() -> None:
     assert short_of(world) == 8
     for number in range(8, 12):
         world.put(copy_id(number), f"g{number}")
-    assert world.node.state.short == {}
+    assert world.node.state.shortfall == {}
     assert world.used(Tier.SSD) == 20
 
 
@@ -132,7 +132,7 @@ def test_reusing_freed_disk_space_keeps_the_shortfall():
 def test_a_move_between_tiers_finds_out_too() -> None:
     """Room on the disk is short, the slab is not: each tier for itself."""
     world = with_a_full_disk()
-    assert world.node.state.short == {Tier.SSD: min(8, world.node.config.capacity - 4)}
+    assert world.node.state.shortfall == {Tier.SSD: min(8, world.node.config.capacity - 4)}
 
 
 def test_a_disk_that_has_room_again_is_tried_with_each_inventory() -> None:
@@ -157,7 +157,7 @@ def test_a_node_that_is_to_end_tries_all_the_same_to_write_its_memory_down() -> 
     assert short_of(world) > 0
     world.step(events.EndAsked())
     world.complete_all()
-    assert in_memory_alone(world.node.state) == []
+    assert list_memory_only_copies(world.node.state) == []
 
 
 # ---- the directory
@@ -175,15 +175,15 @@ def test_status_and_doctor_say_whose_disk_is_short(monkeypatch: pytest.MonkeyPat
     report = evolve(world.query(c.Status(CLIENT, "")), trouble="the disk is full")
     assert (
         "             short     the SSD disk is 200KiB short of its configured capacity"
-        in _status_lines(report, [])
+        in _format_status(report, [])
     )
-    monkeypatch.setattr(probe, "status", lambda *_: report)
-    monkeypatch.setattr(probe, "why_unreached", lambda _: "")
-    monkeypatch.setattr(probe, "node_status", lambda *_: None)
+    monkeypatch.setattr(probe, "fetch_status", lambda *_: report)
+    monkeypatch.setattr(probe, "describe_connect_failure", lambda _: "")
+    monkeypatch.setattr(probe, "fetch_node_status", lambda *_: None)
     settings = load({}).settings
     found = {
         finding.what: (finding.verdict, finding.sentence)
-        for finding in _cluster(settings, {}, 1_000)[0]
+        for finding in _diagnose_cluster(settings, {}, 1_000)[0]
     }
     assert found["groups"] == ("fail", "new groups are refused: the disk is full")
     assert found["node"][0] == "warn"

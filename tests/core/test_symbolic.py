@@ -72,8 +72,8 @@ def a_bucket_fills_up_to_its_burst_and_never_runs_out(
     assume(level <= burst * 1000 and now <= later)
     bucket = pacing.TokenBucket(level, at)
     full_now, full_later = (
-        pacing.level_at(bucket, now, per_s, burst),
-        pacing.level_at(bucket, later, per_s, burst),
+        pacing.bucket_level(bucket, now, per_s, burst),
+        pacing.bucket_level(bucket, later, per_s, burst),
     )
     assert level <= full_now <= full_later <= burst * 1000
 
@@ -83,15 +83,15 @@ def the_wait_that_a_bucket_tells_is_exact(
     level: int, at: int, now: int, per_s: int, burst: int
 ) -> None:
     assume(level <= burst * 1000 and at <= now)
-    bucket, wait = pacing.take(pacing.TokenBucket(level, at), now, per_s, burst)
+    bucket, wait = pacing.take_token(pacing.TokenBucket(level, at), now, per_s, burst)
     if wait == 0:
         assert 0 <= bucket.level <= burst * 1000 - 1000
     else:
         assert bucket == pacing.TokenBucket(level, at)
         assert (
-            pacing.level_at(bucket, now + wait, per_s, burst)
+            pacing.bucket_level(bucket, now + wait, per_s, burst)
             >= 1000
-            > pacing.level_at(bucket, now + wait - 1, per_s, burst)
+            > pacing.bucket_level(bucket, now + wait - 1, per_s, burst)
         )
 
 
@@ -104,7 +104,7 @@ def the_wait_that_a_bucket_tells_is_exact(
 def a_pause_is_at_least_a_millisecond_and_within_its_bound(
     seed: int, attempt: int, base: int, most: int
 ) -> None:
-    _, pause = pacing.backoff_ms(seed, attempt, base, most)
+    _, pause = pacing.compute_backoff_ms(seed, attempt, base, most)
     assert 1 <= pause <= max(1, most)
     assert pause <= max(1, base * 2 ** min(attempt, 32))
 
@@ -114,7 +114,7 @@ def freeing_stops_at_the_low_mark_or_where_the_need_fits(
     used: int, capacity: int, needed: int, low: int, high: int
 ) -> None:
     assume(low <= high and used <= capacity)
-    freed = policies.to_free(used, capacity, needed, policies.Watermarks(high, low))
+    freed = policies.slots_to_free(used, capacity, needed, policies.Watermarks(high, low))
     left = used - freed
     assert 0 <= left <= used
     if freed:
@@ -168,30 +168,30 @@ def a_place_has_room_and_there_is_one_if_any_has(
     views = [policies.PlaceView(NodeName(f"n{i}"), capacity[i], used[i]) for i in range(3)]
     with_room = {f"n{i}" for i in range(3) if used[i] + need <= capacity[i]}
     for policy in policies.PLACEMENTS.values():
-        chosen = policies.place(views, need, policy, NodeName("n1"), number)
+        chosen = policies.place_copy(views, need, policy, NodeName("n1"), number)
         assert (chosen in with_room) if with_room else chosen is None
         assert chosen == "n1" or "n1" not in with_room
 
 
 @over(capacity=st.integers(0, 70), first=st.integers(0, 70), second=st.integers(0, 70))
 def slots_are_given_once_and_come_back(capacity: int, first: int, second: int) -> None:
-    slots = allocator.new_slots(capacity)
-    one = allocator.take(slots, first)
+    slots = allocator.make_slot_pool(capacity)
+    one = allocator.allocate_slots(slots, first)
     assert (one is None) == (first > capacity)
     if one is None:
         return
-    two = allocator.take(one[0], second)
+    two = allocator.allocate_slots(one[0], second)
     assert (two is None) == (first + second > capacity)
     if two is not None:
         assert not set(slots_in(one[1])) & set(slots_in(two[1]))
         assert (
-            two[0].room
+            two[0].free_slots
             == capacity - first - second
-            == sum([page.bit_count() for page in two[0].free])
+            == sum([page.bit_count() for page in two[0].free_bitmap])
         )
-        bad = allocator.quarantine(two[0], two[1])
-        assert (bad.room, bad.quarantined) == (two[0].room, second)
-        assert allocator.give(allocator.lift(bad, two[1]), one[1]) == slots
+        bad = allocator.quarantine_slots(two[0], two[1])
+        assert (bad.free_slots, bad.quarantined) == (two[0].free_slots, second)
+        assert allocator.release_slots(allocator.lift_quarantine(bad, two[1]), one[1]) == slots
 
 
 @over(failures=SMALL, opened=SMALL, at=MS, until=MS, now=MS)
@@ -200,9 +200,9 @@ def a_breaker_holds_back_no_longer_than_its_longest_pause(
 ) -> None:
     limits = pacing.BreakerLimits()
     assume(until <= now)
-    after = pacing.failed(pacing.Breaker(failures, at, opened, until), now, limits)
-    assert pacing.held_until(after, now) <= now + limits.pause_max_ms
-    assert pacing.phase(after, now + limits.pause_max_ms) != "open"
+    after = pacing.breaker_after_failure(pacing.Breaker(failures, at, opened, until), now, limits)
+    assert pacing.breaker_blocked_until(after, now) <= now + limits.pause_max_ms
+    assert pacing.breaker_phase(after, now + limits.pause_max_ms) != "open"
 
 
 @over(
@@ -250,17 +250,17 @@ def a_row_ends_where_its_table_says_and_nothing_goes_back(
     copy = Copy(
         CopyId(0, copy_revision, 0), NodeName("n"), store, Tier.DRAM, role, 1, absent=absent
     )
-    known = transitions.Known(
+    known = transitions.Facts(
         revision + 1, readable=readable, others=others, pins=pins, refs=refs, gone=gone
     )
     for (_, _, its_role), row in TABLE.items():
         if (
             row.state is state
             and its_role == role
-            and all(check.says(group, copy, known) for check in row.checks)
+            and all(check.predicate(group, copy, known) for check in row.checks)
         ):
             after, kept = row.body(group, copy, known)
-            assert after.state in row.to
+            assert after.state in row.next_states
             assert after.epoch in (revision, revision + 1)
             assert after.version >= 7
             assert after.state is state or after.epoch == revision + 1
@@ -357,12 +357,12 @@ def test_the_symbolic_backend_finds_what_random_examples_miss(
     """One rate in a million fills a bucket beyond its burst: as many random examples pass, the
     symbolic ones don't.
     """
-    right = pacing.level_at
+    right = pacing.bucket_level
 
     def wrong(bucket: pacing.TokenBucket, now: int, per_s: int, burst: int) -> int:
         return right(bucket, now, per_s, burst) + (per_s * 7 == 3_456_789)
 
-    monkeypatch.setattr(pacing, "level_at", wrong)
+    monkeypatch.setattr(pacing, "bucket_level", wrong)
     wanted = a_bucket_fills_up_to_its_burst_and_never_runs_out
     random_form(wanted, max_examples=PATHS)()
     with pytest.raises(AssertionError):

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from pinfold.metrics import METRICS
-from pinfold.metrics.dashboard import dashboard
+from pinfold.metrics.dashboard import render_dashboard
 
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "deploy"
@@ -41,7 +41,7 @@ def asked() -> list[str]:
     """The expressions of the dashboard, as Grafana asks them of all processes."""
     found = [
         target["expr"]
-        for panel in json.loads(dashboard())["panels"]
+        for panel in json.loads(render_dashboard())["panels"]
         for target in panel.get("targets", ())
     ]
     return [expr.replace("$__rate_interval", "1m").replace("$process", ".*") for expr in found]
@@ -65,8 +65,8 @@ def test_no_name_is_dead() -> None:
 
 def test_the_dashboard_is_made_from_the_names() -> None:
     made = "run python -m pinfold.metrics.dashboard > deploy/dashboard.json"
-    assert (DEPLOY / "dashboard.json").read_text() == dashboard(), made
-    titles = {panel["title"] for panel in json.loads(dashboard())["panels"]}
+    assert (DEPLOY / "dashboard.json").read_text() == render_dashboard(), made
+    titles = {panel["title"] for panel in json.loads(render_dashboard())["panels"]}
     assert {metric.name for metric in METRICS} <= titles
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 import yaml
 
-from pinfold.settings import NODE
+from pinfold.settings import NODE_DEFAULTS
 from pinfold.settings.units import parse_duration_ms
 from tests.deploy.test_deploy import DEPLOY
 from tests.support.processes import PINFOLD, below, network, until
@@ -48,7 +48,7 @@ def test_a_node_has_the_time_to_be_emptied_and_to_write_down_the_rest() -> None:
     ]
     assert (
         pod["terminationGracePeriodSeconds"] * 1_000
-        > parse_duration_ms(flag.partition("=")[2]) + NODE.stop_ms
+        > parse_duration_ms(flag.partition("=")[2]) + NODE_DEFAULTS.stop_ms
     )
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.processes.probe import free_port
+from pinfold.processes.probe import find_free_port
 from tests.support.processes import PINFOLD, below, until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -87,7 +87,7 @@ def started(unit: str, name: str, folder: Path) -> Iterator[Callable[[], str]]:
 
 @pytest.mark.processes
 def test_what_the_units_start_is_a_cluster(tmp_path: Path) -> None:
-    folder, address = tmp_path / "etc" / "pinfold", f"tcp://127.0.0.1:{free_port()}"
+    folder, address = tmp_path / "etc" / "pinfold", f"tcp://127.0.0.1:{find_free_port()}"
 
     def pinfold(*words: str | Path) -> str:
         return subprocess.run(

@@ -40,7 +40,7 @@ def engine(told: argparse.Namespace) -> None:
     from pinfold.transport.zmq import ClientWire
 
     if told.far:  # as on another machine: it finds no short way
-        ClientWire._go_near = lambda *_: None  # type: ignore[method-assign]
+        ClientWire._open_direct_socket = lambda *_: None  # type: ignore[method-assign]
     transfer: Any = transfer_config(told.endpoint)
     llm = LLM(
         model=told.model,

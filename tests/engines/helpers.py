@@ -22,7 +22,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from pinfold.processes.probe import free_port
+from pinfold.processes.probe import find_free_port
 from tests.support.processes import until
 
 HERE = Path(__file__).parent
@@ -161,7 +161,7 @@ def serving(model, endpoint, *flags):
 
     with ExitStack() as stack:
         servers = []
-        for port in (free_port(), free_port()):
+        for port in (find_free_port(), find_free_port()):
             process = stack.enter_context(
                 subprocess.Popen([*command, f"--port={port}"], process_group=0)
             )

@@ -17,7 +17,7 @@ from urllib.error import URLError
 from urllib.request import urlopen
 
 from pinfold.processes.cluster import LocalCluster
-from pinfold.processes.probe import free_port
+from pinfold.processes.probe import find_free_port
 from tests.engines.helpers import SLOW, judged, needs, pasted
 from tests.support.processes import until
 
@@ -94,7 +94,7 @@ def test_another_server_loads_what_the_first_has_stored_and_one_with_another_dat
 
 @SLOW
 def test_the_pasted_line_starts_a_server_that_tells_of_us(cluster: LocalCluster) -> None:
-    port, http = free_port(), free_port()
+    port, http = find_free_port(), find_free_port()
     words = [
         *pasted("lmcache.md", cluster.endpoint),
         "--l1-size-gb",

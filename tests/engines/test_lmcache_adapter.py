@@ -191,10 +191,10 @@ def test_the_accounting_is_bounded_and_follows_evictions(server, adapter, cache,
     monkeypatch.setattr(adapter, "KNOWN_MAX", 3)
     one = server()
     store(one, KEYS, random_objects(4))
-    assert (len(one._known), one.get_usage().total_bytes_used) == (3, 3 * SIZE)
+    assert (len(one._inventory), one.get_usage().total_bytes_used) == (3, 3 * SIZE)
     cache.purge("default")
     until(
-        lambda: len(one._known) == one.get_usage().total_bytes_used == 0,
+        lambda: len(one._inventory) == one.get_usage().total_bytes_used == 0,
         "the evictions are noticed",
     )
 

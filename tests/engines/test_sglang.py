@@ -174,7 +174,7 @@ def start(shared, model, monkeypatch):
     from sglang.srt.server_args import ServerArgs
 
     # As if each were a new process.
-    monkeypatch.setattr("pinfold.engines.sglang._started_ns", time.time_ns)
+    monkeypatch.setattr("pinfold.engines.sglang._process_start_ns", time.time_ns)
 
     def make(args=None, resolved=None, **options):
         given = {"model_path": str(model), "served_model_name": "alias", "device": "cpu"} | (
@@ -283,12 +283,12 @@ def test_pages_are_linked_to_the_prefix_that_sglang_has_itself(start, shared):
     storage, info = fill(start(), KEYS[:2]), HiCacheStorageExtraInfo(prefix_keys=KEYS[:2])
     assert storage.batch_set_v1(KEYS[2:4], torch.arange(2 * PAGE), info) == [True] * 2
     with connect(shared["endpoint"]) as client:
-        records = [client.describe(storage._key(key)) for key in KEYS[:4]]
+        records = [client.describe(storage._make_key(key)) for key in KEYS[:4]]
         assert [each.spec.parent for each in records[1:]] == [
             each.spec.group for each in records[:-1]
         ]
         assert storage.batch_exists(KEYS[2:], info) == 2
-        assert client.describe(storage._key(KEYS[0])).access_count > records[0].access_count
+        assert client.describe(storage._make_key(KEYS[0])).access_count > records[0].access_count
 
 
 def test_only_replicated_ranks_share(start):

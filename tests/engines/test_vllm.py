@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from pinfold import CallFailed, Connection, Key, Layout, connect
-from pinfold.backends.tiers.runfiles import parse_link
+from pinfold.backends.tiers.runfiles import parse_link_name
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from tests.engines.forked import engine, prompt_of
 from tests.engines.helpers import SLOW, judged, needs
@@ -80,7 +80,7 @@ def flip(folder: Path, pattern: str) -> int:
     files = list(folder.rglob(pattern))
     for path in files:
         data = bytearray(path.read_bytes())
-        end = link[1].offset + link[1].length if (link := parse_link(path.name)) else len(data)
+        end = link[1].offset + link[1].length if (link := parse_link_name(path.name)) else len(data)
         for at in range(end - 48 * 1024 + 3, end, 64):
             data[at] ^= 0x41
         path.write_bytes(data)

@@ -72,7 +72,7 @@ def chunk_options(kinds, options, blocks_per_chunk):
 
     `blocks_per_chunk` is what vLLM derives from the user's `options`.
     """
-    from pinfold.engines.vllm.connector import _set_sizes
+    from pinfold.engines.vllm.connector import _set_chunk_and_pool_sizes
 
     extra = dict(options)
     config = SimpleNamespace(
@@ -87,7 +87,7 @@ def chunk_options(kinds, options, blocks_per_chunk):
         parallel=SimpleNamespace(world_size=1),
         worker_kv_bytes_per_block=1 << 16,
     )
-    _set_sizes(
+    _set_chunk_and_pool_sizes(
         config, offloading, SimpleNamespace(kv_cache_groups=[kv_group(kind) for kind in kinds])
     )
     del extra["cpu_bytes_to_use"]

@@ -87,7 +87,7 @@ class Manager:
         prepared = self.manager.prepare_store(keys, request, **self.trigger)
         if prepared.keys_to_store:
             for row, data in zip(prepared.store_spec.chunk_ids, content, strict=True):
-                self.tier._row(int(row))[:] = data
+                self.tier._staging_row(int(row))[:] = data
             self.manager.complete_store(set(keys), request, **self.trigger)
         self.manager.on_request_finished(request)
         until(lambda: self.step() or not wait, "the store is reported")
@@ -105,7 +105,7 @@ class Manager:
             key for key, result in zip(KEYS, self.lookup(request), strict=True) if result == "HIT"
         ]
         content = [
-            bytes(self.tier._row(int(row)))
+            bytes(self.tier._staging_row(int(row)))
             for row in self.manager.prepare_load(hits, request).chunk_ids
         ]
         self.manager.complete_load(hits, request)
@@ -218,8 +218,8 @@ def test_an_evicted_chunk_is_announced_fails_to_load_and_is_stored_again(engine,
         "all are found",
     )
     with connect(shared["endpoint"]) as cache:
-        cache.evict_cache(first.tier._key(KEYS[3]))
-        cache.await_gone(first.tier._key(KEYS[3]))
+        cache.evict_cache(first.tier._make_key(KEYS[3]))
+        cache.await_gone(first.tier._make_key(KEYS[3]))
     assert second.load(request) == content[:3]
     assert until(first.events, "the removal is announced") == [(True, KEYS[3:])]
     first.store()

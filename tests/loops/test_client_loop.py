@@ -43,13 +43,13 @@ class World:
         self.speaker = DIRECTORY
         self._answers: list[Any] = []
         self.loop = ClientLoop(config_of(**config), lambda: self.now)
-        self.loop.begin(self)
+        self.loop.attach_wire(self)
         self.finish(self.loop.submit(PUT))
 
     def finish(self, future: Future[Any]) -> Any:
         while not future.done():
             assert self.now < 600_000
-            self.loop.turn()
+            self.loop.run_once()
         return future.result()
 
     def send(self, target: str, message: Any) -> None:
@@ -85,10 +85,10 @@ def test_an_answer_that_comes_just_as_its_caller_gives_up_is_given_back() -> Non
         future.cancel() if isinstance(getattr(answer, "answer", None), a.Pinned) else None
     )
     while not future.cancelled():
-        world.loop.turn()
+        world.loop.run_once()
     assert len(world.cluster.holds) == 1
     for _ in range(3):
-        world.loop.turn()
+        world.loop.run_once()
     assert not world.cluster.holds
 
 
@@ -99,12 +99,12 @@ def test_a_new_client_hears_at_once_that_its_directory_is_of_another_version_and
     world.silent = True
     world.problems = [Problem(DIRECTORY, "WrongVersion", "they need the same pinfold")]
     known = world.loop.submit(Do(c.Ref(GROUP)))
-    world.loop.turn()
+    world.loop.run_once()
     assert not known.done()  # a node may answer it
     world.loop = ClientLoop(config_of(), lambda: world.now)
-    world.loop.begin(world)
+    world.loop.attach_wire(world)
     new = world.loop.submit(Do(c.Ref(GROUP)))
-    world.loop.turn()
+    world.loop.run_once()
     with pytest.raises(CallFailed, match=r"^Unreachable; they need the same pinfold"):
         new.result(0)
 
@@ -113,10 +113,10 @@ def test_a_cancelled_call_is_over_when_the_loop_has_let_go() -> None:
     world = World()
     world.silent = True
     future = world.loop.submit(PUT)
-    world.loop.turn()
+    world.loop.run_once()
     assert future.cancel()
     assert not future.done()
-    world.loop.turn()
+    world.loop.run_once()
     assert future.cancelled()
     assert not future.cancel()
 
@@ -125,10 +125,10 @@ def test_a_caller_that_gives_up_ends_its_call() -> None:
     world = World()
     world.silent = True
     future = world.loop.submit(Do(c.Ref(GROUP)))
-    world.loop.turn()
+    world.loop.run_once()
     assert len(world.loop.machine.state.calls) == 1
-    world.loop.abandon(future)
-    world.loop.turn()
+    world.loop.abandon_call(future)
+    world.loop.run_once()
     assert not world.loop.machine.state.calls
 
 
@@ -142,8 +142,8 @@ def test_what_an_unwanted_answer_has_brought_is_given_back_also_on_the_way_out(
     world.finish(future)
     if closing:
         world.loop.stop(end_session=False, timeout_ms=60_000)
-    world.loop.abandon(future)
-    while world.loop.turn() is None and world.cluster.holds:
+    world.loop.abandon_call(future)
+    while world.loop.run_once() is None and world.cluster.holds:
         pass
     assert not world.cluster.holds
 
@@ -152,8 +152,8 @@ def test_nobody_is_told_of_what_cannot_be_given_back_any_more() -> None:
     """The session's end releases it."""
     world = World()
     pinned = world.finish(world.loop.submit(Do(c.Pin(GROUP))))
-    world.loop.end()
-    world.loop.give_back(pinned)
+    world.loop.shut_down()
+    world.loop.release_holds(pinned)
 
 
 def test_only_the_directory_can_speak_for_the_directory() -> None:
@@ -162,7 +162,7 @@ def test_only_the_directory_can_speak_for_the_directory() -> None:
     world.speaker = Peer("node/n1")
     future = world.loop.submit(Do(c.Pin(GROUP)))
     for _ in range(3):
-        world.loop.turn()
+        world.loop.run_once()
     assert not future.done()
     world.speaker = DIRECTORY
     assert isinstance(world.finish(future).value, a.Pinned)
@@ -172,9 +172,9 @@ def test_whatever_a_caller_does_is_due_and_wakes_a_loop_that_waits() -> None:
     world = World()
     world.woken, world.silent = 0, True
     future = world.loop.submit(Do(c.Ref(GROUP)))
-    assert (world.woken, world.loop.due_ms) == (0, 0), "it is up, and looks before it waits"
+    assert (world.woken, world.loop.next_wakeup_ms) == (0, 0), "it is up, and looks before it waits"
     world.on_poll = lambda _: world.loop.submit(Do(c.Ref(GROUP))) and None
-    world.loop.turn()
+    world.loop.run_once()
     assert world.woken == 1
     future.cancel()
     assert world.woken == 2
@@ -193,7 +193,7 @@ def test_a_silent_cluster_costs_a_call_its_deadline_and_not_a_moment_more() -> N
 def test_whoever_waits_when_the_loop_ends_cannot_know_what_has_happened() -> None:
     world = World()
     future = world.loop.submit(Do(c.Ref(GROUP)))
-    world.loop.end()
+    world.loop.shut_down()
     with pytest.raises(ConnectionEnded) as caught:
         future.result(0)
     assert not caught.value.definite
@@ -233,10 +233,10 @@ def test_a_loop_ends_when_what_it_took_is_given_back_though_the_directory_is_awa
     world.on_answer = directory_leaves
     future = world.loop.submit(GetGroup(GROUP, keep_pin=True))
     while not future.done():
-        world.loop.turn()
+        world.loop.run_once()
     assert world.loop.machine.state.counters["breakers_opened"] == 1
     assert len(world.cluster.holds) == 1
     world.loop.stop(end_session=False, timeout_ms=60_000)
-    while world.loop.turn() is None:
+    while world.loop.run_once() is None:
         pass
     assert not world.cluster.holds

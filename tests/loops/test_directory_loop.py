@@ -26,7 +26,7 @@ from pinfold.core.ids import (
     SessionId,
     group_id,
 )
-from pinfold.loops.directory import RESTART_PAUSE_MS, DirectoryLoop, Identity
+from pinfold.loops.directory import RESTART_PAUSE_MS, DirectoryLoop, ShardIdentity
 from pinfold.loops.logs import make_log
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters, Problem
@@ -45,7 +45,7 @@ CREATE = (
 class World:
     """A loop, and what is around it: a poll without a message lets its whole time pass."""
 
-    reason, fds, ready_fds = "", (), ()
+    stop_reason, fds, ready_fds = "", (), ()
 
     def __init__(self, **settings: str) -> None:
         self.now = 1_000
@@ -60,9 +60,9 @@ class World:
         ).settings.directory_config()
         log, host = make_log("directory", level="error"), self
         self.loop = DirectoryLoop(
-            config, host, self, self.open_again, log, identity=Identity(cluster="c1")
+            config, host, self, self.open_again, log, identity=ShardIdentity(cluster="c1")
         )  # type: ignore[arg-type]
-        self.loop.begin(self.store)
+        self.loop.start(self.store)
 
     def open_again(self) -> MemoryStore:
         assert self.store._closed
@@ -71,7 +71,7 @@ class World:
 
     def turn(self, *arrived: tuple[Peer, Any]) -> None:
         self.arrived += arrived
-        assert self.loop.turn() is None
+        assert self.loop.run_once() is None
 
     def status(self) -> Any:
         self.turn((A, commands.Status(A, "s")))
@@ -83,7 +83,7 @@ class World:
     def pause(self, ms: int) -> None:
         self.pauses.append(ms)
 
-    def look(self, ready: Any) -> None:
+    def on_readable(self, ready: Any) -> None:
         pass
 
     def poll(self, timeout_ms: int, fds: Any) -> list[tuple[Peer, Any]]:
@@ -125,7 +125,7 @@ def test_a_turn_steps_for_a_bounded_time_however_much_each_input_takes(
     monkeypatch.setattr(world.loop.machine, "step", slow)
     world.turn(*[(A, commands.Locate(A, str(number), ())) for number in range(10)])
     assert len(world.sent) == 3
-    while world.loop.due_ms == 0:
+    while world.loop.next_wakeup_ms == 0:
         world.turn()
     assert [message.token for message in world.sent] == [str(number) for number in range(10)]
 
@@ -145,7 +145,7 @@ def test_a_directory_whose_disk_was_full_looks_who_has_the_store_before_it_goes_
     world.turn(OPENING)
     world.store.rival().fence(9)
     with pytest.raises(StoreFenced):
-        world.loop.turn()
+        world.loop.run_once()
 
 
 def test_a_commit_of_unknown_end_on_the_way_back_from_a_full_disk_ends_that_term_too() -> None:
@@ -166,11 +166,11 @@ def test_a_hold_that_was_not_committed_is_not_told_of() -> None:
     world = World()
     world.turn(OPENING)
     hold = Hold(HoldId(1, 1, 0), HoldKind.REF, GroupId(b"g" * 16), NO_COPY, "")
-    world.loop.figures.hear(None, Ready(((HOLDS, hold.id, hold),)), 0)
+    world.loop.stats.observe_step(None, Ready(((HOLDS, hold.id, hold),)), 0)
     refused = [Fault.REFUSED] * Driver.COMMIT_TRIES
     world.store.inject(*refused * 2)
     world.turn((A, commands.OpenSession(A, "other")))
-    assert (world.status().holders, world.loop.begun) == ((), False)
+    assert (world.status().holders, world.loop.has_term) == ((), False)
 
 
 def test_a_directory_that_could_not_write_its_new_term_takes_no_change_after_it_has_answered_a_query() -> (

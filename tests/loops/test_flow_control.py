@@ -18,7 +18,7 @@ from pinfold.core.node import Node
 from pinfold.core.node.state import Copy, Place, Stage
 from pinfold.core.reports import Condition
 from pinfold.core.requests import Read, Write
-from pinfold.loops.flow_control import READ_BYTES, WRITE_BYTES, Intake
+from pinfold.loops.flow_control import READ_BUFFER_BYTES, WRITE_BUFFER_BYTES, FlowControl
 from pinfold.settings.sources import load
 from pinfold.transport.base import MIB
 from tests.support.zmq_harness import (
@@ -43,7 +43,7 @@ def node(server):
 
 @pytest.mark.parametrize("disk_works", [True, False])
 def test_a_client_waits_for_a_busy_node_but_not_for_a_hung_one(server, client, node, disk_works):
-    intake = Intake(node, server, None)
+    intake = FlowControl(node, server, None)
     machine = Client(ClientConfig(client.name, ("directory",), "boot"))
     client.send(server.address, stat())
     run(client, server, until=arrived(1))
@@ -53,15 +53,15 @@ def test_a_client_waits_for_a_busy_node_but_not_for_a_hung_one(server, client, n
         for ready in [machine.step(event, now) for event in (*events, Tick())]:
             sent, failed = sent + len(ready.send), failed + len(ready.reply)
             for send in ready.send:
-                intake.queue(client.name, send.message)
-        intake.has_worked = disk_works
-        intake.reassure(now)
+                intake.enqueue_read(client.name, send.message)
+        intake.has_io_progress = disk_works
+        intake.send_progress_notices(now)
         server.send(client.name, let_go(0))
         events = [
             each
             for _, each in run(server, client, until=lambda got: (server.address, let_go(0)) in got)
         ]
-    assert (sent, failed, intake.waiting) == ((1, 0, 1) if disk_works else (3, 1, 1))
+    assert (sent, failed, intake.queued_reads) == ((1, 0, 1) if disk_works else (3, 1, 1))
 
 
 def reserve(node, size):
@@ -75,7 +75,7 @@ def reserve(node, size):
 
 def test_a_write_lands_in_its_slots_only_while_they_are_reserved(server, client, node):
     with closing(DramTier(8_192)) as dram:
-        Intake(node, server, dram)
+        FlowControl(node, server, dram)
         (slots,), _ = dram.expose(*reserve(node, 32 * MIB), (0,))
         client.lend(server.address, Write(client.name, "t", COPY, (0,), (0,), (b"x" * (32 * MIB),)))
         run(client, until=lambda _: server.poll(0) or client.counters.accepted)
@@ -87,12 +87,12 @@ def test_a_write_lands_in_its_slots_only_while_they_are_reserved(server, client,
 
 
 def test_write_buffers_are_limited_and_return_with_their_payload(server, node):
-    Intake(node, server, None)
+    FlowControl(node, server, None)
     ask = partial(
         server.sink,
         "client/a",
         Write("client/a", "t", COPY, (0,), (0,)),
-        (WRITE_BYTES // 2,),
+        (WRITE_BUFFER_BYTES // 2,),
         1_000,
     )
     held = [ask(), ask()]
@@ -103,12 +103,12 @@ def test_write_buffers_are_limited_and_return_with_their_payload(server, node):
 
 
 def test_a_stalled_reader_loses_the_buffers_that_another_client_waits_for(server, client, node):
-    intake, read = Intake(node, server, None), Read("client/b", "t", COPY, (0,))
+    intake, read = FlowControl(node, server, None), Read("client/b", "t", COPY, (0,))
     client.send(server.address, stat())
     run(client, server, until=arrived(1))
-    server.send(client.name, blocks(1, *[bytes(READ_BYTES // 8)] * 12))
-    intake.queue("client/b", read)
-    assert [list(intake.admitted(now)) for now in (0, 999, 1_000, 1_001)] == [
+    server.send(client.name, blocks(1, *[bytes(READ_BUFFER_BYTES // 8)] * 12))
+    intake.enqueue_read("client/b", read)
+    assert [list(intake.admit_reads(now)) for now in (0, 999, 1_000, 1_001)] == [
         [],
         [],
         [],

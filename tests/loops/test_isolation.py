@@ -8,7 +8,7 @@ from itertools import count
 
 import pytest
 
-from pinfold.backends.tiers.executor import InlineByteWork
+from pinfold.backends.tiers.executor import InlineExecutor
 from pinfold.core import commands as c
 from pinfold.core.client.calls import Ask, Do, Done, GetGroup, PutGroup
 from pinfold.core.driver import Driver
@@ -17,12 +17,12 @@ from pinfold.core.ids import Key, Layout, Tier, group_id
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.transport.inproc import Faults
 from pinfold.verify.simulator import world as simulator
-from pinfold.verify.simulator.config import DIRECTORY, Shape
+from pinfold.verify.simulator.config import DIRECTORY, ClusterShape
 
 MIB = 2**20
 
 
-class Copying(InlineByteWork):
+class Copying(InlineExecutor):
     """Blocks the node's loop, as DRAM and sockets do."""
 
     next_ms = None
@@ -41,28 +41,28 @@ def _real_sizes(monkeypatch):
     tiers = (TierRoom(Tier.DRAM, 2**18),)
     monkeypatch.setattr(
         simulator,
-        "node_config",
+        "make_node_config",
         lambda _, *own: NodeConfig(*own, (DIRECTORY,), tiers, group_slots=2**13),
     )
-    monkeypatch.setattr(simulator, "SlowByteWork", lambda *_: Copying.without_bytes([Tier.DRAM]))
+    monkeypatch.setattr(simulator, "SimExecutor", lambda *_: Copying.without_payloads([Tier.DRAM]))
 
 
 class Cluster(simulator.World):
     def __init__(self, nodes=2, **more):
-        shape = Shape(
+        shape = ClusterShape(
             shipped=True, nodes=nodes, with_store=False, wire=Faults(delay_ms=(0, 1)), **more
         )
         super().__init__(shape, lambda _client, then, outcome: then(outcome), None)
         self.names, self.failures = count(), Counter()
         self.start()
         for member in self.nodes():
-            member.work.member = member
+            member.executor.member = member
         self.advance(500)
 
-    def _drive(self, member, machine, **ports):
+    def _make_driver(self, process, machine, **ports):
         return Driver(machine, **ports)
 
-    def commits(self):
+    def on_commit(self):
         return 1
 
     def begin(self, client, op, then, timeout_ms=0):
@@ -99,7 +99,7 @@ class Cluster(simulator.World):
                     latencies.append(self.now - begun)
                 else:
                     self.failures[outcome.refusal.reason] += 1
-                self.after(1 + self.chance.below(pause_ms + 1), lambda: call(client))
+                self.after(1 + self.rng.below(pause_ms + 1), lambda: call(client))
 
             self.begin(client, make(), ended, timeout_ms)
 
@@ -130,7 +130,7 @@ def beside_a_writer(seconds, connections, **limits):
     cluster = Cluster()
     groups = cluster.stored("chat", 8)
     cluster.limit("train", **limits)
-    reads = cluster.load("reader", lambda: GetGroup(cluster.chance.pick(groups)), pause_ms=20)
+    reads = cluster.load("reader", lambda: GetGroup(cluster.rng.pick(groups)), pause_ms=20)
     puts = cluster.load(
         "writer", lambda: cluster.put("train", 16), connections=connections, depth=4
     )
@@ -180,7 +180,7 @@ def test_a_read_limit_holds_across_nodes_and_connections(nodes, depth):
     groups = cluster.stored("train", 1)
     cluster.limit("train", read_bytes_per_s=100 * MIB)
     reads = cluster.load(
-        "reader", lambda: GetGroup(groups[cluster.chance.pick(nodes)]), connections=2, depth=depth
+        "reader", lambda: GetGroup(groups[cluster.rng.pick(nodes)]), connections=2, depth=depth
     )
     assert cluster.rate(reads, 6) == pytest.approx(100, rel=0.1)
     assert cluster.directory.state.throttled["train"] > 0

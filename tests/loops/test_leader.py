@@ -3,7 +3,7 @@
 from pinfold.core.events import PeerReturned, PeerUnreachable
 from pinfold.core.orders import RegisterAgain
 from pinfold.core.reports import Heartbeat
-from pinfold.loops.leader import DOUBT_MS, LeaderWire
+from pinfold.loops.leader import LEADER_TIMEOUT_MS, LeaderWire
 
 
 class Network:
@@ -36,7 +36,7 @@ def test_requests_go_to_the_leader_and_to_all_while_it_is_silent():
     assert network.request() == "ab"
     network.respond("b", 1)
     assert (network.request(), network.leaders) == ("b", ["b"])
-    network.now += DOUBT_MS
+    network.now += LEADER_TIMEOUT_MS
     assert network.request() == "ba"
 
 
@@ -51,7 +51,7 @@ def test_an_unanswered_heartbeat_is_repeated_to_the_standbys():
     network = Network()
     network.respond("a", 1)
     network.request(Heartbeat("n1", 1, 1, 0, (), ()))
-    network.now += DOUBT_MS
+    network.now += LEADER_TIMEOUT_MS
     network.wire.poll(0)
     assert network.targets == "ab"
 

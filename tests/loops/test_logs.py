@@ -10,7 +10,14 @@ from pinfold.core import answers, requests
 from pinfold.core.commands import Command, Pin
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import CopyId, GroupId, HoldId, NodeName, Peer, SessionId, Tier
-from pinfold.loops.logs import SPARSE_MAX, TEXT_MAX, WORDS, Log, fields_of, make_log
+from pinfold.loops.logs import (
+    COMMON_FIELDS,
+    RATE_LIMIT_COUNT,
+    VALUE_CHARS_MAX,
+    Log,
+    extract_log_fields,
+    make_log,
+)
 
 GROUP = GroupId(bytes(range(16)))
 COPY = CopyId(0, 7, 1)
@@ -56,7 +63,7 @@ def test_a_line_below_the_level_is_not_told_and_a_long_value_is_cut() -> None:
     log.info("quiet")
     assert stream.getvalue() == ""
     log.error("loud", detail="x" * 10_000)
-    assert len(json.loads(stream.getvalue())["detail"]) == TEXT_MAX + 3
+    assert len(json.loads(stream.getvalue())["detail"]) == VALUE_CHARS_MAX + 3
 
 
 def test_a_closed_stream_ends_nothing() -> None:
@@ -87,11 +94,11 @@ def test_a_disk_that_is_full_for_a_while_costs_the_lines_of_that_while() -> None
 def test_what_a_peer_can_cause_at_will_does_not_fill_the_log() -> None:
     stream, log = lines("json")
     for number in range(1_000):
-        log.sparse("BadBytes", "refused a message", number=number)
-        log.bind(term=2).sparse("BadBytes", "refused a message", number=number)
-    log.sparse("Oversize", "refused a message")
+        log.warn_rate_limited("BadBytes", "refused a message", number=number)
+        log.bind(term=2).warn_rate_limited("BadBytes", "refused a message", number=number)
+    log.warn_rate_limited("Oversize", "refused a message")
     said = [json.loads(line) for line in stream.getvalue().splitlines()]
-    assert len(said) == SPARSE_MAX + 1
+    assert len(said) == RATE_LIMIT_COUNT + 1
     assert said[-1]["kind"] == "Oversize"
 
 
@@ -104,7 +111,7 @@ def test_nothing_goes_to_stdout(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_fields_are_found_in_any_message() -> None:
     command = Command(Peer("client/a"), SessionId(4), 9, 8, Pin(GROUP, COPY, request="r1"))
-    assert fields_of(command) == {
+    assert extract_log_fields(command) == {
         "kind": "Command",
         "body": "Pin",
         "peer": "client/a",
@@ -115,7 +122,7 @@ def test_fields_are_found_in_any_message() -> None:
         "request": "r1",
     }
     refused = answers.Answered(0, 2, SessionId(4), 9, answers.Refused(Refusal("Pinned"), 17))
-    assert fields_of(refused) | {"body": ""} == {
+    assert extract_log_fields(refused) | {"body": ""} == {
         "kind": "Answered",
         "body": "",
         "term": 2,
@@ -125,7 +132,7 @@ def test_fields_are_found_in_any_message() -> None:
         "reason": "Pinned",
     }
     blocks = requests.Blocks(NodeName("n1"), "t", COPY, (0, 1), (4, 4), "crc32", (5, 6), Tier.SSD)
-    assert fields_of(blocks) == {
+    assert extract_log_fields(blocks) == {
         "kind": "Blocks",
         "node": "n1",
         "copy": COPY,
@@ -147,4 +154,4 @@ def test_the_fields_of_the_design_are_words() -> None:
         "epoch",
         "revision",
     }
-    assert wanted <= set(WORDS)
+    assert wanted <= set(COMMON_FIELDS)

@@ -7,19 +7,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from pinfold.backends.tiers.executor import ThreadedByteWork
+from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core.commands import Spec
 from pinfold.core.effects import CloneInstance, LoadBlocks, ReleaseInstance
 from pinfold.core.ids import CopyId, Key, Layout, Tier
 from pinfold.core.limits import PRIORITIES, TenantLimits
 from pinfold.core.node import Node
-from pinfold.core.node.state import Copy, Kind, Work
+from pinfold.core.node.state import Copy, OpKind, StorageOp
 from pinfold.core.orders import HeartbeatSeen
 from pinfold.core.reports import Condition
 from pinfold.core.requests import Read, Write
-from pinfold.loops.flow_control import Intake
-from pinfold.loops.isolation import Isolation
+from pinfold.loops.flow_control import FlowControl
+from pinfold.loops.isolation import TenantIsolation
 from pinfold.settings.sources import load
 from tests.support.executor_harness import at, settle, ssd_store
 
@@ -39,8 +39,8 @@ def node():
 
 @pytest.fixture
 def isolation(node):
-    isolation = Isolation(node, print)
-    isolation.update(
+    isolation = TenantIsolation(node, print)
+    isolation.update_limits(
         HeartbeatSeen(
             0,
             1,
@@ -58,26 +58,26 @@ def test_background_requests_go_by_class_one_slice_at_a_time_until_overdue(isola
         Read("n2", "2", HIGH, (0,), True),
         *[Write("a", "3", LOW, (0,), (0,))] * 2,
     ]
-    assert all(isolation.defers("a", request, 0) for request in reversed(requests))
-    served = [[request.token for _, request in isolation.deferred(now)] for now in (1, 2, 550)]
+    assert all(isolation.try_defer("a", request, 0) for request in reversed(requests))
+    served = [[request.token for _, request in isolation.take_deferred(now)] for now in (1, 2, 550)]
     assert served == [["1"], ["2"], ["3", "3"]]
 
 
 def test_only_a_tenants_own_reads_use_its_limit(isolation):
     fetch = Read("a", "t", LOW, (0,), patient=True)
     assert [
-        isolation.admits("a", fetch, caller, 0) for caller in ("", "high", "low", "low", "")
+        isolation.try_admit_read("a", fetch, caller, 0) for caller in ("", "high", "low", "low", "")
     ] == [1, 1, 1, 0, 1]
 
 
 def test_sockets_are_served_by_priority(node, isolation):
-    intake = Intake(node, wire := SimpleNamespace(unsent=dict), None)
+    intake = FlowControl(node, wire := SimpleNamespace(unsent=dict), None)
     intake.isolation = isolation
     for copy in reversed(COPIES):
-        intake.queue(str(copy), Read(str(copy), "t", copy, (0,)))
-    assert [read.copy for _, read in intake.admitted(0)] == COPIES
+        intake.enqueue_read(str(copy), Read(str(copy), "t", copy, (0,)))
+    assert [read.copy for _, read in intake.admit_reads(0)] == COPIES
     for _ in range(2):
-        intake.begin_turn()
+        intake.begin_iteration()
         taken = [
             bool(wire.sink("a", Write("a", "t", copy, (0,), (0,)), (MIB,), 0))
             for copy in (LOW, LOW, NORMAL)
@@ -86,8 +86,8 @@ def test_sockets_are_served_by_priority(node, isolation):
 
 
 def test_storage_io_ranks_by_class_and_then_by_tenant(node, isolation):
-    node.state.works[1] = Work(1, Kind.LOAD, LOW, Tier.SSD, 0, client="a")
-    node.state.works[2] = Work(2, Kind.LOAD, LOW, Tier.SSD, 0, client="n2", patient=True)
+    node.state.ops[1] = StorageOp(1, OpKind.LOAD, LOW, Tier.SSD, 0, client="a")
+    node.state.ops[2] = StorageOp(2, OpKind.LOAD, LOW, Tier.SSD, 0, client="n2", low_priority=True)
     ssd, dram = at(LOW, Tier.SSD), at(LOW, Tier.DRAM)
     classes = (
         lambda spec: LoadBlocks(1, ssd, spec, (0,)),
@@ -96,7 +96,7 @@ def test_storage_io_ranks_by_class_and_then_by_tenant(node, isolation):
         lambda spec: CloneInstance(4, dram, ssd, spec, b""),
     )
     found = [
-        isolation.urgency(make(copy.spec))
+        isolation.prioritize_io(make(copy.spec))
         for make in classes
         for copy in node.state.copies.values()
     ]
@@ -106,7 +106,7 @@ def test_storage_io_ranks_by_class_and_then_by_tenant(node, isolation):
 def test_workers_take_the_earliest_deadline_and_bulk_writes_wait_for_reads():
     disk, opened = MemoryTier(), Event()
     disk.release = lambda _instance: opened.wait(20)  # shares the read queue
-    with closing(ThreadedByteWork({Tier.SSD: disk}, workers=1)) as work:
+    with closing(ThreadedExecutor({Tier.SSD: disk}, workers=1)) as work:
         work.urgency = lambda job: (60_000 * job.job, job.job == 9)
         for job, copy in ((0, 10), (4, 11), (3, 12), (5, 13), (1, 13)):
             work.submit(ReleaseInstance(job, at(CopyId(0, copy, 0), Tier.SSD)))

@@ -7,18 +7,18 @@ import pytest
 from pinfold.core import commands, reports, requests
 from pinfold.core.events import ForTenant
 from pinfold.core.ids import CopyId, NodeName, Peer, SessionId
-from pinfold.loops.roles import FORBIDDEN, NOT_THERE, Roles, check_role
-from pinfold.transport.keys import Guests, KeyPair, identity_of
+from pinfold.loops.roles import FORBIDDEN, UNKNOWN_COPY, Roles, parse_role
+from pinfold.transport.keys import Allowlist, KeyPair, make_client_identity
 
 ROLES = ("node:n1", "client:a", "admin")
 KEYS = {role: KeyPair(role.replace(":", "-").ljust(43, "x"), "") for role in ROLES}
-WHO = {role: Peer(identity_of("c", key)) for role, key in KEYS.items()}
+WHO = {role: Peer(make_client_identity("c", key)) for role, key in KEYS.items()}
 OURS, THEIRS, NEVER = CopyId(0, 1, 0), CopyId(0, 2, 0), CopyId(0, 3, 0)
 
 
 @pytest.fixture(name="roles")
 def roles_fixture() -> Roles:
-    return Roles(Guests(lambda: {key.public: role for role, key in KEYS.items()}))
+    return Roles(Allowlist(lambda: {key.public: role for role, key in KEYS.items()}))
 
 
 def tenant_of(copy: CopyId) -> str | None:
@@ -27,24 +27,30 @@ def tenant_of(copy: CopyId) -> str | None:
 
 def test_reports_come_from_the_node_itself(roles: Roles) -> None:
     own, other = (reports.Heartbeat(NodeName(name), 1, 1, 1) for name in ("n1", "n2"))
-    assert roles.at_directory(WHO["node:n1"], own) is own
-    assert roles.at_directory(WHO["node:n1"], other) is None
-    assert [roles.at_directory(WHO[role], own) for role in ("client:a", "admin")] == [None, None]
+    assert roles.authorize_at_directory(WHO["node:n1"], own) is own
+    assert roles.authorize_at_directory(WHO["node:n1"], other) is None
+    assert [roles.authorize_at_directory(WHO[role], own) for role in ("client:a", "admin")] == [
+        None,
+        None,
+    ]
 
 
 def test_a_client_is_heard_for_its_tenant_an_admin_for_all_and_a_node_not_at_all(
     roles: Roles,
 ) -> None:
     asked = commands.Status(Peer("c"), "t")
-    assert roles.at_directory(WHO["client:a"], asked) == ForTenant("a", asked)
-    assert roles.at_directory(WHO["admin"], asked) is asked
-    assert roles.at_directory(WHO["node:n1"], asked) is None
-    assert roles.at_directory(identity_of("c", KeyPair("z" * 43, "")), asked) is None
+    assert roles.authorize_at_directory(WHO["client:a"], asked) == ForTenant("a", asked)
+    assert roles.authorize_at_directory(WHO["admin"], asked) is asked
+    assert roles.authorize_at_directory(WHO["node:n1"], asked) is None
+    assert (
+        roles.authorize_at_directory(make_client_identity("c", KeyPair("z" * 43, "")), asked)
+        is None
+    )
 
 
 def test_a_node_drains_itself_and_says_nothing_else(roles: Roles) -> None:
     def heard(message: Any) -> bool:
-        return roles.at_directory(WHO["node:n1"], message) is message
+        return roles.authorize_at_directory(WHO["node:n1"], message) is message
 
     def does(body: Any) -> Any:
         return commands.Command(Peer("c"), SessionId(1), 1, 1, body)
@@ -70,16 +76,18 @@ def test_a_node_drains_itself_and_says_nothing_else(roles: Roles) -> None:
 def test_a_node_serves_a_tenant_its_own_copies_alone(roles: Roles, kind: Any) -> None:
     for copy, served in ((OURS, True), (NEVER, True), (THEIRS, False)):
         asked = kind(Peer("c"), "t", copy, *([()] if kind is requests.Read else []))
-        assert roles.at_node(WHO["client:a"], asked, tenant_of) is (asked if served else NOT_THERE)
-        assert roles.at_node(WHO["admin"], asked, tenant_of) is asked
-        assert roles.at_node(WHO["node:n1"], asked, tenant_of) is (
+        assert roles.authorize_at_node(WHO["client:a"], asked, tenant_of) is (
+            asked if served else UNKNOWN_COPY
+        )
+        assert roles.authorize_at_node(WHO["admin"], asked, tenant_of) is asked
+        assert roles.authorize_at_node(WHO["node:n1"], asked, tenant_of) is (
             asked if kind is requests.Read else FORBIDDEN
         )
 
 
 def test_what_a_tenant_has_read_counts_for_its_own_copies(roles: Roles) -> None:
     told = requests.HaveRead(Peer("c"), ((OURS, 1), (THEIRS, 9)))
-    assert roles.at_node(WHO["client:a"], told, tenant_of).reads == ((OURS, 1),)
+    assert roles.authorize_at_node(WHO["client:a"], told, tenant_of).reads == ((OURS, 1),)
 
 
 @pytest.mark.parametrize(
@@ -87,4 +95,4 @@ def test_what_a_tenant_has_read_counts_for_its_own_copies(roles: Roles) -> None:
 )
 def test_what_is_no_role(role: str) -> None:
     with pytest.raises(ValueError, match="invalid role"):
-        check_role(role)
+        parse_role(role)

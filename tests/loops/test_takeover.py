@@ -16,7 +16,7 @@ from pinfold.core.directory.state import RECORD_TYPES, DirectoryConfig
 from pinfold.core.effects import SESSIONS
 from pinfold.loops.directory import DirectoryLoop
 from pinfold.loops.logs import Log
-from pinfold.verify.simulator.config import Shape
+from pinfold.verify.simulator.config import ClusterShape
 from pinfold.verify.simulator.trace import Trace
 from pinfold.verify.simulator.world import World
 
@@ -29,8 +29,8 @@ class Process:
     It stops before each store operation until it is scheduled.
     """
 
-    reason, fds, ready_fds = "", (), ()
-    look = pause = unreachable = take_problems = lambda self, *given: []
+    stop_reason, fds, ready_fds = "", (), ()
+    on_readable = pause = unreachable = take_problems = lambda self, *given: []
     clock_us = int
 
     def __init__(self, name, store, stopped, claims):
@@ -67,11 +67,11 @@ class Process:
         self.running = True
         try:
             with suppress(StoreFenced):
-                if not self.loop.begun:
-                    self.loop.begin(self)
+                if not self.loop.has_term:
+                    self.loop.start(self)
                 for client in clients:
                     self.inbox.append((client, OpenSession(client, "token", lease_ms=10_000)))
-                    self.loop.turn()
+                    self.loop.run_once()
         finally:
             self.running = False
             self.stopped.release()
@@ -102,7 +102,7 @@ def test_no_interleaving_loses_a_commit_repeats_an_id_or_reinstates_a_deposed_le
                 Process(name, store.rival(), stopped, claims) for name in ("old", "new")
             ]
             if faults is not None:
-                old.loop.begin(old)
+                old.loop.start(old)
                 old.store.inject(*faults)
             for process, clients in ((old, "ab"), (new, "c")):
                 work.append(pool.submit(process.run, clients))
@@ -127,7 +127,7 @@ def test_no_interleaving_loses_a_commit_repeats_an_id_or_reinstates_a_deposed_le
 
 
 def test_a_simulated_predecessor_cannot_commit_during_the_takeover():
-    world = World(Shape(seed=5), print, Trace(()))
+    world = World(ClusterShape(seed=5), print, Trace(()))
     world.start_directory()
     world.depose()
     assert world.directory.state.meta.term == 2

@@ -11,40 +11,54 @@ from typing import Any
 
 import pytest
 
-from pinfold.backends.tiers.executor import ThreadedByteWork
+from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.memory_tier import PhantomTier
 from pinfold.core.client.calls import GetGroup
 from pinfold.core.effects import Instance, LoadBlocks, Ready
 from pinfold.core.events import Tick
 from pinfold.core.ids import CopyId, NodeName, Tier
-from pinfold.loops.stats import STEPS_US, Figures, NodeFigures, how_many, quantile_us, times_in
-from pinfold.metrics import Flat
-from pinfold.metrics.latency import hit_rate, since, slowest, steps
+from pinfold.loops.stats import (
+    BUCKET_BOUNDS_US,
+    NodeStats,
+    Stats,
+    count_samples,
+    estimate_quantile_us,
+    extract_histograms,
+)
+from pinfold.metrics import ProcessCounters
+from pinfold.metrics.latency import (
+    compute_hit_rate,
+    compute_stage_latencies,
+    find_slowest_stage,
+    subtract_samples,
+)
 from pinfold.transport.inproc import Faults
-from pinfold.verify.simulator.config import DIRECTORY, Shape
+from pinfold.verify.simulator.config import DIRECTORY, ClusterShape
 from pinfold.verify.simulator.model import CLIENTS, GROUPS, SPECS, Run
 from tests.support.processes import until
 
 
-def reads(**slow: Any) -> dict[str, Flat]:
+def reads(**slow: Any) -> dict[str, ProcessCounters]:
     """What a simulated cluster counts, in which each group is put and read."""
-    run = Run(Shape(dram=16, ssd=16, **{"work_ms": 0} | slow))
+    run = Run(ClusterShape(dram=16, ssd=16, **{"work_ms": 0} | slow))
     run.start()
     run.world.advance(2_000)
     for number, spec in enumerate(SPECS):
-        run.put(CLIENTS[0], number, NodeName("n1"), False, 20_000)
+        run.submit_put(CLIENTS[0], number, NodeName("n1"), False, 20_000)
         run.world.advance(2_000)
-        run.ask(CLIENTS[1], GetGroup(spec.group), 20_000)
+        run.submit_call(CLIENTS[1], GetGroup(spec.group), 20_000)
         run.world.advance(1_000)
     assert run.answers == {"PutGroup:PutDone": GROUPS, "GetGroup:GotGroup": GROUPS}
     names = {DIRECTORY: "directory"} | {
         f"node/{name}": f"node/{name}" for name in run.world.shape.names
     }
-    return {name: run.world.members[address].loop.flat() for address, name in names.items()}
+    return {
+        name: run.world.members[address].loop.collect_counters() for address, name in names.items()
+    }
 
 
-def named(seen: Mapping[str, Flat]) -> str:
-    found = slowest(steps(seen))
+def named(seen: Mapping[str, ProcessCounters]) -> str:
+    found = find_slowest_stage(compute_stage_latencies(seen))
     assert found is not None
     return found.step
 
@@ -61,7 +75,7 @@ def named(seen: Mapping[str, Flat]) -> str:
 def test_the_step_that_is_slow_is_named(slow: dict[str, Any], step: str) -> None:
     seen = reads(**slow)
     assert named(seen) == step
-    assert hit_rate(seen) == 1
+    assert compute_hit_rate(seen) == 1
 
 
 class Slow(PhantomTier):
@@ -71,78 +85,82 @@ class Slow(PhantomTier):
 
 
 def test_the_nodes_queue_is_named_when_its_workers_are_few() -> None:
-    figures, spec = NodeFigures(), SPECS[0]
-    work = ThreadedByteWork({Tier.SSD: Slow()}, workers=1)
-    work.worked = figures.worked
+    figures, spec = NodeStats(), SPECS[0]
+    work = ThreadedExecutor({Tier.SSD: Slow()}, workers=1)
+    work.on_timing = figures.record_storage_io
     for number in range(12):
         work.submit(LoadBlocks(number, Instance(CopyId(0, number, 0), Tier.SSD), spec, (0,)))
     done: list[Any] = []
     until(lambda: done.extend(work.poll()) or len(done) == 12, "all has been read")
     assert work.close()
     assert (
-        named({"node/n1": {f"process.{name}": value for name, value in figures.flat().items()}})
+        named({"node/n1": {f"process.{name}": value for name, value in figures.flatten().items()}})
         == "queue"
     )
 
 
 def test_a_gpu_is_a_step_of_its_own() -> None:
-    figures = Figures()
-    figures.took("process.storage.load.HBM", 9_000)
-    assert named({"node/n1": figures.flat()}) == "device"
+    figures = Stats()
+    figures.record_latency("process.storage.load.HBM", 9_000)
+    assert named({"node/n1": figures.flatten()}) == "device"
 
 
 def test_nobody_waits_for_a_move_and_a_look_at_nothing_names_nothing() -> None:
-    figures = Figures()
-    figures.took("process.move", 9_000_000)
-    assert [step.step for step in steps({"directory": figures.flat()})] == ["copy"]
-    assert slowest(steps({"directory": figures.flat()})) is None
-    assert hit_rate({"directory": figures.flat()}) is None
+    figures = Stats()
+    figures.record_latency("process.move", 9_000_000)
+    assert [step.step for step in compute_stage_latencies({"directory": figures.flatten()})] == [
+        "copy"
+    ]
+    assert find_slowest_stage(compute_stage_latencies({"directory": figures.flatten()})) is None
+    assert compute_hit_rate({"directory": figures.flatten()}) is None
 
 
 def test_nobody_waits_for_a_node_that_compares_what_it_has() -> None:
-    figures, copy = NodeFigures(), Instance(CopyId(0, 1, 0), Tier.SSD)
+    figures, copy = NodeStats(), Instance(CopyId(0, 1, 0), Tier.SSD)
     compared, asked = (LoadBlocks(job, copy, SPECS[0], (0,)) for job in (1, 2))
-    figures.hear(Tick(), Ready(transfer=(compared,)), 0)
-    figures.worked(compared, 5_000, 900_000)
+    figures.observe_step(Tick(), Ready(transfer=(compared,)), 0)
+    figures.record_storage_io(compared, 5_000, 900_000)
     assert (
-        steps({"node/n1": {f"process.{name}": value for name, value in figures.flat().items()}})
+        compute_stage_latencies(
+            {"node/n1": {f"process.{name}": value for name, value in figures.flatten().items()}}
+        )
         == []
     )
-    figures.worked(asked, 0, 900_000)
+    figures.record_storage_io(asked, 0, 900_000)
     assert (
-        named({"node/n1": {f"process.{name}": value for name, value in figures.flat().items()}})
+        named({"node/n1": {f"process.{name}": value for name, value in figures.flatten().items()}})
         == "storage SSD"
     )
 
 
 def test_two_looks_tell_what_was_between_them_also_if_a_process_has_started_anew() -> None:
-    figures = Figures()
-    figures.took("process.answer", 50_000)
+    figures = Stats()
+    figures.record_latency("process.answer", 50_000)
     before = {
-        "directory": figures.flat() | {"process.hits": 9},
+        "directory": figures.flatten() | {"process.hits": 9},
         "node/n1": {"process.hits.DRAM": 9},
     }
     for _ in range(3):
-        figures.took("process.answer", 100)
+        figures.record_latency("process.answer", 100)
     now = {
-        "directory": figures.flat() | {"process.misses": 1, "process.hits": 12},
+        "directory": figures.flatten() | {"process.misses": 1, "process.hits": 12},
         "node/n1": {"process.hits.DRAM": 2},
     }
-    between = since(now, before)
-    (step,) = steps(between)
+    between = subtract_samples(now, before)
+    (step,) = compute_stage_latencies(between)
     assert (step.count, step.p999_us <= 100) == (3, True)
     assert between["node/n1"] == {"process.hits.DRAM": 2}
-    assert hit_rate(between) == 0.75
+    assert compute_hit_rate(between) == 0.75
 
 
 def test_a_share_of_times_is_read_off_to_within_their_step() -> None:
-    figures = Figures()
+    figures = Stats()
     for us in range(1, 1_001):
-        figures.took("t", us)
-    figures.took("t", 10**9)
-    times = times_in(figures.flat())["t"]
-    assert how_many(times) == 1_001
+        figures.record_latency("t", us)
+    figures.record_latency("t", 10**9)
+    times = extract_histograms(figures.flatten())["t"]
+    assert count_samples(times) == 1_001
     for share in (0.5, 0.9, 0.99):
-        assert abs(quantile_us(times, share) - 1_000 * share) <= 10
-    assert quantile_us(times, 1) == STEPS_US[-1]
-    assert quantile_us({}, 0.5) == 0
+        assert abs(estimate_quantile_us(times, share) - 1_000 * share) <= 10
+    assert estimate_quantile_us(times, 1) == BUCKET_BOUNDS_US[-1]
+    assert estimate_quantile_us({}, 0.5) == 0

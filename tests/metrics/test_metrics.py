@@ -20,17 +20,17 @@ import pytest
 from attrs import evolve
 
 from pinfold.backends.metadata.memory import Fault
-from pinfold.cli.status import _speed_lines
+from pinfold.cli.status import _format_performance
 from pinfold.client import CallFailed, Connection, connect
 from pinfold.core import commands, orders, reports
 from pinfold.core.driver import Driver
 from pinfold.core.ids import SLOT_BYTES, CopyId, GroupId, Key, Layout, NodeName, Peer, Tier
 from pinfold.loops.directory import Limits
 from pinfold.loops.node import NodeLoop
-from pinfold.loops.stats import how_many, times_in
-from pinfold.metrics import METRICS, Flat
-from pinfold.metrics.endpoint import AT_ONCE, CannotListen, Page
-from pinfold.metrics.latency import hit_rate, prefix_hit_rate, since
+from pinfold.loops.stats import count_samples, extract_histograms
+from pinfold.metrics import METRICS, ProcessCounters
+from pinfold.metrics.endpoint import CONNECTIONS_MAX, CannotListen, MetricsEndpoint
+from pinfold.metrics.latency import compute_hit_rate, compute_prefix_hit_rate, subtract_samples
 from pinfold.processes.cluster import LocalCluster
 from pinfold.processes.serving import ProcessHost
 from pinfold.transport.zmq import ClientWire
@@ -144,14 +144,14 @@ def amounts(cluster: LocalCluster) -> dict[str, float]:
     """Each metric, summed up over all its series; of times, how many there are."""
     found = dict.fromkeys([metric.name for metric in METRICS], 0.0)
     for process, flat in cluster.figures().items():
-        times = times_in(flat or {})
+        times = extract_histograms(flat or {})
         for metric in METRICS:
-            if process.partition("/")[0] in metric.of:
-                for _, name in metric.series([*(flat or {}), *times]):
+            if process.partition("/")[0] in metric.roles:
+                for _, name in metric.list_series([*(flat or {}), *times]):
                     found[metric.name] += (
-                        how_many(times[name])
+                        count_samples(times[name])
                         if name in times
-                        else (flat or {}).get(name, 0) / metric.per
+                        else (flat or {}).get(name, 0) / metric.divisor
                     )
     return found
 
@@ -245,8 +245,8 @@ def test_status_reports_the_usable_prefix(cluster, cache, capfd):
 def test_the_prefix_hit_rate_is_the_ratio_of_its_metrics():
     source = {metric.name: metric.source for metric in METRICS}
     counters = {source["pinfold_prefix_hits_total"]: 1, source["pinfold_prefix_chunks_total"]: 4}
-    assert prefix_hit_rate({"directory": counters}) == 0.25
-    assert prefix_hit_rate({"directory": {}}) is None
+    assert compute_prefix_hit_rate({"directory": counters}) == 0.25
+    assert compute_prefix_hit_rate({"directory": {}}) is None
 
 
 @pytest.mark.processes
@@ -342,7 +342,7 @@ def test_status_and_top_tell_the_hit_rate_and_what_callers_wait_for(
     assert "bottleneck: " in cli("status").out
     lately = cli("status", "--during", "100ms", "--json").data["steps"]
     assert sum(step["count"] for step in lately) < sum(step["count"] for step in told["steps"])
-    assert _speed_lines(None, [NodeName("n2")], []) == [
+    assert _format_performance(None, [NodeName("n2")], []) == [
         "n2 is not responding, but its lease has not expired"
     ]
     looks = [
@@ -360,7 +360,7 @@ def test_a_question_that_is_repeated_is_one_miss() -> None:
     ]
     world.turn(*asked)
     world.turn(*asked)
-    assert value("misses_total", world.loop.flat()) == 4
+    assert value("misses_total", world.loop.collect_counters()) == 4
 
 
 def test_a_directory_in_trouble_moves_its_numbers() -> None:
@@ -368,31 +368,31 @@ def test_a_directory_in_trouble_moves_its_numbers() -> None:
     world.loop.limits = Limits(inbox_max=3, batch_max=1)
     questions = [(A, commands.Locate(A, str(number), ())) for number in range(5)]
     world.turn(*questions)
-    flat = world.loop.flat()
+    flat = world.loop.collect_counters()
     assert (value("shed_messages_total", flat), value("waiting_messages", flat)) == (2, 2)
     world.loop.limits = Limits()
     world.store.inject(*[Fault.REFUSED] * Driver.COMMIT_TRIES)
     world.turn(OPENING)
-    flat = world.loop.flat()
+    flat = world.loop.collect_counters()
     assert (value("failed_commits_total", flat), value("ready", flat)) == (1, 0)
 
 
 def test_a_node_in_trouble_moves_its_numbers(loop: NodeLoop) -> None:
     late = orders.Order(0, 1, 5, 1, orders.Free(CopyId(0, 1, 0)))
     for _ in range(3):
-        loop._take(DIRECTORY, late)
+        loop._on_message(DIRECTORY, late)
     state = loop.machine.state
-    state.short[Tier.SSD] = 3
+    state.shortfall[Tier.SSD] = 3
     state.slots[Tier.DRAM] = evolve(state.slots[Tier.DRAM], quarantined=2)
-    flat = loop.flat()
+    flat = loop.collect_counters()
     assert value("fenced_orders_total", flat) == 2
     assert value("tier_short_bytes", flat) == 3 * SLOT_BYTES
     assert value("tier_quarantined_bytes", flat) == 2 * SLOT_BYTES
 
 
-def value(name: str, flat: Flat) -> int:
+def value(name: str, flat: ProcessCounters) -> int:
     (metric,) = [metric for metric in METRICS if metric.name == f"pinfold_{name}"]
-    return sum(flat.get(key, 0) for _, key in metric.series(flat))
+    return sum(flat.get(key, 0) for _, key in metric.list_series(flat))
 
 
 def test_each_name_is_moved_by_a_test() -> None:
@@ -407,7 +407,7 @@ def test_each_name_is_moved_by_a_test() -> None:
 
 @pytest.mark.processes
 def test_a_node_that_dies_is_seen(cluster: LocalCluster, capfd: pytest.CaptureFixture[str]) -> None:
-    with Page("127.0.0.1:0", cluster.figures) as page:
+    with MetricsEndpoint("127.0.0.1:0", cluster.figures) as page:
         assert get(f"{page.url}/readyz") == (200, "ok\n")
         cluster.kill("n2")
         assert get(f"{page.url}/livez") == (503, "node/n2 is not responding\n")
@@ -422,7 +422,7 @@ def test_a_node_that_dies_is_seen(cluster: LocalCluster, capfd: pytest.CaptureFi
 def test_the_hit_rate_outlives_the_nodes_that_have_served_it(
     cluster: LocalCluster, cache: Connection
 ) -> None:
-    def seen() -> dict[str, Flat]:
+    def seen() -> dict[str, ProcessCounters]:
         return {process: flat or {} for process, flat in cluster.figures().items()}
 
     before = seen()
@@ -430,25 +430,28 @@ def test_the_hit_rate_outlives_the_nodes_that_have_served_it(
     for _ in range(9):
         cache.get_cache(group)
     refused(lambda: cache.get_cache(key("nowhere at all")))
-    until(lambda: hit_rate(since(seen(), before)) == 0.9, "the directory has heard of the hits")
+    until(
+        lambda: compute_hit_rate(subtract_samples(seen(), before)) == 0.9,
+        "the directory has heard of the hits",
+    )
     cluster.kill("n2")
-    assert hit_rate(since(seen(), before)) == 0.9
+    assert compute_hit_rate(subtract_samples(seen(), before)) == 0.9
     cluster.restart("n2")
     cluster.wait_ready()
-    assert hit_rate(since(seen(), before)) == 0.9
+    assert compute_hit_rate(subtract_samples(seen(), before)) == 0.9
 
 
 def test_a_page_that_is_asked_by_too_many_at_once_serves_others_when_they_have_gone() -> None:
-    with Page("127.0.0.1:0", lambda: {"directory": {"process.ready": 1}}) as page:
+    with MetricsEndpoint("127.0.0.1:0", lambda: {"directory": {"process.ready": 1}}) as page:
         address = "127.0.0.1", int(page.url.rpartition(":")[2])
         with ExitStack() as silent:
-            for _ in range(AT_ONCE):
+            for _ in range(CONNECTIONS_MAX):
                 silent.enter_context(socket.create_connection(address))
             with pytest.raises(OSError, match=r"reset|closed"):
                 get(f"{page.url}/livez")
         until(lambda: answers(page), "it has room again")
         with pytest.raises(CannotListen, match="in use"):
-            Page(page.url.removeprefix("http://"), dict)
+            MetricsEndpoint(page.url.removeprefix("http://"), dict)
 
 
 def test_a_question_that_fails_is_its_askers_trouble() -> None:
@@ -456,19 +459,19 @@ def test_a_question_that_fails_is_its_askers_trouble() -> None:
 
     def ask() -> None:
         with pytest.raises(ZeroDivisionError) as caught:
-            host.ask(lambda: 1 // 0, 15)
+            host.call_in_loop(lambda: 1 // 0, 15)
         told.append(caught)
 
     with ProcessHost() as host:
         asker = Thread(target=ask, daemon=True)
         asker.start()
         while not told:
-            host.look(tuple(select.select(host.fds, (), (), 0.1)[0]))
+            host.on_readable(tuple(select.select(host.fds, (), (), 0.1)[0]))
         asker.join()
-    assert host.ask(lambda: 1, 0.01) is None, "nobody turns any more"
+    assert host.call_in_loop(lambda: 1, 0.01) is None, "nobody turns any more"
 
 
-def answers(page: Page) -> bool:
+def answers(page: MetricsEndpoint) -> bool:
     with suppress(OSError):
         return get(f"{page.url}/livez") == (200, "ok\n")
     return False
@@ -488,7 +491,7 @@ def test_promtool_has_nothing_to_say_about_the_page(cluster: LocalCluster) -> No
     promtool = shutil.which("promtool")
     if promtool is None:
         pytest.skip("promtool is not there (Debian: prometheus)")
-    with Page("127.0.0.1:0", cluster.figures) as page:
+    with MetricsEndpoint("127.0.0.1:0", cluster.figures) as page:
         text = get(f"{page.url}/metrics")[1]
     checked = subprocess.run(
         [promtool, "check", "metrics"],

@@ -20,9 +20,9 @@ from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.core import commands
 from pinfold.core.client.calls import Do
 from pinfold.core.ids import NodeName, Peer, Tier
-from pinfold.loops.logs import fields_of
-from pinfold.loops.traces import with_trace, without_trace
-from pinfold.verify.simulator.config import Shape
+from pinfold.loops.logs import extract_log_fields
+from pinfold.loops.traces import attach_trace, strip_trace
+from pinfold.verify.simulator.config import ClusterShape
 from pinfold.verify.simulator.model import CLIENTS, SPECS, Run
 
 KEY = Key("tests", "model", "1", Layout(), "traced", 1)
@@ -107,10 +107,15 @@ def test_a_call_that_fails_says_why_and_one_that_nobody_traces_says_nothing() ->
 def test_logs_name_the_trace() -> None:
     asked = commands.Locate(Peer("client/a"), "1f.17", ())
     trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
-    assert fields_of(with_trace(asked, trace))["trace"] == "0af7651916cd43dd8448eb211c80319c"
-    assert "trace" not in fields_of(asked)
-    assert fields_of(with_trace(asked, "x"))["trace"] == "", "a stranger may write what he likes"
-    assert without_trace(with_trace(asked, trace)) == asked
+    assert (
+        extract_log_fields(attach_trace(asked, trace))["trace"]
+        == "0af7651916cd43dd8448eb211c80319c"
+    )
+    assert "trace" not in extract_log_fields(asked)
+    assert extract_log_fields(attach_trace(asked, "x"))["trace"] == "", (
+        "a stranger may write what he likes"
+    )
+    assert strip_trace(attach_trace(asked, trace)) == asked
 
 
 class Told:
@@ -119,22 +124,22 @@ class Told:
     def __init__(self) -> None:
         self.told: list[tuple[str, str]] = []
 
-    def begin(self, name: str) -> None:
+    def start_span(self, name: str) -> None:
         """Nobody traces the callers."""
 
-    def tell(self, name: str, trace: str, took_us: int) -> None:
+    def record_span(self, name: str, trace: str, took_us: int) -> None:
         self.told.append((trace, name))
 
 
 def test_a_move_is_one_trace_through_all_processes() -> None:
-    run, tracer = Run(Shape()), Told()
+    run, tracer = Run(ClusterShape()), Told()
     run.start()
     run.world.advance(1_000)
-    run.put(CLIENTS[0], 0, NodeName("n1"), False, 4_000)
+    run.submit_put(CLIENTS[0], 0, NodeName("n1"), False, 4_000)
     run.world.advance(1_000)
     for member in run.world.members.values():
-        getattr(member.loop, "figures", member.loop).tracer = tracer
-    run.ask(CLIENTS[0], Do(commands.Move(SPECS[0].group, NodeName("n2"))), 4_000)
+        getattr(member.loop, "stats", member.loop).tracer = tracer
+    run.submit_call(CLIENTS[0], Do(commands.Move(SPECS[0].group, NodeName("n2"))), 4_000)
     run.world.advance(2_000)
     ((trace, names),) = {
         trace: {name for each, name in tracer.told if each == trace} for trace, _ in tracer.told

@@ -142,16 +142,16 @@ class ModelPlay:
             each.function.__name__: each for each in (*self._known.rules, *self._known.initializers)
         }
 
-    def do(self, words: Sequence[str]) -> None:
+    def execute_line(self, args: Sequence[str]) -> None:
         """One line: a rule with its arguments, or `rest`."""
-        if list(words) == ["rest"]:
+        if list(args) == ["rest"]:
             self.machine.end()
             self.lines.append("at rest")
             return
-        found = self._rules[words[0]]
+        found = self._rules[args[0]]
         if all(allowed(self.machine) for allowed in found.preconditions):
             hints = get_type_hints(found.function)
-            given = dict(word.split("=", 1) for word in words[1:])
+            given = dict(word.split("=", 1) for word in args[1:])
             found.function(
                 self.machine, **{key: _value(hints[key], text) for key, text in given.items()}
             )

@@ -19,13 +19,13 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule, run_sta
 
 from pinfold.core.errors import InvariantViolation
 from pinfold.verify.mutants import planted
-from pinfold.verify.simulator import plan, simulate, story_of
-from pinfold.verify.simulator.actions import arguments
-from pinfold.verify.simulator.config import shape_of
+from pinfold.verify.simulator import format_failure, make_plan, simulate
+from pinfold.verify.simulator.actions import argument_ranges
+from pinfold.verify.simulator.config import shape_for_seed
 from pinfold.verify.simulator.fault_actions import ACTIONS
 from pinfold.verify.simulator.model import Run
-from pinfold.verify.simulator.quiescence import finish
-from pinfold.verify.simulator.run import BadLine, Failure, Step, scenario, steps_of
+from pinfold.verify.simulator.quiescence import quiesce_and_check
+from pinfold.verify.simulator.run import BadLine, Failure, Step, format_scenario, generate_steps
 from tests.model_based.failure_transcript import scripted
 from tests.support.transcript import Story, replay, unparse
 
@@ -38,12 +38,12 @@ class _Cluster(RuleBasedStateMachine):
 
     @initialize(seed=st.integers(0, 1_000))
     def begin(self, seed: int) -> None:
-        self.play(seed, steps_of(seed, 7))
+        self.play(seed, generate_steps(seed, 7))
 
     def play(self, seed: int, steps: Sequence[Step]) -> None:
         self.seed = seed
         self.done: list[Step] = []
-        self.run = Run(shape_of(seed))
+        self.run = Run(shape_for_seed(seed))
         self.guarded(self.run.start)
         for name, args in steps:
             self.act(name, args)
@@ -56,10 +56,12 @@ class _Cluster(RuleBasedStateMachine):
             return what()
         except Exception as error:
             self.failed = True
-            command = plan(self.seed, profile="mixed").command(self.done)
+            command = make_plan(self.seed, profile="mixed").shell_command(self.done)
             note(f"REPRODUCE: {command}")
             note(
-                scenario(self.seed, "mixed", self.done, ["Found by the cluster model.", str(error)])
+                format_scenario(
+                    self.seed, "mixed", self.done, ["Found by the cluster model.", str(error)]
+                )
             )
             raise
 
@@ -69,11 +71,11 @@ class _Cluster(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         if hasattr(self, "run") and not self.failed:
-            self.guarded(lambda: finish(self.run))
+            self.guarded(lambda: quiesce_and_check(self.run))
 
 
 def _rule_of(name: str) -> Any:
-    pools = arguments(ACTIONS[name])
+    pools = argument_ranges(ACTIONS[name])
 
     def body(self: _Cluster, **args: int) -> None:
         self.act(name, tuple(args[key] for key in pools))
@@ -104,9 +106,9 @@ def test_the_scenario_of_a_failure_breaks_alike_and_is_told_to_its_end_without_t
     mutant: str, seed: int
 ) -> None:
     with planted(mutant):
-        failure = plan(seed, profile="mixed", steps=120).play()
+        failure = make_plan(seed, profile="mixed", steps=120).execute()
         assert isinstance(failure, Failure)
-        text = scenario(seed, "mixed", failure.steps, [str(failure.error)])
+        text = format_scenario(seed, "mixed", failure.steps, [str(failure.error)])
         with pytest.raises(InvariantViolation) as again:
             replay(text)
     assert str(again.value) == str(failure.error)
@@ -118,7 +120,7 @@ def test_a_failing_model_prints_its_scenario() -> None:
     fault, and not without.
     """
     with planted("evicts_ignore_pins"):
-        failure = plan(0, profile="mixed", steps=120).play()
+        failure = make_plan(0, profile="mixed", steps=120).execute()
         assert isinstance(failure, Failure)
         doomed = scripted(Cluster, lambda model: model.play(0, failure.steps))
         with pytest.raises(InvariantViolation, match="USE-1") as failed:
@@ -161,7 +163,7 @@ def test_a_line_that_is_no_action_is_refused_in_a_sentence(line: str, why: str) 
 def comes_to_rest(seed: int, steps: int) -> None:
     outcome = simulate(seed, steps=steps, profile="mixed")
     if outcome.code:
-        pytest.fail("\n".join(story_of(outcome)), pytrace=False)
+        pytest.fail("\n".join(format_failure(outcome)), pytrace=False)
 
 
 @pytest.mark.parametrize("seed", range(8))

@@ -39,7 +39,7 @@ def printed(name: str, lines: Sequence[str]) -> str:
     def play(machine: Any) -> None:
         by_hand = ModelPlay(model, machine)
         for line in lines:
-            by_hand.do(line.split())
+            by_hand.execute_line(line.split())
 
     with pytest.raises((AssertionError, InvariantViolation)) as failed:
         run_state_machine_as_test(scripted(model, play), settings=ONCE)
@@ -63,7 +63,7 @@ def test_a_failing_node_prints_its_transcript() -> None:
 def test_a_failing_client_prints_its_transcript() -> None:
     """The fault: a get that is cancelled does not give its PIN back."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(client_steps, "release", lambda turn, hold: None)
+        patch.setattr(client_steps, "release_hold", lambda turn, hold: None)
         text = printed("client", CLIENT)
         with pytest.raises((AssertionError, InvariantViolation)):
             replay(text)

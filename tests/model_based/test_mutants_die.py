@@ -17,7 +17,7 @@ from pinfold.core.client import call_lifecycle as client_steps
 from pinfold.core.directory import timers
 from pinfold.core.directory.handlers import creation, membership, sessions
 from pinfold.core.directory.records import ledger, migration, table, transitions
-from pinfold.core.directory.records.table import On, Row
+from pinfold.core.directory.records.table import On, Transition
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Role, State
@@ -25,8 +25,14 @@ from pinfold.transport.inproc import Faults
 from pinfold.verify.simulator import actions as do
 from pinfold.verify.simulator import fault_actions as go
 from pinfold.verify.simulator.actions import Action
-from pinfold.verify.simulator.config import STORMS
-from pinfold.verify.simulator.run import Failure, Wheel, play, steps_of, wheel_of
+from pinfold.verify.simulator.config import NETWORK_FAULT_LEVELS
+from pinfold.verify.simulator.run import (
+    ActionTable,
+    Failure,
+    build_action_table,
+    generate_steps,
+    run_steps,
+)
 from tests.mutants.record import Switch, name_of, switched
 
 SEEDS_MAX = 40
@@ -46,14 +52,14 @@ def what_is_away_is_forgotten(patch: pytest.MonkeyPatch) -> None:
 
     def lapse_copy(turn: Any, copy_id: CopyId, group_id: Any, limit_ms: int) -> None:
         group = turn.state.groups[group_id]
-        copy = ledger.copy_in(turn.state.copies[group_id], copy_id)
+        copy = ledger.find_copy(turn.state.copies[group_id], copy_id)
         if copy is not None and copy.role is Role.AUTHORITATIVE:
             listed = tuple(one for one in turn.state.copies[group_id] if one.id != copy_id)
             turn.state.copies[group_id] = listed
         elif copy is not None:
-            migration.gone(turn, group, copy, transitions.Reason.NODE_LOST)
+            migration.on_copy_gone(turn, group, copy, transitions.Reason.NODE_LOST)
 
-    patch.setattr(membership, "_lapse_copy", lapse_copy)
+    patch.setattr(membership, "_mark_expired_copy", lapse_copy)
 
 
 def absence_has_no_end(patch: pytest.MonkeyPatch) -> None:
@@ -61,12 +67,12 @@ def absence_has_no_end(patch: pytest.MonkeyPatch) -> None:
 
     def make(right: Any) -> Any:
         def later(turn: Any, copy: Any, group: Any) -> None:
-            if not ledger.copy_in(turn.state.copies[group], copy).absent:
+            if not ledger.find_copy(turn.state.copies[group], copy).absent:
                 right(turn, copy, group)
 
         return later
 
-    around(patch, timers, "_time_is_up", make)
+    around(patch, timers, "_expire_copy", make)
 
 
 # ---- bytes
@@ -84,14 +90,16 @@ def copy_ids_come_back(patch: pytest.MonkeyPatch) -> None:
 
 def a_late_sealed_counts(patch: pytest.MonkeyPatch) -> None:
     """A write that was given up becomes readable when its node says so at last."""
-    row = Row(State.EVICTING, On.SEALED, Role.FREEING, (State.LOCAL,), (), transitions.sealed)
+    row = Transition(
+        State.EVICTING, On.SEALED, Role.FREEING, (State.LOCAL,), (), transitions.seal_write
+    )
     patch.setitem(table.TABLE, (State.EVICTING, On.SEALED, Role.FREEING), row)
 
 
 def the_first_content_is_remembered(patch: pytest.MonkeyPatch) -> None:
     """A group that is written anew keeps the manifest of what it was before."""
     first: dict[Any, bytes] = {}
-    row = next(row for row in table.ROWS if row.on is On.SEALED)
+    row = next(row for row in table.TRANSITIONS if row.event is On.SEALED)
     right = row.body
 
     def sealed(g: Any, c: Any, k: Any) -> Any:
@@ -99,7 +107,9 @@ def the_first_content_is_remembered(patch: pytest.MonkeyPatch) -> None:
         after.manifest = first.setdefault(g.id, k.manifest)
         return after, copy
 
-    wrong = Row(row.state, row.on, row.role, row.to, row.checks, sealed, row.others, row.effects)
+    wrong = Transition(
+        row.state, row.event, row.role, row.next_states, row.checks, sealed, row.others, row.effects
+    )
     patch.setitem(table.TABLE, (State.WRITING, On.SEALED, Role.INCOMING), wrong)
 
 
@@ -117,7 +127,7 @@ def nobody_is_promoted(patch: pytest.MonkeyPatch) -> None:
 
         return read_off
 
-    around(patch, migration, "read_off", make)
+    around(patch, migration, "gather_facts", make)
 
 
 def an_epoch_lasts_for_ever(patch: pytest.MonkeyPatch) -> None:
@@ -131,7 +141,7 @@ def an_epoch_lasts_for_ever(patch: pytest.MonkeyPatch) -> None:
 
         return decided
 
-    around(patch, transitions, "decided", make)
+    around(patch, transitions, "with_new_epoch", make)
 
 
 def room_is_back_at_the_decision(patch: pytest.MonkeyPatch) -> None:
@@ -145,7 +155,7 @@ def room_is_back_at_the_decision(patch: pytest.MonkeyPatch) -> None:
 
         return changed
 
-    around(patch, ledger, "_changed", make)
+    around(patch, ledger, "_on_copy_changed", make)
 
 
 # ---- sessions, holds, commits
@@ -159,24 +169,24 @@ def answers_are_dropped_early(patch: pytest.MonkeyPatch) -> None:
             turn, evolve(command, low=command.sequence), answered
         )
 
-    around(patch, sessions, "record", make)
+    around(patch, sessions, "store_response", make)
 
 
 def words_leave_before_they_are_durable(patch: pytest.MonkeyPatch) -> None:
     """DUR-1 off in the driver: outputs first, then the commit."""
 
     def flush(self: Any) -> None:
-        held, self._held = self._held, []
+        held, self._buffered = self._buffered, []
         for ready in held:
-            self._run(ready.send, ready.transfer, ready.reply)
-        self._commit([write for ready in held for write in ready.persist])
+            self._emit_outputs(ready.send, ready.transfer, ready.reply)
+        self._commit_writes([write for ready in held for write in ready.persist])
 
     patch.setattr(driver.Driver, "flush", flush)
 
 
 def clients_keep_what_they_took(patch: pytest.MonkeyPatch) -> None:
     """A get that is over does not give its PIN back."""
-    patch.setattr(client_steps, "release", lambda turn, hold: None)
+    patch.setattr(client_steps, "release_hold", lambda turn, hold: None)
 
 
 # ---- what finds them
@@ -184,37 +194,50 @@ def clients_keep_what_they_took(patch: pytest.MonkeyPatch) -> None:
 STORM = Faults(loss=0.1, duplicate=0.3, reorder=0.5, reorder_ms=800, delay_ms=(0, 20))
 LATE = Faults(duplicate=0.3, reorder=0.6, reorder_ms=3_000, delay_ms=(0, 20))
 """Words of a node arrive when its next life is well under way."""
-OFTEN: dict[str, Any] = {"wire": STORMS[2], "inventory_ms": 60}
+OFTEN: dict[str, Any] = {"wire": NETWORK_FAULT_LEVELS[2], "inventory_ms": 60}
 _PUTS: dict[Action, int] = {do.put: 8, do.release_request: 3, do.advance: 12}
 
-DIETS: dict[Switch, tuple[Wheel, dict[str, Any]]] = {
-    "orders_under_any_number": (wheel_of(_PUTS | {do.move: 6, do.evict: 2}), {"wire": STORM}),
-    "absence_always_counts": (wheel_of(_PUTS | {do.move: 6, do.replicate: 6, do.evict: 2}), OFTEN),
+DIETS: dict[Switch, tuple[ActionTable, dict[str, Any]]] = {
+    "orders_under_any_number": (
+        build_action_table(_PUTS | {do.move: 6, do.evict: 2}),
+        {"wire": STORM},
+    ),
+    "absence_always_counts": (
+        build_action_table(_PUTS | {do.move: 6, do.replicate: 6, do.evict: 2}),
+        OFTEN,
+    ),
     "reports_of_any_incarnation": (
-        wheel_of(_PUTS | {do.replicate: 4, go.crash_node: 4}, length=range(1, 3)),
+        build_action_table(_PUTS | {do.replicate: 4, go.crash_node: 4}, length=range(1, 3)),
         {"wire": LATE, "inventory_ms": 60},
     ),
     "cancelled_calls_are_over_at_once": (
-        wheel_of(
+        build_action_table(
             {do.put: 12, do.cancel_call: 12, do.advance: 4, do.release_request: 2}, length=range(2)
         ),
         {"wire": STORM},
     ),
     "freeing_comes_back": (
-        wheel_of({do.put: 8, do.release_request: 3, do.advance: 6, do.move: 14, do.cancel_move: 4}),
+        build_action_table(
+            {do.put: 8, do.release_request: 3, do.advance: 6, do.move: 14, do.cancel_move: 4}
+        ),
         {},
     ),
-    absence_has_no_end: (wheel_of(_PUTS | {do.wait: 3, go.crash_node: 2}, length=range(7, 8)), {}),
+    absence_has_no_end: (
+        build_action_table(_PUTS | {do.wait: 3, go.crash_node: 2}, length=range(7, 8)),
+        {},
+    ),
     a_late_sealed_counts: (
-        wheel_of(_PUTS | {do.evict: 1, do.close_session: 2}, timeout=range(1), which=range(1)),
+        build_action_table(
+            _PUTS | {do.evict: 1, do.close_session: 2}, timeout=range(1), which=range(1)
+        ),
         {"wire": STORM},
     ),
     nobody_is_promoted: (
-        wheel_of(_PUTS | {do.replicate: 16, go.crash_node: 2}, length=range(2, 5)),
+        build_action_table(_PUTS | {do.replicate: 16, go.crash_node: 2}, length=range(2, 5)),
         {},
     ),
     words_leave_before_they_are_durable: (
-        wheel_of(_PUTS | {go.commit_fault: 3}, kind=range(3, 4)),
+        build_action_table(_PUTS | {go.commit_fault: 3}, kind=range(3, 4)),
         {},
     ),
 }
@@ -252,7 +275,7 @@ def test_a_mutant_dies(mutant: Switch) -> None:
     wheel, changes = DIETS.get(mutant, (None, {}))
     with switched(mutant):
         for seed in range(SEEDS_MAX):
-            outcome = play(seed, steps_of(seed, STEPS, wheel), **changes)
+            outcome = run_steps(seed, generate_steps(seed, STEPS, wheel), **changes)
             if isinstance(outcome, Failure):
                 assert isinstance(outcome.error, InvariantViolation), (
                     f"seed {seed}: {outcome.error!r}"

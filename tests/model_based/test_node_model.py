@@ -363,7 +363,7 @@ class NodeAgainstDictionary(Told):
         if sure != 3:
             return
         tier = self.world.node.config.tiers[0].tier
-        self.doubtful |= dict.fromkeys(self.world.node.state.warmth[tier])
+        self.doubtful |= dict.fromkeys(self.world.node.state.lru[tier])
         self.world.step(events.TierWithdrawn(tier))
 
     @precondition(lambda self: self.world.node.state.copies)

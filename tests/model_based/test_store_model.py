@@ -29,16 +29,16 @@ from pinfold.core.driver import Outcome
 from pinfold.core.ids import CopyId, Tier
 from pinfold.testing import MemoryStoreKit
 from pinfold.testing.records import (
-    DURABLE,
     INTEGERS,
     KEYS,
     KIT_SCHEMA,
     ORDERED_KEYS,
     SAMPLES,
+    TUPLE_RECORDS,
     Small,
 )
-from pinfold.testing.stores import StoreKit, typed
-from pinfold.verify.simulator.config import Chance
+from pinfold.testing.stores import StoreKit, type_structure
+from pinfold.verify.simulator.config import Rng
 
 STEPS = 120
 NAMED = (CopyId(1, 2, 3), Tier.SSD)
@@ -76,7 +76,7 @@ class Walk:
     """
 
     def __init__(self, seed: int, kit: StoreKit, with_faults: bool) -> None:
-        self.chance = Chance(seed)
+        self.chance = Rng(seed)
         self.kit = kit
         self.store = kit.new()
         self.identity = self.store.identity
@@ -89,7 +89,7 @@ class Walk:
     def record(self, table: str) -> Any:
         pick = self.chance.pick
         if table == "facts":
-            return pick(list(DURABLE.values()))
+            return pick(list(TUPLE_RECORDS.values()))
         if table == "samples":
             return deepcopy(pick(list(SAMPLES.values())))
         size = 70_000 if self.chance.below(40) == 0 else self.chance.below(5)
@@ -132,7 +132,9 @@ class Walk:
         for table, wanted in self.tables.items():
             found = {plain(key): record for key, record in loaded[table].items()}
             assert found == wanted, table
-            assert typed(tuple(found.values())) == typed(tuple(wanted[key] for key in found)), table
+            assert type_structure(tuple(found.values())) == type_structure(
+                tuple(wanted[key] for key in found)
+            ), table
             spoil(loaded[table].values())
             loaded[table].clear()
 

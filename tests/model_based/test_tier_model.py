@@ -16,14 +16,14 @@ from typing import Any
 import pytest
 from attrs import define, field
 
-from pinfold.backends.checksums import checksums
+from pinfold.backends.checksums import compute_checksums
 from pinfold.backends.tier import ByteTier, TierCorrupt, TierError, TierFull, TierLost, TierRefused
 from pinfold.core.effects import Instance
 from pinfold.testing.disk import RecordingFiles, crash_images
 from pinfold.testing.faulty_tiers import MemoryTierKit, SsdTierKit
 from pinfold.testing.samples import Sample
 from pinfold.testing.tiers import TierConformance
-from pinfold.verify.simulator.config import Chance
+from pinfold.verify.simulator.config import Rng
 
 STEPS = 160
 COPIES = range(1, 7)
@@ -48,7 +48,7 @@ class Walk:
     """One tier and what must be in it."""
 
     def __init__(self, seed: int, kit: TierConformance) -> None:
-        self.chance = Chance(seed)
+        self.chance = Rng(seed)
         self.kit = kit
         self.tier: ByteTier = kit.fresh()
         self.kept: dict[int, Kept] = {}
@@ -89,7 +89,7 @@ class Walk:
         ]
         sums = [one.sample.checksums[block] for block in blocks]
         if not good and self.chance.below(2):
-            sums = list(checksums(self.kit.checksum, data))
+            sums = list(compute_checksums(self.kit.checksum, data))
         lent = tuple(bytearray(each) for each in data)
         if one.sealed:
             with pytest.raises(TierError):
@@ -283,7 +283,7 @@ def test_a_tier_that_is_full_has_room_for_as_much_as_before(kit: type[TierConfor
         tier = case.open_small_tier()
         assert tier is not None
         case.keep(tier)
-        chance = Chance(5)
+        chance = Rng(5)
         for _ in range(12):
             first, second = case.sample(1, slots=((0, 4),)), case.sample(2, slots=((4, 4),))
             try:
@@ -303,7 +303,7 @@ def test_after_a_power_loss_what_was_sealed_is_there_and_nothing_else(seed: int)
     """Copies are written, sealed and released in any order; the power fails at points all along
     it.
     """
-    chance = Chance(seed)
+    chance = Rng(seed)
     with opened(SsdTierKit) as case:
         assert isinstance(case, SsdTierKit)
         files = RecordingFiles(case.folder / "tier")

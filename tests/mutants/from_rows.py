@@ -44,14 +44,14 @@ RULE: dict[str, str] = {
 
 
 def name_of(canary: Canary) -> str:
-    return f"{canary.row.name} {canary.name}"
+    return f"{canary.transition.name} {canary.name}"
 
 
 @contextmanager
 def in_the_table(canary: Canary) -> Iterator[None]:
     planting = Planting()
-    shipped = BY_NAME[canary.row.name]
-    planting.rows(lambda row: canary.row if row is shipped else row)
+    shipped = BY_NAME[canary.transition.name]
+    planting.rows(lambda row: canary.transition if row is shipped else row)
     try:
         yield
     finally:
@@ -61,8 +61,8 @@ def in_the_table(canary: Canary) -> Iterator[None]:
 def from_rows() -> list[Mutant]:
     made = []
     for canary in CANARIES:
-        family = FAMILY[canary.row.on]
-        what = f"a faulty {canary.row.name} transition"
+        family = FAMILY[canary.transition.event]
+        what = f"a faulty {canary.transition.name} transition"
         breaks = f"{RULE[family]}, {canary.breaks}"
         made.append(
             Mutant(

@@ -40,9 +40,9 @@ def run(point: str, mutant: Mutant) -> Death | None:
             oracles.append(oracle_of(error))
         whole(*given)
 
-    whole = explorer._wrong
+    whole = explorer._record_violation
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(explorer, "_wrong", wrong)
+        patch.setattr(explorer, "_record_violation", wrong)
         checked = check_world(
             load_world(point), states_max=NAMED_MAX if point in mutant.worlds else STATES_MAX
         )

@@ -34,7 +34,7 @@ def moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
         found.backoff_ms = 0
         return found
 
-    wrapped(patch, ledger.read_off, read_off)
+    wrapped(patch, ledger.gather_facts, read_off)
 
 
 def windows_have_no_end(patch: pytest.MonkeyPatch) -> None:
@@ -47,17 +47,17 @@ def windows_have_no_end(patch: pytest.MonkeyPatch) -> None:
         finally:
             turn.config = before
 
-    wrapped(patch, sessions.admit, admit)
+    wrapped(patch, sessions.check_sequence, admit)
 
 
 def refusals_leave_a_trace(patch: pytest.MonkeyPatch) -> None:
     """A command that a check refuses counts as a use of its group."""
 
     def refuse(whole: Any, turn: Any, g: Any, *given: Any) -> Any:
-        pinning.touch(turn, g.id)
+        pinning.record_use(turn, g.id)
         return whole(turn, g, *given)
 
-    wrapped(patch, ledger._refusal, refuse)
+    wrapped(patch, ledger._make_refusal, refuse)
 
 
 def old_answers_are_used(patch: pytest.MonkeyPatch) -> None:
@@ -72,8 +72,8 @@ def old_answers_are_used(patch: pytest.MonkeyPatch) -> None:
         whole(turn, event)
         state.term, state.revision = max(newest, (state.term, state.revision))
 
-    wrapped(patch, client.told, told)
-    patch.setattr(DirectoryLoop, "_ask_store", lambda _: None)
+    wrapped(patch, client.on_query_answer, told)
+    patch.setattr(DirectoryLoop, "_check_not_superseded", lambda _: None)
 
 
 MADE_FOR: dict[Switch, tuple[str, ...]] = {

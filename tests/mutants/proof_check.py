@@ -12,10 +12,10 @@ from contextlib import contextmanager
 import pytest
 
 from pinfold.core.directory.records import transitions
-from pinfold.core.directory.records.table import ROWS, TABLE, Row
+from pinfold.core.directory.records.table import TABLE, TRANSITIONS, Transition
 from proofs import canaries
-from proofs.obligations import Contract, contracts
-from proofs.run import analyse
+from proofs.obligations import Contract, all_contracts
+from proofs.run import analyze_contract
 from tests.mutants.kills import Death
 from tests.mutants.record import Mutant
 
@@ -38,16 +38,16 @@ SHIPPED = {name: value for name, value in vars(transitions).items() if inspect.i
 """The row functions as they were when nothing was planted."""
 
 
-def row_now(row: Row) -> Row:
+def row_now(row: Transition) -> Transition:
     """The row that is in the table now in the place of a shipped one."""
     return TABLE[next(key for key in TABLE if _is_key_of(key, row))]
 
 
-def _is_key_of(key: tuple[int, int, int], row: Row) -> bool:
-    return key[:2] == (row.state, row.on) and (row.role is None or key[2] == row.role)
+def _is_key_of(key: tuple[int, int, int], row: Transition) -> bool:
+    return key[:2] == (row.state, row.event) and (row.role is None or key[2] == row.role)
 
 
-def changed_rows() -> list[Row]:
+def changed_rows() -> list[Transition]:
     """The shipped rows that are another row now, or that call a function that is another one
     now.
     """
@@ -55,15 +55,15 @@ def changed_rows() -> list[Row]:
         name for name, function in SHIPPED.items() if vars(transitions).get(name) is not function
     }
     if not replaced:
-        return [row for row in ROWS if row_now(row) is not row]
-    return [row for row in ROWS if row_now(row) is not row or replaced & called_by(row)]
+        return [row for row in TRANSITIONS if row_now(row) is not row]
+    return [row for row in TRANSITIONS if row_now(row) is not row or replaced & called_by(row)]
 
 
-def called_by(row: Row) -> set[str]:
+def called_by(row: Transition) -> set[str]:
     functions = [
         row.body,
         *([row.others] if row.others else []),
-        *(check.says for check in row.checks),
+        *(check.predicate for check in row.checks),
     ]
     return {
         name for function in functions for name in (*function.__code__.co_names, function.__name__)
@@ -74,7 +74,9 @@ def contracts_of(mutant: Mutant) -> list[str]:
     """Planted for a moment to see which rows change."""
     with mutant.plant():
         names = {row.name for row in changed_rows()}
-    return [one.function for one in contracts() if one.row in names and not one.breaks][:MANY]
+    return [one.function for one in all_contracts() if one.transition in names and not one.breaks][
+        :MANY
+    ]
 
 
 def warm() -> None:
@@ -94,12 +96,12 @@ def rows_as_they_are() -> Iterator[None]:
 
 
 def run(point: str, mutant: Mutant) -> Death | None:
-    contract: Contract = next(one for one in contracts() if one.function == point)
+    contract: Contract = next(one for one in all_contracts() if one.function == point)
     with rows_as_they_are(), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # of CrossHair's own imports
-        settled = analyse(contract, "", SECONDS if changed_rows() else WITHOUT_A_FAULT_S)
+        settled = analyze_contract(contract, "", SECONDS if changed_rows() else WITHOUT_A_FAULT_S)
     if settled.verdict != "refuted":
         return None
     return Death(
-        "CrossHair", DRIVER, point, ORACLE, f"refuted: {' '.join(settled.said.split())}"[:160]
+        "CrossHair", DRIVER, point, ORACLE, f"refuted: {' '.join(settled.message.split())}"[:160]
     )

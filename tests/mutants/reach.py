@@ -16,7 +16,7 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
-from pinfold.core.directory.records.table import Row
+from pinfold.core.directory.records.table import Transition
 from tests.mutants.kills import PRODUCT, ROOT
 from tests.mutants.record import Mutant
 
@@ -94,8 +94,8 @@ def _code_of(thing: Any, other: Any) -> Iterator[CodeType]:
     """
     if isinstance(thing, functools.partial):
         thing = thing.func
-    if isinstance(thing, Row):
-        for function in (thing.body, thing.others, *(check.says for check in thing.checks)):
+    if isinstance(thing, Transition):
+        for function in (thing.body, thing.others, *(check.predicate for check in thing.checks)):
             if function is not None:
                 yield function.__code__
     elif isinstance(thing, tuple):

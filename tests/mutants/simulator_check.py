@@ -5,9 +5,9 @@ their clients were told.
 from __future__ import annotations
 
 from pinfold.verify.history import check as history_check
-from pinfold.verify.simulator import plan
+from pinfold.verify.simulator import make_plan
 from pinfold.verify.simulator.model import Run
-from pinfold.verify.simulator.run import PROFILES, Failure, play, steps_of
+from pinfold.verify.simulator.run import PROFILES, Failure, generate_steps, run_steps
 from tests.model_based import test_mutants_die as model
 from tests.mutants.kills import Death, line_of, oracle_of
 from tests.mutants.record import Mutant, Switch, name_of
@@ -43,15 +43,17 @@ def run(point: str, mutant: Mutant) -> Death | None:
     seed = int(number)
     ended: Run | Failure
     if profile != "diet":
-        ended = plan(seed, profile=profile, steps=STEPS).play()
+        ended = make_plan(seed, profile=profile, steps=STEPS).execute()
     elif (switch := diet_of(mutant)) is not None:
         wheel, changes = model.DIETS[switch]
-        ended = play(seed, steps_of(seed, STEPS, wheel), **changes)
+        ended = run_steps(seed, generate_steps(seed, STEPS, wheel), **changes)
     else:
         return None
     if isinstance(ended, Failure):
         return Death("simulator", DRIVER, point, oracle_of(ended.error), line_of(ended.error))
-    verdict = history_check.check(ended.world.recorder.history(complete=True))
-    if verdict.word != "violated":
+    verdict = history_check.check_history(ended.world.recorder.history(complete=True))
+    if verdict.status != "violated":
         return None
-    return Death("simulator", DRIVER, point, HISTORY, " ".join(verdict.lines()[0].split())[:160])
+    return Death(
+        "simulator", DRIVER, point, HISTORY, " ".join(verdict.format_lines()[0].split())[:160]
+    )

@@ -53,9 +53,9 @@ def points() -> list[str]:
     """The slices; none where Java or TLC is missing, as `make spec` says in a sentence."""
     _, _, tlc, _ = modules()
     try:
-        tlc.java()
-        tlc.jar()
-    except tlc.Missing:
+        tlc.find_java()
+        tlc.find_tlc_jar()
+    except tlc.MissingTool:
         return []
     return list(SLICES)
 
@@ -67,8 +67,8 @@ def folder_of(name: str) -> Path:
     """
     one = slice_of(name)
     text = (
-        one.module()
-        + one.settings()
+        one.format_module()
+        + one.format_config()
         + "".join(path.read_text() for path in sorted((ROOT / "specs").glob("pinfold*.tla")))
     )
     return CACHE / f"{name}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
@@ -80,25 +80,30 @@ def warm() -> None:
     for name in points():
         folder, one = folder_of(name), slice_of(name)
         if not (folder / "states.dump").exists():
-            settings = one.settings("INVARIANT Safe", equality.ACTIONS)
-            tlc.lay_out(folder, **{f"{name}__tla": one.module(), f"{name}__cfg": settings})
-            tlc.run(folder, name, "-dump", "part")
+            settings = one.format_config("INVARIANT Safe", equality.ACTION_PROPERTIES)
+            tlc.write_model_files(
+                folder, **{f"{name}__tla": one.format_module(), f"{name}__cfg": settings}
+            )
+            tlc.run_tlc(folder, name, "-dump", "part")
             (folder / "part.dump").rename(folder / "states.dump")
 
 
 def run(point: str, mutant: Mutant) -> Death | None:
     equality, _, tlc, values = modules()
-    states = values.States()
+    states = values.StatePool()
     try:
-        found = equality.enumerate_machines(slice_of(point), states)
+        found = equality.enumerate_implementation(slice_of(point), states)
     except Exception as error:  # noqa: BLE001  a machine that breaks under a step of the model has failed the check
         oracle = oracle_of(error) if isinstance(error, InvariantViolation) else CRASH
         return Death("TLC", DRIVER, point, oracle, line_of(error))
     reached = {
-        equality.of_texts(states, text): None
-        for text in tlc.dumped(folder_of(point) / "states.dump")
+        equality.parse_view(states, text): None
+        for text in tlc.read_state_dump(folder_of(point) / "states.dump")
     }
-    differences = [*found.differences, *equality.told(states, "state", found.states, reached)]
+    differences = [
+        *found.differences,
+        *equality.describe_differences(states, "state", found.states, reached),
+    ]
     if not differences:
         return None
     return Death("TLC", DRIVER, point, ORACLE, " ".join(differences[0].split())[:160])

@@ -18,7 +18,7 @@ CHECKS = (
     invariants.check_all,
     invariants.check_progress,
     node_invariants.check_node,
-    node_invariants.links_never_fall,
+    node_invariants.check_links_monotonic,
 )
 
 

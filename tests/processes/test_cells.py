@@ -92,7 +92,7 @@ def test_a_chain_spans_cells_and_its_pins_are_released_in_each(one, two):
         == [route.cell for route in pinned.routes]
         == ["c2", "c2", "c1", "c1"]
     )
-    assert bytes(one.read(pinned.routes[0]).data[0]).decode() == chain[0].prefix
+    assert bytes(one.raw_type(pinned.routes[0]).data[0]).decode() == chain[0].prefix
     assert [one.unpin_cache(pinfold.HoldId(*hold)).group for hold in pinned.holds] == list(
         map(group_id, chain[:4])
     )

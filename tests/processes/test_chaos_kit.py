@@ -12,7 +12,7 @@ from itertools import count
 import pytest
 
 import pinfold
-from pinfold.processes.probe import free_port
+from pinfold.processes.probe import find_free_port
 from pinfold.testing import ChaosCluster, ClusterOptions
 
 pytestmark = pytest.mark.processes
@@ -129,7 +129,7 @@ def test_put_to_a_full_disk_goes_to_another_node(cluster, cache):
 
 
 def test_any_program_can_be_partitioned_killed_and_healed(cluster):
-    port = free_port()
+    port = find_free_port()
     server = (
         f"import socket\ns = socket.create_server(('127.0.0.1', {port}))\n"
         "while True: s.accept()[0].send(b'hi')"

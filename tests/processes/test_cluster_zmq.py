@@ -25,9 +25,9 @@ from pinfold.core.ids import Key, Layout, Peer, Role, State, Tier
 from pinfold.core.requests import Acquire
 from pinfold.processes import probe
 from pinfold.processes.cluster import ClusterError, ClusterOptions, LocalCluster
-from pinfold.processes.probe import free_port
+from pinfold.processes.probe import find_free_port
 from pinfold.settings.sources import ConfigError
-from pinfold.transport.codec import encode
+from pinfold.transport.codec import encode_message
 from tests.support.processes import FAST, WAIT_S, Cli, in_process, small, until
 
 pytestmark = pytest.mark.processes
@@ -128,11 +128,11 @@ def test_a_node_that_was_killed_comes_back_with_what_its_disk_has(
     put(cache, "in memory", node="n1", tier=Tier.DRAM)
     # Not read before: what is read from the disk may go up into memory.
     (before,) = cache.describe(key("on disk")).copies
-    boot = cluster.nodes["n1"].said["boot"]
+    boot = cluster.nodes["n1"].ready_info["boot"]
     cluster.kill("n1")
     member = cluster.restart("n1")
     cluster.wait_ready(("n1",))
-    assert member.said["boot"] != boot
+    assert member.ready_info["boot"] != boot
     assert read(cache, "on disk") == (Tier.SSD, str(before.copy))
     with pytest.raises(CallFailed) as caught:
         cache.get_cache(key("in memory"), timeout_ms=2_000)
@@ -156,9 +156,9 @@ def test_a_directory_that_was_killed_comes_back_with_every_record(
     before = records(cluster)
     cluster.kill("directory")
     assert records(cluster) == before
-    term = cluster.directory.said["term"]
+    term = cluster.directory.ready_info["term"]
     cluster.restart("directory")
-    assert cluster.directory.said["term"] == term + 1
+    assert cluster.directory.ready_info["term"] == term + 1
     cluster.wait_ready()
     again = records(cluster)
     assert {name: again[name] for name in ("groups", "holds", "sessions")} == {
@@ -203,15 +203,21 @@ def test_a_second_process_of_a_name_ends_and_the_one_that_lives_goes_on(tmp_path
         assert second.returncode == 5
         assert "choose another --name" in second.stderr
         assert own.nodes["n9"].endpoint in second.stderr
-        (line,) = [line for line in probe.status(own.endpoint, 5_000).nodes if line.node == "n9"]
+        (line,) = [
+            line for line in probe.fetch_status(own.endpoint, 5_000).nodes if line.node == "n9"
+        ]
         assert line.alive
-        assert probe.node_status(own.nodes["n9"].endpoint, 5_000).incarnation == line.incarnation
+        assert (
+            probe.fetch_node_status(own.nodes["n9"].endpoint, 5_000).incarnation == line.incarnation
+        )
         # A node that is stopped says goodbye: its name is free at once.
         assert own.terminate("n9") == 0
         until(
             lambda: (
                 not any(
-                    line.alive for line in probe.status(own.endpoint, 5_000).nodes if not line.store
+                    line.alive
+                    for line in probe.fetch_status(own.endpoint, 5_000).nodes
+                    if not line.store
                 )
             ),
             "it has gone",
@@ -233,10 +239,10 @@ def test_a_node_that_is_asked_to_end_writes_its_memory_down_and_one_asked_twice_
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "sitecustomize.py").write_text(SLOW)
-    before = processes.cluster._environment
+    before = processes.cluster._make_child_environment
     monkeypatch.setattr(
         processes.cluster,
-        "_environment",
+        "_make_child_environment",
         lambda: before() | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{before()['PYTHONPATH']}"},
     )
     with (
@@ -253,7 +259,7 @@ def test_a_node_that_is_asked_to_end_writes_its_memory_down_and_one_asked_twice_
         process = own.nodes["n1"].process
         assert process is not None
         process.send_signal(signal.SIGTERM)
-        until(lambda: "in_memory_alone" in own.nodes["n1"].last_words(), "it writes")
+        until(lambda: "in_memory_alone" in own.nodes["n1"].read_log_tail(), "it writes")
         assert process.poll() is None
         process.send_signal(signal.SIGTERM)
         assert process.wait(5) == -signal.SIGTERM
@@ -319,7 +325,9 @@ def test_frames_that_are_no_messages_end_nothing(cluster: LocalCluster, cache: C
             dealer = context.socket(zmq.DEALER)
             dealer.setsockopt(zmq.LINGER, 1_000)
             dealer.connect(endpoint)
-            hello = encode(probe.commands.Status(probe.Peer("client/x"), "t"), "client/x")[0]
+            hello = encode_message(probe.commands.Status(probe.Peer("client/x"), "t"), "client/x")[
+                0
+            ]
             bad = [
                 b"",
                 b"garbage",
@@ -464,6 +472,6 @@ def test_a_child_that_can_not_start_is_told_with_its_own_words_and_nothing_stays
 def test_a_probe_of_nobody_says_so_in_time() -> None:
     begun = time.monotonic()
     with pytest.raises(probe.NoAnswer) as caught:
-        probe.status(f"tcp://127.0.0.1:{free_port()}", 300)
+        probe.fetch_status(f"tcp://127.0.0.1:{find_free_port()}", 300)
     assert caught.value.exit_code == 4
     assert time.monotonic() - begun < 5

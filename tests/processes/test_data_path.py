@@ -40,7 +40,10 @@ def cluster():
 
 def test_a_stalled_writer_never_reaches_reused_slots():
     with cluster_of("48MiB", "0") as cluster, connect(cluster) as cache, connect(cluster) as other:
-        put, node = calls.put(key("stalled"), [b"s" * (32 * MIB)]).op, cluster.nodes["n1"].endpoint
+        put, node = (
+            calls.make_put_request(key("stalled"), [b"s" * (32 * MIB)]).op,
+            cluster.nodes["n1"].endpoint,
+        )
         created = cache.run(BeginGroup(put.spec), timeout_ms=60_000).value
         with ClientWire(cache.config.client) as wire:
             run(wire, until=lambda _: other.stat(node).copies)
@@ -70,7 +73,7 @@ def test_a_shared_buffer_is_stored_without_the_socket_and_verified_by_the_node(c
         before = dict(cache.stat(cluster.nodes["n1"].endpoint).counters)["wire.bytes_received"]
         cache.put_cache(key("shared"), [buffer])
         assert cluster.figures()["node/n1"]["wire.bytes_received"] - before < MIB // 8
-        changed = calls.put(key("changed"), [buffer]).op
+        changed = calls.make_put_request(key("changed"), [buffer]).op
         buffer[7] ^= 1
         with pytest.raises(pinfold.CallFailed, match="ManifestMismatch"):
             cache.run(changed)
@@ -88,7 +91,7 @@ def test_a_put_that_fails_lets_go_of_its_buffer(cluster):
             run(until=lambda _: wire.counters.bytes_sent > len(block))
             future.cancel()
             run(until=lambda _: future.done())
-            rest = wire._links[cluster.nodes["n1"].endpoint][0].near._rest
+            rest = wire._links[cluster.nodes["n1"].endpoint][0].direct._unsent_parts
             assert rest
             assert not any(memoryview(part).obj is block for part in rest)
         finally:
@@ -106,7 +109,7 @@ def test_stalled_readers_do_not_block_the_others(cluster):
         copy = cache.put_cache(key("read"), [bytes(32 * MIB)]).copy
         for wire in (a, b, c):
             wire.send(node, Read(wire.name, "t", copy, (0,)))
-            run(wire, until=lambda _, wire=wire: not wire._waiting())
+            run(wire, until=lambda _, wire=wire: not wire._has_unsent())
         assert len(cache.read(cache.locate([key("read")]).routes[0]).data[0]) == 32 * MIB
 
 

@@ -29,9 +29,9 @@ from pinfold.core.ids import (
     SessionId,
     group_id,
 )
-from pinfold.loops.directory import RESTART_PAUSE_MS, UNSTORED_PAUSE_MS, is_reserved
+from pinfold.loops.directory import RESTART_PAUSE_MS, UNSTORED_PAUSE_MS, is_exempt_from_shedding
 from pinfold.loops.logs import make_log
-from pinfold.loops.stats import how_many, times_in
+from pinfold.loops.stats import count_samples, extract_histograms
 from pinfold.metrics.endpoint import CannotListen
 from pinfold.processes.directory import DirectoryProcess
 from pinfold.processes.serving import ProcessHost
@@ -251,7 +251,7 @@ def test_a_turn_reads_for_a_bounded_time_however_much_arrives(
 def test_status_tells_what_the_process_counts() -> None:
     _, wire, _, _ = serve([[opening()], [(A, commands.Status(A, "s"))]])
     report = wire.sent[-1][1].answer
-    assert how_many(times_in(dict(report.counters))["process.commit"]) == 1
+    assert count_samples(extract_histograms(dict(report.counters))["process.commit"]) == 1
     assert ("process.inputs", 2) in report.counters
     assert ("wire.received", 0) in report.counters
     assert list(report.counters) == sorted(report.counters)
@@ -311,7 +311,7 @@ def refused_as(message: Any, reason: str) -> bool:
     ],
 )
 def test_reserved_is_what_gives_back(message: Any, reserved: bool) -> None:
-    assert is_reserved(message) is reserved
+    assert is_exempt_from_shedding(message) is reserved
 
 
 # ---- terms

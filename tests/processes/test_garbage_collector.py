@@ -14,10 +14,16 @@ import pytest
 from pinfold.core.driver import Driver
 from pinfold.core.ids import Peer
 from pinfold.loops.logs import make_log
-from pinfold.processes.serving import guarded
+from pinfold.processes.serving import run_server
 from pinfold.transport.zmq import ClientWire, ServerWire
-from pinfold.verify.simulator.process import Member
-from pinfold.verify.simulator.run import PROFILES, Run, play, steps_of, wheel_for
+from pinfold.verify.simulator.process import SimProcess
+from pinfold.verify.simulator.run import (
+    PROFILES,
+    Run,
+    build_profile_table,
+    generate_steps,
+    run_steps,
+)
 from tests.support.zmq_harness import let_go, stat
 
 
@@ -54,9 +60,9 @@ def beyond(found: list[Any], roots: tuple[type, ...]) -> list[Any]:
 @pytest.mark.parametrize("profile", ["calm", "storm"])
 def test_the_loops_of_directory_node_and_client_make_no_cycles(profile: str) -> None:
     with cycles() as found:
-        run = play(1, steps_of(1, 100, wheel_for(1, PROFILES[profile])))
+        run = run_steps(1, generate_steps(1, 100, build_profile_table(1, PROFILES[profile])))
     assert isinstance(run, Run)
-    assert beyond(found, (Member,)) == []
+    assert beyond(found, (SimProcess,)) == []
 
 
 def test_a_cycle_in_a_loop_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -69,8 +75,8 @@ def test_a_cycle_in_a_loop_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(Driver, "flush", tied)
     with cycles() as found:
-        play(1, steps_of(1, 5, wheel_for(1, PROFILES["calm"])))
-    assert beyond(found, (Member,))
+        run_steps(1, generate_steps(1, 5, build_profile_table(1, PROFILES["calm"])))
+    assert beyond(found, (SimProcess,))
 
 
 def test_the_wire_makes_no_cycles() -> None:
@@ -88,7 +94,7 @@ def test_the_wire_makes_no_cycles() -> None:
 def test_a_process_serves_without_the_collector() -> None:
     was_on = gc.isenabled()
     try:
-        assert guarded(make_log("test"), lambda: int(gc.isenabled())) == 0
+        assert run_server(make_log("test"), lambda: int(gc.isenabled())) == 0
     finally:
         gc.unfreeze()
         if was_on:

@@ -11,7 +11,7 @@ import pytest
 
 import pinfold
 from pinfold.backends.tiers.slab import Slab
-from pinfold.cli.status import _status_lines
+from pinfold.cli.status import _format_status
 from pinfold.core import commands, orders, reports, requests
 from pinfold.core.answers import Route, StatusReport
 from pinfold.core.client.calls import Ask, AskNode
@@ -20,10 +20,17 @@ from pinfold.core.ids import NodeName, Peer
 from pinfold.loops.client import CallFailed
 from pinfold.processes import probe
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.processes.serving import OPEN, is_beyond_loopback
-from pinfold.settings.keys import client_key, file_of, make_key, read_key, read_list, write_list
+from pinfold.processes.serving import NO_AUTH_WARNING, is_beyond_loopback
+from pinfold.settings.keys import (
+    key_file_path,
+    load_client_key,
+    make_key,
+    read_allowlist,
+    read_key,
+    write_allowlist,
+)
 from pinfold.settings.sources import load
-from pinfold.transport.keys import key_of, without_key
+from pinfold.transport.keys import public_key_of, strip_key
 from pinfold.transport.zmq import ClientWire
 from tests.support.processes import FAST, Cli, in_process, until
 
@@ -44,7 +51,7 @@ class Locked:
 
     def connect(self, role: str, **config: Any) -> pinfold.Connection:
         return pinfold.connect(
-            self.cluster.endpoint, key=file_of(self.folder, role), timeout_ms=30_000, **config
+            self.cluster.endpoint, key=key_file_path(self.folder, role), timeout_ms=30_000, **config
         )
 
     def put(self, tenant: str) -> Route:
@@ -53,9 +60,9 @@ class Locked:
             return cache.pin_cache(key(tenant)).route
 
     def wire(self, role: str, name: str) -> ClientWire:
-        own = client_key(file_of(self.folder, role))
+        own = load_client_key(key_file_path(self.folder, role))
         assert own is not None
-        return ClientWire(own.name(name), key=own)
+        return ClientWire(own.make_peer_name(name), key=own)
 
     def log(self, member: str) -> str:
         everybody = {"directory": self.cluster.directory, **self.cluster.nodes}
@@ -212,16 +219,17 @@ def test_memory_is_mapped_by_admins_and_by_the_tenant_that_has_it_for_itself(
     with locked.connect("client:a") as cache:
         assert locked.readable()
         cache.get_cache(key("a"))
-        assert cache._loop.shared == {}
+        assert cache._loop.shared_memory == {}
     for role in ("client:b", "admin"):
         with locked.connect(role) as cache:
             cache.get_cache(key("b"))
             (memory,) = until(
-                lambda cache=cache: cache._loop.shared.values(), "the node has shared its memory"
+                lambda cache=cache: cache._loop.shared_memory.values(),
+                "the node has shared its memory",
             )
             slab = Slab(memory)
-            assert slab.find(locked.routes["b"].group) is not None
-            assert slab.find(locked.routes["a"].group) is None
+            assert slab.find_entry(locked.routes["b"].group) is not None
+            assert slab.find_entry(locked.routes["a"].group) is None
 
 
 def test_a_withdrawn_key_is_refused_at_once_on_open_connections_too(locked: Locked) -> None:
@@ -230,7 +238,9 @@ def test_a_withdrawn_key_is_refused_at_once_on_open_connections_too(locked: Lock
     with pinfold.connect(locked.cluster.endpoint, key=file, timeout_ms=30_000) as cache:
         route = cache.pin_cache(key("a")).route
         cache.read(route)
-        write_list(listed, {key: role for key, role in read_list(listed).items() if key != public})
+        write_allowlist(
+            listed, {key: role for key, role in read_allowlist(listed).items() if key != public}
+        )
         withdrawn = time.monotonic()
         assert until(lambda: reason_of(cache.status), "the directory refuses it") == "Forbidden"
         assert until(lambda: reason_of(lambda: cache.read(route)), "the node refuses it") in (
@@ -244,9 +254,9 @@ def test_a_withdrawn_key_is_refused_at_once_on_open_connections_too(locked: Lock
 
 def test_who_has_no_key_gets_no_word_in(locked: Locked) -> None:
     with pytest.raises(probe.NoAnswer, match="requires authentication"):
-        probe.status(locked.cluster.endpoint, 300)
+        probe.fetch_status(locked.cluster.endpoint, 300)
     with ClientWire("client/x") as wire:
-        wire.send(without_key(locked.cluster.endpoint), requests.NodeStat(Peer("client/x"), "t"))
+        wire.send(strip_key(locked.cluster.endpoint), requests.NodeStat(Peer("client/x"), "t"))
         until(lambda: wire.poll(20) or wire.counters.problems, "the directory has turned it away")
         assert (wire.counters.received, list(wire.counters.problems)) == (0, ["UnknownKey"])
 
@@ -254,7 +264,7 @@ def test_who_has_no_key_gets_no_word_in(locked: Locked) -> None:
 def test_a_client_s_key_is_not_in_the_way_of_a_cluster_without(
     locked: Locked, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file = str(file_of(locked.folder, "client:a"))
+    file = str(key_file_path(locked.folder, "client:a"))
     monkeypatch.setenv("PINFOLD_KEYS_FILE", file)
     with pinfold.connect(locked.cluster.endpoint) as cache:
         cache.pin_cache(key("a"))
@@ -289,7 +299,7 @@ def test_the_command_line_makes_lists_and_withdraws_keys(
     )
     Path(node["file"]).chmod(0o644)
     assert "chmod 600" in cli("--key", node["file"], "ls", code=2).err
-    assert key_of(f"tcp://h:1#{directory['key']}") == directory["key"]
+    assert public_key_of(f"tcp://h:1#{directory['key']}") == directory["key"]
 
 
 def test_a_cluster_s_keys_are_made_together_and_what_is_there_stays(
@@ -328,8 +338,8 @@ def test_a_process_without_keys_knows_whether_others_reach_it(bind: str, others:
 
 def test_status_says_that_there_are_no_keys_where_others_reach_the_directory() -> None:
     report = StatusReport((), 0, 0, 0, 0, "s", (("process.without_keys", 1),))
-    assert OPEN in _status_lines(report, [])
-    assert OPEN not in _status_lines(evolve(report, counters=()), [])
+    assert NO_AUTH_WARNING in _format_status(report, [])
+    assert NO_AUTH_WARNING not in _format_status(evolve(report, counters=()), [])
 
 
 def test_only_an_admin_sets_limits_and_the_servers_enforce_them(

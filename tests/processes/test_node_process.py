@@ -16,20 +16,20 @@ from typing import Any
 import pytest
 
 from pinfold.backends.tier import ByteTier, TierCorrupt, TierIo, TierLost, TierRefused
-from pinfold.backends.tiers.executor import ThreadedByteWork
+from pinfold.backends.tiers.executor import ThreadedExecutor
 from pinfold.backends.tiers.files import Files
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.core import orders
 from pinfold.core.effects import Instance, ReleaseInstance
 from pinfold.core.ids import CopyId, NodeName, Peer, Tier
-from pinfold.core.node.tiering import in_memory_alone
+from pinfold.core.node.tiering import list_memory_only_copies
 from pinfold.core.reports import Condition
 from pinfold.loops import node as node_loop
 from pinfold.loops.logs import make_log
 from pinfold.loops.node import NodeLoop
 from pinfold.processes import node
 from pinfold.processes.node import NodeProcess
-from pinfold.processes.serving import ProcessHost, take_all_descriptors
+from pinfold.processes.serving import ProcessHost, raise_open_file_limit
 from pinfold.settings.sources import load
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance
@@ -97,7 +97,7 @@ def join(loop: NodeLoop, cluster: str, *marked: NodeName) -> None:
     """The directory names its cluster; what it has said to an earlier life counts for nothing."""
     (directory,) = loop.machine.config.directories
     for boot, name in (("an earlier one", "c0"), (loop.machine.boot, cluster)):
-        loop._take(directory, orders.OtherCluster(0, 1, N1, boot, name, marked, marked))
+        loop._on_message(directory, orders.OtherCluster(0, 1, N1, boot, name, marked, marked))
 
 
 def test_new_folders_are_marked_and_known_again(tmp_path: Path) -> None:
@@ -135,14 +135,14 @@ def test_nothing_is_deleted_before_it_is_known_whose_it_is(tmp_path: Path) -> No
     damaged = tmp_path / "n1" / "ssd" / f"{one.copy}.blocks"
     damaged.write_bytes(bytes(5_000))
     with opened(tmp_path) as (loop, disk, _):
-        loop.begin()
+        loop.start()
         with pytest.raises(TierIo, match="until the owner of"):
             disk.release(two.instance)
         with pytest.raises(TierRefused, match="is marked 'c1 n1', expected 'c2 n1'"):
             join(loop, "c2")
         assert damaged.exists()
     with opened(tmp_path) as (loop, disk, _):
-        loop.begin()
+        loop.start()
         join(loop, "c1", N1)
         assert disk.copies() == (two.copy,)
 
@@ -155,7 +155,7 @@ def test_a_disk_that_is_mounted_after_the_node_has_looked_at_it_is_no_empty_one(
         put(disk, make_sample(1))
     (tmp_path / "n1").rename(tmp_path / "away")
     with opened(tmp_path) as (loop, _, _):
-        loop.begin()
+        loop.start()
         (tmp_path / "n1").rename(tmp_path / "mount point")
         (tmp_path / "away").rename(tmp_path / "n1")
         with pytest.raises(TierIo, match="a disk was mounted there"):
@@ -200,7 +200,7 @@ def test_what_lies_on_a_disk_is_left_alone_and_closed_to_others(tmp_path: Path) 
         put(disk, make_sample(1))
     strange.mkdir()
     with opened(tmp_path) as (loop, disk, _):
-        loop.begin()
+        loop.start()
         join(loop, "c1", N1)
     assert strange.is_dir()
     assert [
@@ -224,7 +224,7 @@ def test_a_disk_stays_open_for_a_worker_that_still_writes(tmp_path: Path) -> Non
     process = NodeProcess(load({"node.name": "n1", "node.data": str(tmp_path)}).settings, log)
     with ExitStack() as stack:
         tiers, _ = process._open_tiers(stack)
-        process._end_work(Busy())  # type: ignore[arg-type]
+        process._close_executor(Busy())  # type: ignore[arg-type]
     assert tiers[Tier.SSD].copies() == ()
     tiers[Tier.SSD].close()
 
@@ -242,7 +242,7 @@ def test_a_node_registers_before_it_compares_the_bytes_on_its_disk(tmp_path: Pat
     raw = file.read_bytes()
     file.write_bytes(raw[:-1] + bytes([raw[-1] ^ 1]))
     with opened(tmp_path) as (loop, disk, _):
-        loop.begin()
+        loop.start()
         assert [told.condition for told in loop.machine.inventory()] == [Condition.VERIFIED]
         join(loop, "c1", N1)
         with pytest.raises(TierCorrupt):
@@ -252,7 +252,7 @@ def test_a_node_registers_before_it_compares_the_bytes_on_its_disk(tmp_path: Pat
 def test_what_could_not_be_read_at_the_start_is_read_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node, "READ_AGAIN_S", 0.01)
+    monkeypatch.setattr(node, "READ_RETRY_S", 0.01)
     one = make_sample(1)
     with opened(tmp_path) as (loop, disk, _):
         join(loop, "c1")
@@ -260,7 +260,7 @@ def test_what_could_not_be_read_at_the_start_is_read_later(
     with opened(tmp_path) as (loop, disk, _):
         with monkeypatch.context() as patch:
             patch.setattr(Files, "read", failing)
-            loop.begin()
+            loop.start()
             (told,) = loop.machine.inventory()
             assert (told.copy, told.condition) == (one.copy, Condition.RESERVED)
         until(lambda: loop._found, "the disk can be read again")
@@ -315,23 +315,29 @@ def test_a_node_that_is_asked_to_end_writes_its_memory_down_as_far_as_its_time_a
     ports: Any = host, nobody, Late(world, after)
     log, limits = make_log("node", level="error"), node_loop.Limits(stop_ms=500)
     loop = NodeLoop(
-        world.node, *ports, log, folders={}, found=deque(), read_again=lambda _: None, limits=limits
+        world.node,
+        *ports,
+        log,
+        folders={},
+        found=deque(),
+        retry_unreadable=lambda _: None,
+        limits=limits,
     )
-    assert 0 in (loop.turn() for _ in range(1_000))
-    assert len(in_memory_alone(world.node.state)) == lost
+    assert 0 in (loop.run_once() for _ in range(1_000))
+    assert len(list_memory_only_copies(world.node.state)) == lost
     assert nobody.said[-1].last  # its name is free at once
 
 
 def test_a_node_that_has_ended_has_no_workers_left(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    create = ThreadedByteWork.__init__
+    create = ThreadedExecutor.__init__
 
     def with_a_worker(self, *arguments, **options):  # workers start with their first job
         create(self, *arguments, **options)
         self.submit(ReleaseInstance(10**9, Instance(CopyId(0, 1, 0), Tier.SSD)))
 
-    monkeypatch.setattr(ThreadedByteWork, "__init__", with_a_worker)
+    monkeypatch.setattr(ThreadedExecutor, "__init__", with_a_worker)
     reader, writer = os.pipe()
     os.close(writer)  # the process that started it is gone
     flags = {
@@ -353,7 +359,7 @@ def test_a_process_takes_all_descriptors_that_it_may_have() -> None:
     before = usual, most = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (usual // 2, most))
     try:
-        take_all_descriptors()
+        raise_open_file_limit()
         assert resource.getrlimit(resource.RLIMIT_NOFILE) == (most, most)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
@@ -378,11 +384,11 @@ def test_a_node_ends_with_its_device(tmp_path: Path, monkeypatch: pytest.MonkeyP
     one = make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
     with ExitStack() as stack:
         tiers, _ = process._open_tiers(stack)
-        monkeypatch.setattr(hbm.AtOnce, "copy", fail)
+        monkeypatch.setattr(hbm.CpuCopyEngine, "copy", fail)
         for _ in range(2):
             with pytest.raises(TierLost, match="the device has failed: CUDA error"):
                 tiers[Tier.HBM].write(one.instance, one.spec, (0,), one.checksums, one.data)
-    assert process._host.asked()
+    assert process._host.is_stopping()
     assert process._device_is_lost
     assert log.stream.getvalue().count("device lost") == 1
 
@@ -390,6 +396,6 @@ def test_a_node_ends_with_its_device(tmp_path: Path, monkeypatch: pytest.MonkeyP
 def test_one_signal_to_a_node_that_ends_for_another_reason_does_not_cut_its_end_short() -> None:
     """It is writing down what is in memory alone."""
     with ProcessHost() as host:
-        host.reason = "device lost"
+        host.stop_reason = "device lost"
         os.kill(os.getpid(), signal.SIGTERM)
-        assert host.reason == "SIGTERM"
+        assert host.stop_reason == "SIGTERM"

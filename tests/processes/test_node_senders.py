@@ -13,7 +13,7 @@ from pinfold.core.ids import NO_COPY, CopyId, NodeName, Peer, Reason
 from pinfold.core.node.state import Copy
 from pinfold.core.plain import INT_MAX
 from pinfold.core.reports import Condition
-from pinfold.loops.logs import SPARSE_MAX, Log, make_log
+from pinfold.loops.logs import RATE_LIMIT_COUNT, Log, make_log
 from pinfold.loops.node import SILENCE_MS, NodeLoop
 from pinfold.processes.node import NodeProcess
 from pinfold.processes.serving import ProcessHost
@@ -83,9 +83,9 @@ def loop_fixture(wire: Any) -> NodeLoop:
     work: Any = Idle()
     loop = process.make_loop(ProcessHost(), wire, work)
     loop.step(events.Tick())
-    loop._take(DIRECTORY, orders.Registered(0, 1, NodeName("n"), process.boot, 5, 1_000))
+    loop._on_message(DIRECTORY, orders.Registered(0, 1, NodeName("n"), process.boot, 5, 1_000))
     assert loop.machine.state.links[0].registered
-    loop.turn()
+    loop.run_once()
     wire.clear()
     return loop
 
@@ -93,13 +93,15 @@ def loop_fixture(wire: Any) -> NodeLoop:
 def test_an_order_is_taken_from_the_directory_only(loop: NodeLoop, wire: Sent) -> None:
     order = orders.Order(0, 1, 5, 1, orders.Free(CopyId(0, 1, 0)))
     for source in (STRANGER, OWN, Peer("tcp://127.0.0.1:3")):
-        loop._take(source, order)
-        loop._take(source, orders.FencedOff(0, 1, 5, "another boot"))
-        loop._take(source, orders.Registered(0, 1, NodeName("n"), loop.machine.boot, 6, 1_000))
+        loop._on_message(source, order)
+        loop._on_message(source, orders.FencedOff(0, 1, 5, "another boot"))
+        loop._on_message(
+            source, orders.Registered(0, 1, NodeName("n"), loop.machine.boot, 6, 1_000)
+        )
     link = loop.machine.state.links[0]
     assert (link.number, link.incarnation, loop.machine.state.fenced) == (0, 5, False)
-    assert loop.figures.counts["dropped"] == 9
-    loop._take(DIRECTORY, order)
+    assert loop.stats.counts["dropped"] == 9
+    loop._on_message(DIRECTORY, order)
     assert loop.machine.state.links[0].number == 1
 
 
@@ -116,10 +118,10 @@ def test_who_fetches_reads_after_everybody_else_and_little_in_a_turn(
     fetches = [requests.Read(node, str(number), copy, (0,), patient=True) for number in range(2)]
     read = requests.Read(STRANGER, "r", copy, (0,))
     wire.arrived = (*[(node, fetch) for fetch in fetches], (STRANGER, read))
-    loop.turn()
+    loop.run_once()
     assert stepped == [read, fetches[0]]
-    assert loop.due_ms == 0
-    loop.turn()
+    assert loop.next_wakeup_ms == 0
+    loop.run_once()
     assert stepped == [read, *fetches]
 
 
@@ -128,7 +130,7 @@ def test_what_the_wire_says_of_peers_that_are_away_reaches_the_machine(
 ) -> None:
     wire.away, stepped = (events.PeerUnreachable(OWN),), []
     monkeypatch.setattr(loop, "step", stepped.append)
-    loop.turn()
+    loop.run_once()
     assert stepped[0] == wire.away[0]
 
 
@@ -140,15 +142,15 @@ def test_a_directory_that_does_not_answer_is_named_again_and_again(
     monkeypatch.setattr(ProcessHost, "clock_us", lambda _: now * 1_000)
     for _ in range(21):
         now += SILENCE_MS // 10
-        loop.turn()
+        loop.run_once()
     assert said.getvalue().count(f"node.standbys  peer={DIRECTORY} advertise={OWN}") == 2
-    loop._take(DIRECTORY, orders.HeartbeatSeen(0, 1, 5, False))
+    loop._on_message(DIRECTORY, orders.HeartbeatSeen(0, 1, 5, False))
     for _ in range(9):
         now += SILENCE_MS // 10
-        loop.turn()
+        loop.run_once()
     assert said.getvalue().count("is not responding") == 2
     now += 10 * SILENCE_MS
-    loop.turn()
+    loop.run_once()
     assert said.getvalue().count("is not responding") == 2, "it was the node that stood still"
 
 
@@ -157,15 +159,15 @@ def test_a_disk_that_refuses_everything_does_not_fill_another_one_with_logs(loop
     loop.log = Log("node", stream=said)
     for job in range(1_000):
         loop.step(events.WorkFailed(job, NO_COPY, Reason.FAILED, "Read-only file system"))
-    assert said.getvalue().count("Read-only file system") == SPARSE_MAX
+    assert said.getvalue().count("Read-only file system") == RATE_LIMIT_COUNT
 
 
 def test_nobody_asks_a_node_for_another_client(loop: NodeLoop, wire: Sent) -> None:
     wire.arrived = ((STRANGER, requests.NodeStat(Peer("client/a"), "t")),)
-    loop.turn()
+    loop.run_once()
     assert wire == []
     wire.arrived = ((Peer("client/a"), requests.NodeStat(Peer("client/a"), "t")),)
-    loop.turn()
+    loop.run_once()
     assert [target for target, _ in wire] == ["client/a"]
 
 
@@ -175,20 +177,20 @@ def test_nobody_keeps_a_node_from_its_heartbeats(loop: NodeLoop, wire: Sent, tim
     wire.arrived = tuple(
         [(STRANGER, requests.HaveRead(STRANGER, ((COPY, told),))) for told in (3, times)]
     )
-    loop.turn()
+    loop.run_once()
     assert loop.machine.state.reads == {COPY: 3}
-    assert loop.figures.flat()["hits.DRAM"] == 3
+    assert loop.stats.flatten()["hits.DRAM"] == 3
 
 
 def test_blocks_come_from_the_node_that_was_asked(loop: NodeLoop) -> None:
     state = loop.machine.state
     asked: Any = type("Job", (), {"source_address": OWN})()
-    state.tokens["token"], state.jobs[NO_COPY] = NO_COPY, asked
+    state.fetch_tokens["token"], state.jobs[NO_COPY] = NO_COPY, asked
     blocks = requests.Blocks(NodeName("m"), "token", NO_COPY, (), (), "", (), 0, ())  # type: ignore[arg-type]
-    assert not loop._may_say(STRANGER, blocks)
-    assert loop._may_say(OWN, blocks)
+    assert not loop._is_sender_allowed(STRANGER, blocks)
+    assert loop._is_sender_allowed(OWN, blocks)
 
 
 def test_a_node_whose_name_another_one_has_now_ends_with_5(loop: NodeLoop, wire: Sent) -> None:
     wire.arrived = ((DIRECTORY, orders.FencedOff(0, 1, 5, "another boot")),)
-    assert loop.turn() == 5
+    assert loop.run_once() == 5

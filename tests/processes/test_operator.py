@@ -18,7 +18,7 @@ from pinfold.backends.base import StoreCopied, StoreFull
 from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.backends.tier import TierIo
 from pinfold.backends.tiers import fence
-from pinfold.backends.tiers.filetier import published_name
+from pinfold.backends.tiers.filetier import published_file_name
 from pinfold.backends.tiers.remote import RemoteDirectoryStore
 from pinfold.backends.tiers.tierset import TierSet
 from pinfold.core.directory import Directory
@@ -29,7 +29,7 @@ from pinfold.core.ids import CopyId
 from pinfold.loops.directory import DirectoryLoop
 from pinfold.loops.logs import make_log
 from pinfold.processes.cluster import LocalCluster
-from pinfold.settings.keys import make_key, read_list
+from pinfold.settings.keys import make_key, read_allowlist
 from pinfold.testing import ChaosCluster, ClusterOptions
 from tests.support.processes import FAST, PINFOLD, in_process, small, until
 
@@ -200,7 +200,7 @@ def test_concurrent_key_commands_lose_no_change(tmp_path):
     roles = {f"node:n{number}" for number in range(16)}
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda role: make_key(tmp_path, role), roles))
-    assert set(read_list(tmp_path / "allowed").values()) == roles
+    assert set(read_allowlist(tmp_path / "allowed").values()) == roles
 
 
 @pytest.mark.processes
@@ -248,16 +248,16 @@ def test_a_late_free_spares_an_adopted_object(capfd):
 
 def test_a_deletion_in_progress_delays_the_fence(tmp_path):
     (tmp_path / "mark").touch()
-    with fence.held(tmp_path, 0), pytest.raises(TierIo):
-        fence.advance(tmp_path, 0, 5)
-    fence.advance(tmp_path, 0, 5)
+    with fence.lock_fence(tmp_path, 0), pytest.raises(TierIo):
+        fence.advance_fence(tmp_path, 0, 5)
+    fence.advance_fence(tmp_path, 0, 5)
     with pytest.raises(TierIo, match="term 5 has fenced"):
-        fence.advance(tmp_path, 0, 4)
+        fence.advance_fence(tmp_path, 0, 4)
 
 
 def test_only_earlier_terms_are_fenced(tmp_path):
     instance = Instance(CopyId(0, 1, 0), pinfold.Tier.REMOTE_SSD, (), "shared")
-    (file := tmp_path / published_name(instance.copy)).touch()
+    (file := tmp_path / published_file_name(instance.copy)).touch()
     steward, late = (TierSet({}, {"shared": RemoteDirectoryStore(tmp_path)}) for _ in range(2))
     assert steward.run(ListStore(1, "shared", fence=(0, 5))).objects == (instance.copy,)
     for term, stays in ((4, True), (5, False)):
@@ -270,5 +270,5 @@ def test_a_term_that_cannot_be_written_leaves_nothing_to_commit(data, monkeypatc
     loop = DirectoryLoop(DirectoryConfig(), host, Mock(), None, make_log("directory"))
     with opened(data) as store:
         monkeypatch.setattr(LmdbStore, "fence", Mock(side_effect=StoreFull("the disk is full")))
-        loop.begin(store, even_if_full=True)
-    assert (loop.why_not_ready(), loop.driver.holding) == ("the disk is full", 0)
+        loop.start(store, even_if_full=True)
+    assert (loop.unready_reason(), loop.driver.holding) == ("the disk is full", 0)

@@ -5,19 +5,19 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from pinfold.cli.serve import AGAIN_MAX, AGAIN_S, LASTING_S, Keeper
-from pinfold.processes.cluster import Member
+from pinfold.cli.serve import RESTART_DELAY_S, RESTARTS_MAX, STABLE_S, Supervisor
+from pinfold.processes.cluster import ClusterProcess
 
 
 class Cluster:
     """One member; the test says whether it runs."""
 
     def __init__(self) -> None:
-        self.member = Member("n1", (), Path())
+        self.member = ClusterProcess("n1", (), Path())
         self.runs = True
         self.starts = 0
 
-    def ended(self) -> list[Member]:
+    def ended(self) -> list[ClusterProcess]:
         return [] if self.runs else [self.member]
 
     def start_again(self, name: str) -> None:
@@ -26,35 +26,35 @@ class Cluster:
         self.runs = True
 
 
-def keeper_of(cluster: Any, said: list[str]) -> Keeper:
-    return Keeper(cluster, lambda event, **_: said.append(event))
+def keeper_of(cluster: Any, said: list[str]) -> Supervisor:
+    return Supervisor(cluster, lambda event, **_: said.append(event))
 
 
 def test_a_member_that_has_ended_is_started_again_after_a_pause() -> None:
     cluster, said = Cluster(), list[str]()
     keeper = keeper_of(cluster, said)
-    assert keeper.look(100.0)
+    assert keeper.restart_exited(100.0)
     cluster.runs = False
-    assert keeper.look(100.0)
-    assert keeper.look(100.0 + AGAIN_S / 2)
+    assert keeper.restart_exited(100.0)
+    assert keeper.restart_exited(100.0 + RESTART_DELAY_S / 2)
     assert (cluster.starts, len(said)) == (0, 1)
-    assert keeper.look(100.0 + AGAIN_S)
+    assert keeper.restart_exited(100.0 + RESTART_DELAY_S)
     assert (cluster.starts, len(said)) == (1, 1)
 
 
 def test_pauses_grow_and_there_is_an_end_to_it_unless_it_has_lasted() -> None:
     cluster, said = Cluster(), list[str]()
     keeper, now = keeper_of(cluster, said), 100.0
-    for life in [*range(AGAIN_MAX), 0, *range(1, AGAIN_MAX)]:
-        now += LASTING_S if life == 0 else 0.0
+    for life in [*range(RESTARTS_MAX), 0, *range(1, RESTARTS_MAX)]:
+        now += STABLE_S if life == 0 else 0.0
         cluster.runs = False
-        assert keeper.look(now)
-        now += AGAIN_S * 2**life
+        assert keeper.restart_exited(now)
+        now += RESTART_DELAY_S * 2**life
         starts = cluster.starts
-        assert keeper.look(now - 0.01)
+        assert keeper.restart_exited(now - 0.01)
         assert cluster.starts == starts
-        assert keeper.look(now)
+        assert keeper.restart_exited(now)
         assert cluster.starts == starts + 1
     cluster.runs = False
-    assert not keeper.look(now)
+    assert not keeper.restart_exited(now)
     assert "keeps exiting" in said[-1]

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from pinfold.backends.metadata.memory import MemoryStore
-from pinfold.backends.tiers.ssd import disk_of_a_node
+from pinfold.backends.tiers.ssd import open_node_disk
 from pinfold.core.directory.policy.policies import POLICIES, lru
 from pinfold.core.directory.state import RECORD_TYPES
 from pinfold.core.events import Tick
@@ -105,7 +105,7 @@ def test_the_page_on_backends_says_how_they_are_handed_in(
     monkeypatch.setitem(POLICIES, "largest", lru)  # so that the page's is gone afterwards
     text = (ROOT / "docs" / "backends.md").read_text(encoding="utf-8")
     programs = [part.partition("```")[0] for part in text.split("```python\n")[1:]]
-    names: dict[str, Any] = {"MyStore": MemoryStore, "MyTier": disk_of_a_node}
+    names: dict[str, Any] = {"MyStore": MemoryStore, "MyTier": open_node_disk}
     exec("\n".join(programs).replace(".run()", "").replace("GiB", "MiB"), names)  # noqa: S102  it is our own page
     assert names["directory"]()._open_store().load()["meta"] == {}
     assert names["node"]()._open_disk(tmp_path / "disk").copies() == ()

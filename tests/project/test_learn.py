@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 
 from pinfold.cli import main
-from pinfold.verify.checker.search import Outcome, explore
+from pinfold.verify.checker.search import CheckOutcome, explore
 from pinfold.verify.course import toy_machine
-from pinfold.verify.course.lessons import LESSONS, Lesson, package, standing
+from pinfold.verify.course.lessons import LESSONS, Lesson, edit_status, package_folder
 from tests.support import precondition_page
 
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "learn"
@@ -97,7 +97,7 @@ def test_an_old_write_is_too_much_for_the_shelf_as_lesson_1_says(
     monkeypatch.setattr(toy_machine, "LATE", toy_machine.SCRIPT)
     found = explore(toy_machine.ShelfWorld())
     assert (found.outcome, found.what) == (
-        Outcome.DEADLOCK,
+        CheckOutcome.DEADLOCK,
         "no step is enabled: the shelf waits for a writer",
     )
 
@@ -105,7 +105,7 @@ def test_an_old_write_is_too_much_for_the_shelf_as_lesson_1_says(
 def test_a_learner_edits_is_told_a_story_repairs_in_another_way_and_is_told_so(
     tmp_path: Path,
 ) -> None:
-    shutil.copytree(package(), tmp_path / "pinfold")
+    shutil.copytree(package_folder(), tmp_path / "pinfold")
     lesson = LESSONS[1]
     edited = tmp_path / "pinfold" / lesson.file
     shipped = edited.read_text(encoding="utf-8")
@@ -134,13 +134,13 @@ def test_a_learner_edits_is_told_a_story_repairs_in_another_way_and_is_told_so(
 def test_a_lesson_that_is_broken_already_is_not_broken_again(
     monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
-    monkeypatch.setattr("pinfold.verify.course.lessons.standing", lambda lesson: ("broken", 1))
+    monkeypatch.setattr("pinfold.verify.course.lessons.edit_status", lambda lesson: ("broken", 1))
     assert main(["learn", "3", "--broken"]) == 1
     assert "put it back first" in capsys.readouterr().err
 
 
 def test_the_list_of_lessons_and_bad_input(capsys: pytest.CaptureFixture[str]) -> None:
-    assert [standing(lesson)[0] for lesson in LESSONS] == ["whole"] * len(LESSONS)
+    assert [edit_status(lesson)[0] for lesson in LESSONS] == ["whole"] * len(LESSONS)
     assert main(["learn", "--json"]) == 0
     assert [lesson["page"] for lesson in json.loads(capsys.readouterr().out)] == [
         f"docs/learn/{one.name}.md" for one in LESSONS
@@ -177,5 +177,5 @@ def test_a_lost_check_is_noticed_in_the_world_and_after_the_steps_that_are_liste
     world, steps = LISTED[check]
     with precondition_page.lost(check):
         found = precondition_page.explored(world)
-    assert found.outcome not in (Outcome.FINE, Outcome.INCOMPLETE)
+    assert found.outcome not in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE)
     assert len(found.path) == int(steps)

@@ -13,14 +13,14 @@ import pytest
 
 import pinfold
 import pinfold.testing
-from pinfold.cli.root import HOMES, root
+from pinfold.cli.root import COMMAND_MODULES, root
 from pinfold.core.errors import REFUSALS
 from pinfold.metrics import METRICS
-from pinfold.settings import KEYS
+from pinfold.settings import SCHEMA
 from pinfold.settings.sources import load
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-SETTINGS = [key for section in KEYS.values() for key in section.values()]
+SETTINGS = [key for section in SCHEMA.values() for key in section.values()]
 
 
 def read(folder):
@@ -72,7 +72,7 @@ def test_the_reference_lists_every_public_name():
 
 def test_every_setting_has_a_description():
     assert [key.path for key in SETTINGS if not key.help] == [], "give the field a docstring"
-    assert "heartbeat" in KEYS["directory"]["node_lease"].help
+    assert "heartbeat" in SCHEMA["directory"]["node_lease"].help
     assert "|  |" not in PAGES["limits"], "give the limit a docstring"
 
 
@@ -114,7 +114,9 @@ def test_help_groups_the_commands_and_cuts_off_no_summary():
     top, *others = contexts()
     sections = top.get_help().split("Commands:\n")[1:]
     assert len(sections) > 1
-    assert sorted(re.findall(r"^  ([\w-]+)  ", "\n".join(sections), re.MULTILINE)) == sorted(HOMES)
+    assert sorted(re.findall(r"^  ([\w-]+)  ", "\n".join(sections), re.MULTILINE)) == sorted(
+        COMMAND_MODULES
+    )
     for context in others:
         summary = context.command.help.splitlines()[0]
         assert f"  {summary}\n" in context.parent.get_help() + "\n", (
@@ -140,5 +142,5 @@ def test_the_example_configuration_loads(tmp_path):
 
 def test_a_setting_that_zero_disables_accepts_zero():
     described = [key for key in SETTINGS if "0 disables" in key.help]
-    assert KEYS["node"]["scrub"] in described
+    assert SCHEMA["node"]["scrub"] in described
     assert [key.path for key in described if key.low] == []

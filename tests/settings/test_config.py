@@ -14,9 +14,9 @@ from pinfold.core.client.state import Degradation
 from pinfold.core.directory.policy.policies import PLACEMENTS, POLICIES, lru, round_robin
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.ids import Peer, Tier
-from pinfold.settings import FILLED_IN, KEYS, LIMITS
+from pinfold.settings import CORE_CONFIGS, PROCESS_FIELDS, SCHEMA
 from pinfold.settings.sources import Config, ConfigError, load
-from pinfold.settings.units import parse_duration_ms, parse_size_bytes, show_duration, show_size
+from pinfold.settings.units import format_duration, format_size, parse_duration_ms, parse_size_bytes
 
 
 @pytest.fixture
@@ -66,9 +66,9 @@ def test_the_file_may_be_named_by_the_environment(file: Path) -> None:
 
 
 def test_every_limit_of_every_machine_is_a_key_or_filled_in_by_its_process() -> None:
-    for section, kind in LIMITS.items():
+    for section, kind in CORE_CONFIGS.items():
         fields = {attribute.name for attribute in attrs.fields(kind)}
-        assert fields - {key.field for key in KEYS[section].values()} <= FILLED_IN
+        assert fields - {key.field for key in SCHEMA[section].values()} <= PROCESS_FIELDS
 
 
 def test_what_is_dumped_is_read_back_as_it_was(file: Path) -> None:
@@ -83,10 +83,10 @@ def test_what_is_dumped_is_read_back_as_it_was(file: Path) -> None:
         "client.lease": "1500ms",
     }
     config = load(flags)
-    file.write_text(config.toml())
+    file.write_text(config.to_toml())
     again = load(file=file)
     assert again.settings == config.settings
-    file.write_text(config.toml(only_set=False))
+    file.write_text(config.to_toml(only_set=False))
     assert load(file=file).settings == config.settings
     assert config.settings.client_limits["degradation"] is Degradation.RECOMPUTE
 
@@ -108,7 +108,7 @@ def test_sizes_become_slots_and_a_tier_without_room_is_left_out() -> None:
 
 
 def test_rows_show_values_as_one_would_write_them() -> None:
-    rows = {row.key: (row.value, row.origin) for row in load({"node.dram": "1GiB"}).rows()}
+    rows = {row.key: (row.value, row.origin) for row in load({"node.dram": "1GiB"}).list_settings()}
     assert rows["node.dram"] == ("1GiB", "--dram")
     assert rows["directory.node_lease"] == ("3s", "default")
     assert rows["directory.checks"] == ("true", "default")
@@ -247,7 +247,7 @@ def test_a_file_that_can_not_be_read_is_one_sentence(file: Path) -> None:
 )
 def test_durations(text: str, ms: int) -> None:
     assert parse_duration_ms(text) == ms
-    assert parse_duration_ms(show_duration(ms)) == ms
+    assert parse_duration_ms(format_duration(ms)) == ms
 
 
 @pytest.mark.parametrize(
@@ -264,7 +264,7 @@ def test_durations(text: str, ms: int) -> None:
 )
 def test_sizes(text: str, size: int) -> None:
     assert parse_size_bytes(text) == size
-    assert parse_size_bytes(show_size(size)) == size
+    assert parse_size_bytes(format_size(size)) == size
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ from pinfold.core import commands as c
 from pinfold.core import requests as r
 from pinfold.core.client import Client, next_alarm
 from pinfold.core.client.calls import Call, CancelCall, Failed, PutGroup
-from pinfold.core.client.rpc import Turn
-from pinfold.core.client.state import ClientConfig, audit
+from pinfold.core.client.rpc import StepContext
+from pinfold.core.client.state import ClientConfig, audit_client_state
 from pinfold.core.effects import Ready
 from pinfold.core.errors import Refusal
 from pinfold.core.events import Tick
@@ -73,8 +73,8 @@ class Script:
         for reply in ready.reply:
             assert reply.target not in self.replies, f"second answer to call {reply.target}"
             self.replies[reply.target] = reply.message
-        assert audit(self.client.state, self.client.config) == ()
-        due = next_alarm(Turn(self.client.state, self.client.config, self.now))
+        assert audit_client_state(self.client.state, self.client.config) == ()
+        due = next_alarm(StepContext(self.client.state, self.client.config, self.now))
         assert due is None or (ready.alarm is not None and ready.alarm <= due), (
             "something is due, and no alarm is set"
         )

@@ -15,7 +15,7 @@ from typing import Any
 import attrs
 import pytest
 
-from pinfold.verify.coverage import Coverage, watched
+from pinfold.verify.coverage import Coverage, record_coverage
 
 SEEN: dict[str, Coverage] = {}
 
@@ -32,9 +32,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[Any]:
-    with watched() as coverage:
+    with record_coverage() as coverage:
         outcome: Any = yield
-    SEEN.setdefault(item.nodeid.partition("::")[0], Coverage()).join(coverage)
+    SEEN.setdefault(item.nodeid.partition("::")[0], Coverage()).merge(coverage)
     return outcome
 
 

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from pinfold.backends.metadata.etcd_client import Etcd
+from pinfold.backends.metadata.etcd_client import EtcdClient
 from pinfold.processes import local_etcd
 
 NEEDS_ETCD = [
@@ -20,7 +20,7 @@ NEEDS_ETCD = [
 class EtcdServer:
     def __init__(self, folder, members=1, quota=2**31):
         self.folder = folder
-        found = local_etcd.members(folder, members, quota).values()
+        found = local_etcd.build_member_commands(folder, members, quota).values()
         self.urls = [f"http://127.0.0.1:{port}" for port, _ in found]
         quick = ["--heartbeat-interval=10", "--election-timeout=100"] if members == 1 else []
         self.commands = [[*command, *quick] for _, command in found]
@@ -37,8 +37,8 @@ class EtcdServer:
                 )
                 for command in self.commands
             ]
-        with closing(Etcd(self.urls, "/", patience_s=60, **self.options)) as etcd:
-            etcd.view(b"ready")
+        with closing(EtcdClient(self.urls, "/", retry_period_s=60, **self.options)) as etcd:
+            etcd.read_view(b"ready")
         return self
 
     def kill(self):
@@ -49,10 +49,10 @@ class EtcdServer:
 
     def client(self, prefix="", **options):
         self.clients.append(
-            Etcd(
+            EtcdClient(
                 self.urls,
                 prefix or os.urandom(8).hex(),
-                **{"patience_s": 60} | self.options | options,
+                **{"retry_period_s": 60} | self.options | options,
             )
         )
         return self.clients[-1]

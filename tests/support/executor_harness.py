@@ -4,14 +4,14 @@ import select
 from time import monotonic
 from typing import Any
 
-from pinfold.backends.tiers.executor import InlineByteWork, ThreadedByteWork
+from pinfold.backends.tiers.executor import InlineExecutor, ThreadedExecutor
 from pinfold.core.effects import CloneInstance, Instance, StoreBlocks
 from pinfold.core.events import Completion
 from pinfold.core.ids import CopyId, NodeName, Runs, Tier
 from pinfold.testing.samples import Sample, make_sample
 
 STORE = NodeName("store")
-Work = InlineByteWork | ThreadedByteWork
+Work = InlineExecutor | ThreadedExecutor
 
 
 def at(copy: CopyId, tier: Tier, slots: Runs = ()) -> Instance:
@@ -28,7 +28,7 @@ def settle(work: Work, count: int) -> list[Completion]:
     ends = monotonic() + 20
     while len(done) < count:
         assert monotonic() < ends, f"only {done} came"
-        if isinstance(work, ThreadedByteWork):
+        if isinstance(work, ThreadedExecutor):
             select.select([work], [], [], 1)
         done += work.poll()
     return done

@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from pinfold.core.directory.records import table
 from pinfold.core.errors import REFUSALS
-from pinfold.verify.coverage import all_checks, all_events
+from pinfold.verify.coverage import all_events, all_preconditions
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "specs" / "coverage.md"
@@ -104,9 +104,9 @@ HEADS: Final = {
 def items(kind: str) -> list[str]:
     """All there is of one kind, in a stated order."""
     if kind == "rows":
-        return [row.name for row in table.ROWS]
+        return [row.name for row in table.TRANSITIONS]
     if kind == "checks":
-        return all_checks()
+        return all_preconditions()
     return list(REFUSALS) if kind == "reasons" else all_events()
 
 

@@ -38,8 +38,8 @@ from pinfold.core.ids import (
     manifest_hash,
 )
 from pinfold.core.node import Node
-from pinfold.core.node.invariants import check_node, links_never_fall
-from pinfold.core.node.state import NodeConfig, TierRoom, fills
+from pinfold.core.node.invariants import check_links_monotonic, check_node
+from pinfold.core.node.state import NodeConfig, TierRoom, tier_usage
 
 BLOCK = 16
 LAYOUT = Layout()
@@ -120,7 +120,7 @@ class NodeWorld:
         before = self.node.state.copy()
         ready = self.node.step(event, self.now)
         check_node(self.node.state, self.node.config)
-        links_never_fall(before, self.node.state)
+        check_links_monotonic(before, self.node.state)
         assert ready.persist == ()
         self.sent += [(send.target, send.message) for send in ready.send]
         self.replies += [(reply.target, reply.message) for reply in ready.reply]
@@ -297,7 +297,7 @@ class NodeWorld:
         return answer
 
     def node_fills(self) -> tuple[reports.TierFill, ...]:
-        return fills(self.node.state)
+        return tier_usage(self.node.state)
 
     def used(self, tier: Tier = Tier.DRAM) -> int:
         return self.node.state.slots[tier].used

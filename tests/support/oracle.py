@@ -15,8 +15,8 @@ from typing import Any, Final
 from attrs import define, field
 from transitions import Machine, MachineError
 
-from pinfold.core.directory.records.table import ROWS, On, Row, find
-from pinfold.core.directory.records.transitions import Known
+from pinfold.core.directory.records.table import TRANSITIONS, On, Transition, find_transition
+from pinfold.core.directory.records.transitions import Facts
 from pinfold.core.directory.state import Copy, Group
 from pinfold.core.ids import NO_COPY, CopyId, MovePolicy, NodeName, Role, State, Tier
 from tests.support.directory_harness import MANIFEST, OTHER_MANIFEST, spec_of
@@ -44,15 +44,15 @@ class Case:
     def c(self) -> Copy:
         return Copy(**self.copy)
 
-    def k(self) -> Known:
-        return Known(**self.known)
+    def k(self) -> Facts:
+        return Facts(**self.known)
 
 
-def blank(row: Row, role: Role) -> Case:
+def blank(row: Transition, role: Role) -> Case:
     """A case of a row in which nothing is said by any check yet."""
-    replica_in_the_making = row.on in (On.COPY_DONE, On.ENDED) and row.role is Role.REPLICA
+    replica_in_the_making = row.event in (On.COPY_DONE, On.ENDED) and row.role is Role.REPLICA
     moving = row.state in (State.MIGRATING_OUT, State.MIGRATING_IN)
-    target = SUBJECT if row.on in (On.COPY_DONE, On.ENDED, On.SEALED) else ELSE
+    target = SUBJECT if row.event in (On.COPY_DONE, On.ENDED, On.SEALED) else ELSE
     if replica_in_the_making or not (moving or row.state is State.WRITING):
         target = ELSE if moving else NO_COPY
     spec = spec_of("oracle")
@@ -170,7 +170,7 @@ combination.
 """
 
 
-def cases(row: Row) -> Iterator[tuple[Case, Role, dict[str, bool]]]:
+def cases(row: Transition) -> Iterator[tuple[Case, Role, dict[str, bool]]]:
     """Every combination of what a row's checks can say and of what decides its end, for each role
     that it speaks of.
 
@@ -178,7 +178,7 @@ def cases(row: Row) -> Iterator[tuple[Case, Role, dict[str, bool]]]:
     row's, is left out.
     """
     for role in Role if row.role is None else (row.role,):
-        dimensions = DIMENSIONS.get(row.on, {})
+        dimensions = DIMENSIONS.get(row.event, {})
         for says in product((True, False), repeat=len(row.checks)):
             for values in product(*dimensions.values()):
                 case = blank(row, role)
@@ -188,8 +188,8 @@ def cases(row: Row) -> Iterator[tuple[Case, Role, dict[str, bool]]]:
                     SETTERS[check.name](case, yes)
                 g, c, k = case.g(), case.c(), case.k()
                 wanted = {check.name: yes for check, yes in zip(row.checks, says, strict=True)}
-                if find(g, row.on, c) is row and wanted == {
-                    check.name: check.says(g, c, k) for check in row.checks
+                if find_transition(g, row.event, c) is row and wanted == {
+                    check.name: check.predicate(g, c, k) for check in row.checks
                 }:
                     yield case, role, wanted
 
@@ -197,21 +197,23 @@ def cases(row: Row) -> Iterator[tuple[Case, Role, dict[str, bool]]]:
 # ---- where a row ends
 
 
-def lands_in(row: Row, case: Case) -> State:
+def lands_in(row: Transition, case: Case) -> State:
     """The state in which a row with several ends must end."""
-    if len(row.to) == 1:
-        return row.to[0]
+    if len(row.next_states) == 1:
+        return row.next_states[0]
     k, c = case.k(), case.c()
-    if row.on in (On.ADOPT, On.COPY_DONE, On.FOUND):
+    if row.event in (On.ADOPT, On.COPY_DONE, On.FOUND):
         return State.REMOTE if c.store else State.LOCAL
-    leaves = k.gone or row.on is On.GONE or (row.on is On.DUE and c.absent)
-    emptied = State.EVICTED if k.others == 0 and (leaves or row.on is On.EVICT) else State.EVICTING
+    leaves = k.gone or row.event is On.GONE or (row.event is On.DUE and c.absent)
+    emptied = (
+        State.EVICTED if k.others == 0 and (leaves or row.event is On.EVICT) else State.EVICTING
+    )
     promoted = State.REMOTE if k.promote_store else State.LOCAL
-    if row.on is On.ENDED and row.state is not State.WRITING:
+    if row.event is On.ENDED and row.state is not State.WRITING:
         if k.authority != NO_COPY:
             return {State.MIGRATING_OUT: State.LOCAL, State.MIGRATING_IN: State.REMOTE}[row.state]
         return promoted if k.promote != NO_COPY else emptied
-    if row.on is On.GONE and c.role is Role.AUTHORITATIVE:
+    if row.event is On.GONE and c.role is Role.AUTHORITATIVE:
         if k.promote != NO_COPY:
             return promoted
         return row.state if case.group["target"] != NO_COPY else emptied
@@ -237,11 +239,11 @@ class Oracle:
             initial=State.EVICTED.name,
             auto_transitions=False,
         )
-        for row in ROWS:
+        for row in TRANSITIONS:
             for role in Role if row.role is None else (row.role,):
-                self._add(row, trigger_of(row.on, role))
+                self._add(row, trigger_of(row.event, role))
 
-    def _add(self, row: Row, trigger: str) -> None:
+    def _add(self, row: Transition, trigger: str) -> None:
         """For each check a transition to nowhere that names its refusal, then one for each end."""
         asked: list[Callable[[], bool]] = []
         for check in row.checks:
@@ -251,7 +253,7 @@ class Oracle:
                 trigger, row.state.name, None, conditions=list(asked), unless=[says], after=refuse
             )
             asked.append(says)
-        for target in row.to:
+        for target in row.next_states:
             self.machine.add_transition(
                 trigger,
                 row.state.name,

@@ -15,10 +15,10 @@ from pathlib import Path
 from attrs import define
 
 from pinfold.core.directory.records import table, transitions
-from pinfold.verify.checker.search import Found, Outcome, explore
+from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
 from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import load_world, world_names
-from pinfold.verify.coverage import all_checks, watched
+from pinfold.verify.coverage import all_preconditions, record_coverage
 from pinfold.verify.mutants.patching import Planting
 from tests.support.machine_coverage import ARGUED
 
@@ -56,7 +56,7 @@ class Row:
 
 def checks() -> dict[str, str]:
     """Each check of the law, and its refusal."""
-    return {check.name: check.refusal for row in table.ROWS for check in row.checks}
+    return {check.name: check.refusal for row in table.TRANSITIONS for check in row.checks}
 
 
 @contextmanager
@@ -72,7 +72,7 @@ def lost(check: str) -> Iterator[None]:
         planting.undo()
 
 
-def explored(world: str) -> Found:
+def explored(world: str) -> SearchResult:
     return explore(World(load_world(world)).packed, states_max=STATES_MAX)
 
 
@@ -81,7 +81,7 @@ def says_no() -> dict[str, list[str]]:
     found: dict[str, list[tuple[int, str]]] = {check: [] for check in checks()}
     for world in world_names():
         if load_world(world).tier == "fast":
-            with watched() as coverage:
+            with record_coverage() as coverage:
                 states = explored(world).states
             for check in {refused.partition(": ")[2] for refused in coverage.refused}:
                 found[check].append((states, world))
@@ -92,7 +92,7 @@ def noticed(check: str, refusal: str, worlds: list[str]) -> Row:
     for world in worlds:
         with lost(check):
             found = explored(world)
-        if found.outcome not in (Outcome.FINE, Outcome.INCOMPLETE):
+        if found.outcome not in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE):
             return Row(check, refusal, world, len(found.path), found.what.partition("\n")[0])
     return Row(check, refusal, breaks=HARMLESS if worlds else argued(check) or NOWHERE)
 
@@ -101,7 +101,7 @@ def argued(check: str) -> str:
     """Why another place has asked the same before, wherever the law asks this check; "" if that is
     not so everywhere.
     """
-    asked = [name for name in all_checks() if name.endswith(f": {check}")]
+    asked = [name for name in all_preconditions() if name.endswith(f": {check}")]
     why = [
         next((f"nothing: {why}" for where, why in ARGUED.items() if fnmatchcase(name, where)), "")
         for name in asked

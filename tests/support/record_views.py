@@ -11,12 +11,12 @@ from hypothesis import strategies as st
 
 from pinfold.core import effects
 from pinfold.core.directory import Directory
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import ledger
-from pinfold.core.directory.records.table import MOVING, READABLE, On, Row
-from pinfold.core.directory.records.transitions import NOWHERE, Known
+from pinfold.core.directory.records.table import MOVING, READABLE, On, Transition
+from pinfold.core.directory.records.transitions import NULL_COPY, Facts
 from pinfold.core.directory.state import (
-    OWN,
+    SELF_KEY,
     Copy,
     DirectoryConfig,
     DirectoryState,
@@ -44,7 +44,7 @@ from pinfold.core.ids import (
 )
 from proofs import view as w
 from proofs.view import Any as AnyView
-from proofs.view import End, Named, Seen
+from proofs.view import CopyAfter, CopyBefore, Named
 from tests.support.directory_harness import MANIFEST, OTHER_MANIFEST, spec_of
 
 NOW = 1_000
@@ -68,8 +68,8 @@ class Record:
     def copies(self) -> tuple[Copy, ...]:
         return self.state.copies[self.name]
 
-    def turn(self) -> Turn:
-        return Turn(self.state, DirectoryConfig(), NOW, revision=REVISION)
+    def turn(self) -> StepContext:
+        return StepContext(self.state, DirectoryConfig(), NOW, revision=REVISION)
 
 
 def number_of(manifest: bytes) -> int:
@@ -92,7 +92,7 @@ def record_of(group: Group, copies: tuple[Copy, ...], pins: dict[CopyId, int], r
         effects.GROUPS: {group.id: GroupRecord(group, copies)},
         effects.SESSIONS: {SessionId(1): Session(SessionId(1), "", Peer("client/v"), "t", 1_000)},
         effects.HOLDS: {hold.id: hold for hold in holds},
-        effects.RESTORED: {OWN: Restored(REVISION)},
+        effects.RESTORED: {SELF_KEY: Restored(REVISION)},
         effects.NODES: {
             name: Node(name, Peer(f"node/{name}"), "b", 9, 100, (NodeName("s1"),))
             for name in places
@@ -203,11 +203,11 @@ def _copy(draw: st.DrawFn, state: State, role: Role, name: CopyId, *, target: bo
 # ---- what may happen to one
 
 
-def subjects(row: Row, record: Record) -> list[Copy]:
+def subjects(row: Transition, record: Record) -> list[Copy]:
     """The copies that a row may concern, as its callers choose them."""
-    if row.on in w.NOBODY:
-        return [NOWHERE]
-    if row.on is On.FOUND:
+    if row.event in w.NO_COPY_EVENTS:
+        return [NULL_COPY]
+    if row.event is On.FOUND:
         listed = {copy.id.revision for copy in record.copies}
         names = [CopyId(0, number, 0) for number in (1, REVISION) if number not in listed]
         role = Role.REPLICA if row.role is Role.REPLICA else Role.AUTHORITATIVE
@@ -217,9 +217,9 @@ def subjects(row: Row, record: Record) -> list[Copy]:
             for name in names
             for place, store in places
         ]
-    if row.on in w.NEW:
+    if row.event in w.CREATING_EVENTS:
         name = CopyId(0, REVISION + 1, 0)
-        places = (False,) if row.on is On.CREATE else (False, True)
+        places = (False,) if row.event is On.CREATE else (False, True)
         return [
             Copy(
                 name,
@@ -235,70 +235,70 @@ def subjects(row: Row, record: Record) -> list[Copy]:
         ]
     group, found = record.group, []
     for copy in record.copies:
-        if row.on in (On.COPY_DONE, On.ENDED):
+        if row.event in (On.COPY_DONE, On.ENDED):
             fits = copy.role is Role.INCOMING and (copy.id == group.target) == (
                 row.role is Role.INCOMING
             )
         else:
             fits = row.role is None or copy.role is row.role
-        if fits and not (row.on is On.LAPSE and (copy.absent or copy.store)):
+        if fits and not (row.event is On.LAPSE and (copy.absent or copy.store)):
             found.append(copy)
     return found
 
 
-def known_of(draw: st.DrawFn, row: Row, record: Record) -> dict[str, Any]:
+def known_of(draw: st.DrawFn, row: Transition, record: Record) -> dict[str, Any]:
     """What callers add to the facts, event by event."""
     known: dict[str, Any] = {}
-    if row.on is On.EVICT:
+    if row.event is On.EVICT:
         state = record.state
         # As `moving.evict`.
         known["others"] = sum(
             1 for copy in record.copies if not copy.absent or copy.id in state.pinned
         )
-    if row.on is On.GONE:
+    if row.event is On.GONE:
         known["gone"] = True
-    if row.on is On.ENDED:
+    if row.event is On.ENDED:
         known["gone"] = draw(st.booleans())
-    if row.on is On.LAPSE:
+    if row.event is On.LAPSE:
         known["due"] = NOW + 60
-    if row.on is On.RETURN:
+    if row.event is On.RETURN:
         known["incarnation"] = 9
-    if row.on is On.FOUND:
+    if row.event is On.FOUND:
         known["newest"] = max(
             [one.id.revision for one in record.copies if one.role is not Role.FREEING], default=0
         )
         known["at_target"] = draw(st.booleans())
-    if row.on in (On.COPY_DONE, On.SEALED, On.FOUND):
+    if row.event in (On.COPY_DONE, On.SEALED, On.FOUND):
         known["manifest"] = draw(st.sampled_from((MANIFEST, OTHER_MANIFEST)))
-    if row.on in (On.MOVE, On.ADOPT, On.EVICT):
+    if row.event in (On.MOVE, On.ADOPT, On.EVICT):
         known["wanted_epoch"] = draw(
             st.sampled_from((0, record.group.epoch, record.group.epoch + 1))
         )
-    if row.on in (On.MOVE, On.ADOPT):
+    if row.event in (On.MOVE, On.ADOPT):
         known["allow_pinned"] = draw(st.booleans())
-    if row.on in (On.MOVE, On.REPLICATE):
+    if row.event in (On.MOVE, On.REPLICATE):
         known["room"] = draw(st.booleans())
         known["at_target"] = draw(st.booleans())
     return known
 
 
-def told(row: Row, record: Record, c: Copy, known: dict[str, Any]) -> Known:
-    """What the door reads off; for `UNREAD` events it reads none."""
-    if row.on in w.UNREAD:
-        return Known(REVISION + 1, NOW, **known)
-    return ledger.read_off(record.turn(), record.group, c, **known)
+def told(row: Transition, record: Record, c: Copy, known: dict[str, Any]) -> Facts:
+    """What the door reads off; for `NO_SCAN_EVENTS` events it reads none."""
+    if row.event in w.NO_SCAN_EVENTS:
+        return Facts(REVISION + 1, NOW, **known)
+    return ledger.gather_facts(record.turn(), record.group, c, **known)
 
 
 # ---- the views of it
 
-NOBODY = Seen(0, w.FREEING, 0, 0, 0, 0, False, False)
+NOBODY = CopyBefore(0, w.FREEING, 0, 0, 0, 0, False, False)
 
 
-def seen(record: Record, copy: Copy | None) -> Seen:
+def seen(record: Record, copy: Copy | None) -> CopyBefore:
     if copy is None:
         return NOBODY
     pins = record.state.pinned.get(copy.id, 0)
-    return Seen(
+    return CopyBefore(
         copy.id.revision,
         int(copy.role),
         copy.slots,
@@ -311,30 +311,33 @@ def seen(record: Record, copy: Copy | None) -> Seen:
 
 
 def views(
-    row: Row, record: Record, c: Copy, k: Known
+    row: Transition, record: Record, c: Copy, k: Facts
 ) -> list[tuple[w.View, tuple[Copy | None, ...]]]:
     """Every view of the record at this event, each with the copies that it shows."""
     others = [copy for copy in record.copies if copy.id != c.id]
     base = _base(row, record, c, k)
     arbitrary: list[Copy | None] = [*others] or [None]
     shown: list[tuple[w.View, tuple[Copy | None, ...]]] = [
-        (AnyView(**base, o=seen(record, o)), (o,)) for o in arbitrary
+        (AnyView(**base, other=seen(record, o)), (o,)) for o in arbitrary
     ]
     group = record.group
     authority = next((copy for copy in others if copy.role is Role.AUTHORITATIVE), None)
     promote = next((copy for copy in others if copy.id.revision == base["promote"]), None)
     target = next((copy for copy in others if copy.id == group.target), None)
     named = Named(
-        **base, a=seen(record, authority), p=seen(record, promote), t=seen(record, target)
+        **base,
+        authority_copy=seen(record, authority),
+        promote_copy=seen(record, promote),
+        target_copy=seen(record, target),
     )
     shown.append((named, (authority, promote, target)))
     return shown
 
 
-def _base(row: Row, record: Record, c: Copy, k: Known) -> dict[str, Any]:
+def _base(row: Transition, record: Record, c: Copy, k: Facts) -> dict[str, Any]:
     group = record.group
-    # For `UNREAD` rows the view knows the list all the same, the row does not.
-    read = ledger.read_off(record.turn(), group, c)
+    # For `NO_SCAN_EVENTS` rows the view knows the list all the same, the row does not.
+    read = ledger.gather_facts(record.turn(), group, c)
     others = [copy for copy in record.copies if copy.id != c.id]
     return {
         "epoch": group.epoch,
@@ -374,20 +377,20 @@ def _base(row: Row, record: Record, c: Copy, k: Known) -> dict[str, Any]:
 
 
 def after_of(
-    row: Row, v: w.View, shown: tuple[Copy | None, ...], c: Copy, after: Record, takes: bool
-) -> w.After:
+    row: Transition, v: w.View, shown: tuple[Copy | None, ...], c: Copy, after: Record, takes: bool
+) -> w.RecordAfter:
     """The end of a view, read off the real record after the step."""
     g = after.group
     pins = after.state.pinned
     ends = []
     for copy in (c, *shown):
-        left = copy if copy is not None else NOWHERE
+        left = copy if copy is not None else NULL_COPY
         kept = next((one for one in after.copies if copy is not None and one.id == copy.id), None)
         now = left if kept is None else kept
         took = 1 if takes and copy is c else 0
         held = pins.get(now.id, 0) + took if kept is not None else 0
         ends.append(
-            End(
+            CopyAfter(
                 now.id.revision,
                 int(now.role),
                 now.slots,
@@ -399,4 +402,4 @@ def after_of(
             )
         )
     manifest: Any = number_of(g.manifest)
-    return w.After(evolve(g, manifest=manifest), ends[0], tuple(ends[1:]))
+    return w.RecordAfter(evolve(g, manifest=manifest), ends[0], tuple(ends[1:]))

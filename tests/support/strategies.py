@@ -7,7 +7,7 @@ from typing import Any, Union, get_args, get_origin, get_type_hints
 
 from hypothesis import strategies as st
 
-from pinfold.core.plain import INT_MAX, fields_of
+from pinfold.core.plain import INT_MAX, serialized_fields
 
 
 def any_value(
@@ -46,5 +46,5 @@ def _any_value(hint: Any, known: Callable[[Any], Sequence[Any]]) -> st.SearchStr
         if parts[1:] == (...,):
             return st.lists(any_value(parts[0], known), max_size=3).map(tuple)
         return st.tuples(*[any_value(part, known) for part in parts])
-    fields = {name.lstrip("_"): any_value(part, known) for name, part in fields_of(hint)}
+    fields = {name.lstrip("_"): any_value(part, known) for name, part in serialized_fields(hint)}
     return st.builds(hint, **fields)

@@ -15,8 +15,8 @@ from typing import Any
 import attrs
 
 from pinfold.core import commands, events, requests
-from pinfold.core.audit import audit
-from pinfold.core.directory.records.holds import each
+from pinfold.core.audit import audit_cluster
+from pinfold.core.directory.records.holds import iter_holds
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.ids import (
     NO_COPY,
@@ -31,9 +31,9 @@ from pinfold.core.ids import (
     SessionId,
     Tier,
 )
-from pinfold.verify.checker.play import Play
+from pinfold.verify.checker.play import Replay
 from pinfold.verify.checker.world_file import load_world
-from pinfold.verify.simulator.run import SimPlay
+from pinfold.verify.simulator.run import ScenarioRunner
 from tests.model_based.failure_transcript import ModelPlay
 from tests.model_based.models import MODELS
 from tests.support.node_harness import checksums_of, content, manifest_of
@@ -111,8 +111,8 @@ class Story:
 
     def do(self, words: list[str]) -> None:
         verb = VERBS.get(words[0])
-        if isinstance(self.world, Play | SimPlay | ModelPlay):
-            self.world.do(words)
+        if isinstance(self.world, Replay | ScenarioRunner | ModelPlay):
+            self.world.execute_line(words)
         elif verb is not None:
             verb(self, words[1:])
         else:
@@ -149,13 +149,13 @@ class Story:
         """explore WORLD: one of specs/worlds; from here on each line is one of its steps
         (`pinfold.verify.checker.play`).
         """
-        self.world = Play(load_world(words[0]))
+        self.world = Replay(load_world(words[0]))
 
     def simulate(self, words: list[str]) -> None:
         """simulate SEED PROFILE: a simulated cluster; from here on each line is one of its actions
         (`pinfold/verify/simulator`).
         """
-        self.world = SimPlay(int(words[0]), words[1])
+        self.world = ScenarioRunner(int(words[0]), words[1])
 
     def model(self, words: list[str]) -> None:
         """model NAME: a state machine of tests/model_based; from here on each line is one of its
@@ -179,7 +179,9 @@ class Story:
             if group is None:
                 world.say(f"{word} has no record")
             else:
-                live = [hold for hold in each(state) if hold.group == group.id and not hold.lost]
+                live = [
+                    hold for hold in iter_holds(state) if hold.group == group.id and not hold.lost
+                ]
                 pins = {
                     copy.id: sum(hold.copy == copy.id for hold in live)
                     for copy in state.copies[group.id]
@@ -215,7 +217,7 @@ class Story:
             for name, node in world.nodes.items()
             if not node.crashed
         }
-        found = audit(world.directory.state, nodes, world.config)
+        found = audit_cluster(world.directory.state, nodes, world.config)
         world.say(*(world.names.named(f"{finding.kind}: {finding.what}") for finding in found))
         if not found:
             world.say("at rest")
@@ -247,7 +249,7 @@ class Story:
 
     def work(self, name: str, words: list[str]) -> Any:
         """The oldest work of a node whose text has all these words."""
-        for work in self.world.nodes[name].works.values():
+        for work in self.world.nodes[name].operations.values():
             if all(word in self.world.names.message(work).split() for word in words):
                 return work
         raise AssertionError(f"{name} has no such work: {words}")

@@ -290,7 +290,7 @@ class StoryWorld(VirtualTime):
         else:
             self.step_node(short(peer), events.Tick())
 
-    def _round(self) -> bool:
+    def _run_due_events(self) -> bool:
         """One letter in its order, or byte work, or an alarm that is due."""
         self.steps += 1
         if self.wire:
@@ -298,7 +298,7 @@ class StoryWorld(VirtualTime):
             return True
         return self.work() or self.due()
 
-    def _instants(self) -> list[int]:
+    def _scheduled_times(self) -> list[int]:
         return [alarm for alarm in self.alarms.values() if alarm is not None]
 
 

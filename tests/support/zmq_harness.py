@@ -53,7 +53,7 @@ def blocks(number: int, *data: Any) -> requests.Blocks:
 def say(wire: Wire, target: str, message: Any) -> None:
     """Send a message that leaves at once, without reading anything."""
     wire.send(target, message)
-    wire._leave()
+    wire._flush_outboxes()
 
 
 def run(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
@@ -85,9 +85,9 @@ def wires_fixture(
     between them, which lets only ZeroMQ's port through.
     """
     if request.param != "near":
-        monkeypatch.setattr("pinfold.transport.dialer.connect", lambda *_: None)
+        monkeypatch.setattr("pinfold.transport.dialer.connect_unix", lambda *_: None)
     if request.param == "walled":
-        monkeypatch.setattr("pinfold.transport.dialer.connect_plain", lambda *_: None)
+        monkeypatch.setattr("pinfold.transport.dialer.connect_tcp", lambda *_: None)
     with ExitStack() as stack:
         yield lambda kind, *args, **options: stack.enter_context(
             kind(*args, **{"limits": PATIENT, **options})

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from pinfold.transport.buffers import land
+from pinfold.transport.buffers import copy_blocks
 
 
 @pytest.mark.parametrize("size", [4096, 16384, 65537, 2**19])
@@ -15,5 +15,5 @@ def test_a_copy_is_exact_at_every_page_offset(size):
     source[:] = data
     for offset in (0, 1, 16, 31, 32, 4095):
         target = mmap.mmap(-1, len(data) + 4096)
-        assert land([source[:size], source[size:]], target, offset) == len(data)
+        assert copy_blocks([source[:size], source[size:]], target, offset) == len(data)
         assert target[:] == bytes(offset) + data + bytes(4096 - offset)

@@ -17,7 +17,7 @@ from pinfold.core.commands import Await
 from pinfold.core.errors import PeerError
 from pinfold.core.events import Message
 from pinfold.core.ids import CopyId, Peer, Tier
-from pinfold.core.plain import fields_of
+from pinfold.core.plain import serialized_fields
 from pinfold.transport import base, codec, envelope
 from pinfold.transport.base import (
     KIB,
@@ -29,8 +29,15 @@ from pinfold.transport.base import (
     UnknownType,
     WrongVersion,
 )
-from pinfold.transport.buffers import Spots, land
-from pinfold.transport.codec import decode, encode, finish, open_envelope, open_parcel, parcel
+from pinfold.transport.buffers import BufferPool, copy_blocks
+from pinfold.transport.codec import (
+    attach_payload,
+    decode_envelope,
+    decode_message,
+    encode_message,
+    pack_batch,
+    split_batch,
+)
 from pinfold.transport.envelope import MESSAGE_TYPES, PAYLOAD_FIELDS, PREFIX, TYPES, Hello
 from tests.support.strategies import any_value
 
@@ -51,7 +58,7 @@ COPY = CopyId(0, 7, 1)
 
 
 def messages(kind: type) -> st.SearchStrategy[Any]:
-    fields = {name: any_value(hint) for name, hint in fields_of(kind)}
+    fields = {name: any_value(hint) for name, hint in serialized_fields(kind)}
     if PAYLOAD_FIELDS.get(kind):
         blocks = st.lists(st.binary(max_size=1200), max_size=6).map(tuple)
         fields[PAYLOAD_FIELDS[kind]] = blocks
@@ -78,10 +85,12 @@ def as_bytes(message: Any) -> Any:
 def test_every_message_comes_back_as_it_was_sent(kind: type) -> None:
     @given(messages(kind), st.text(max_size=20), st.text(max_size=20))
     def round_trip(message: Any, source: str, store: str) -> None:
-        frames = [bytes(frame) for frame in encode(message, source, store=store, limits=SMALL)]
-        (data,) = open_parcel(frames[0], limits=SMALL)
-        got = open_envelope(data, limits=SMALL)
-        finish(got, frames[1:])
+        frames = [
+            bytes(frame) for frame in encode_message(message, source, store=store, limits=SMALL)
+        ]
+        (data,) = split_batch(frames[0], limits=SMALL)
+        got = decode_envelope(data, limits=SMALL)
+        attach_payload(got, frames[1:])
         assert (got.source, got.store, as_bytes(got.message)) == (source, store, message)
 
     round_trip()
@@ -100,18 +109,18 @@ def write(*data: Any) -> requests.Write:
 
 def test_small_blocks_share_frames_and_large_ones_travel_alone() -> None:
     blocks = [bytes([i]) * (64 * KIB) for i in range(40)]
-    frames = encode(write(*blocks, b"x" * (3 * MIB), b"y" * 100), "client/a")
+    frames = encode_message(write(*blocks, b"x" * (3 * MIB), b"y" * 100), "client/a")
     assert [len(frame) for frame in frames[1:]] == [MIB, MIB, 512 * KIB, 3 * MIB, 100]
-    _, message = decode(frames)
+    _, message = decode_message(frames)
     assert message == write(*blocks, b"x" * (3 * MIB), b"y" * 100)
 
 
 def test_large_blocks_and_single_ones_are_not_copied_on_either_side() -> None:
     large, single = bytearray(MIB), bytearray(b"abc")
-    frames = encode(write(large, single), "client/a")
+    frames = encode_message(write(large, single), "client/a")
     assert isinstance(frames[1], memoryview)
     assert isinstance(frames[2], memoryview)
-    _, message = decode(frames)
+    _, message = decode_message(frames)
     large[0] = single[0] = ord("z")  # seen through every view, so there is one piece of memory
     assert message.data[0][0] == message.data[1][0] == ord("z")
     assert all(view.readonly for view in message.data)
@@ -119,32 +128,34 @@ def test_large_blocks_and_single_ones_are_not_copied_on_either_side() -> None:
 
 def test_a_payload_may_be_any_contiguous_buffer_and_no_other() -> None:
     numbers = array.array("i", range(10))
-    _, message = decode(encode(write(numbers, memoryview(b"").cast("B"), b""), "client/a"))
+    _, message = decode_message(
+        encode_message(write(numbers, memoryview(b"").cast("B"), b""), "client/a")
+    )
     assert [bytes(view) for view in message.data] == [numbers.tobytes(), b"", b""]
     with pytest.raises(MisuseError, match="contiguous"):
-        encode(write(memoryview(b"abcdef")[::2]), "client/a")
+        encode_message(write(memoryview(b"abcdef")[::2]), "client/a")
     with pytest.raises(MisuseError, match="contiguous"):
-        encode(write("text"), "client/a")
+        encode_message(write("text"), "client/a")
 
 
 def test_a_message_without_payload_has_none_on_the_other_side() -> None:
-    frames = encode(write(), "client/a")
+    frames = encode_message(write(), "client/a")
     assert len(frames) == 1
-    assert decode(frames)[1].data == ()
+    assert decode_message(frames)[1].data == ()
 
 
 def test_a_small_payload_travels_in_the_envelope() -> None:
     data = (b"a" * 1_000, bytearray(b"b"), b"")
-    (frame,) = encode(write(*data), "client/a", limits=SMALL)
-    assert decode([frame], limits=SMALL)[1] == write(*map(bytes, data))
-    assert len(encode(write(bytes(1_025)), "client/a", limits=SMALL)) == 2
+    (frame,) = encode_message(write(*data), "client/a", limits=SMALL)
+    assert decode_message([frame], limits=SMALL)[1] == write(*map(bytes, data))
+    assert len(encode_message(write(bytes(1_025)), "client/a", limits=SMALL)) == 2
 
 
 def test_a_parcel_has_so_many_messages_and_no_more() -> None:
-    one = bytes(open_parcel(encode(write(), "client/a")[0])[0])
-    assert open_parcel(parcel([one] * 3), limits=SMALL) == [one] * 3
+    one = bytes(split_batch(encode_message(write(), "client/a")[0])[0])
+    assert split_batch(pack_batch([one] * 3), limits=SMALL) == [one] * 3
     with pytest.raises(Oversize, match=r"parcel_messages_max \(3\)"):
-        open_parcel(parcel([one] * 4), limits=SMALL)
+        split_batch(pack_batch([one] * 4), limits=SMALL)
 
 
 # ---- what is refused
@@ -163,11 +174,11 @@ def test_a_parcel_has_so_many_messages_and_no_more() -> None:
 )
 def test_a_value_that_cannot_travel_is_the_senders_own_error(value: Any) -> None:
     with pytest.raises(MisuseError):
-        encode(value, "client/a")
+        encode_message(value, "client/a")
 
 
 def head_of(tag: str, source: str, store: str, groups: Any, plain: Any, *more: Any) -> bytes:
-    return parcel(
+    return pack_batch(
         [
             msgspec.msgpack.encode(
                 (source, store, [], groups, int(bool(groups)), (tag, plain), *more)
@@ -176,8 +187,8 @@ def head_of(tag: str, source: str, store: str, groups: Any, plain: Any, *more: A
     )
 
 
-GOOD = encode(write(bytes(65 * KIB)), "client/a")
-PLAIN = msgspec.msgpack.decode(open_parcel(GOOD[0])[0])[5][1]
+GOOD = encode_message(write(bytes(65 * KIB)), "client/a")
+PLAIN = msgspec.msgpack.decode(split_batch(GOOD[0])[0])[5][1]
 
 
 @pytest.mark.parametrize(
@@ -206,24 +217,24 @@ PLAIN = msgspec.msgpack.decode(open_parcel(GOOD[0])[0])[5][1]
         ([head_of("Write", "a", "", [[2**40]], PLAIN)], Oversize),
         ([head_of("Write", "a", "", [[60 * MIB]] * 5, PLAIN)], Oversize),
         ([head_of("Write", "a", "", [[0] * 70_000], PLAIN)], Oversize),
-        ([parcel([b"\x91" * 200_000])], BadBytes),
+        ([pack_batch([b"\x91" * 200_000])], BadBytes),
         ([head_of("Write", "a", "", [], msgspec.Raw(b"\x91" * 900 + b"\x90"))], BadBytes),
-        ([parcel([b"\xdd\xff\xff\xff\xff"])], BadBytes),
-        ([parcel([b"\x96\xa1a\xa0\x90\x90\x00\x92\xa5Write\xc6\xff\xff\xff\xff"])], BadBytes),
+        ([pack_batch([b"\xdd\xff\xff\xff\xff"])], BadBytes),
+        ([pack_batch([b"\x96\xa1a\xa0\x90\x90\x00\x92\xa5Write\xc6\xff\xff\xff\xff"])], BadBytes),
         ([PREFIX + bytes(MIB)], Oversize),
-        ([parcel([bytes(5 * MIB)])], Oversize),
+        ([pack_batch([bytes(5 * MIB)])], Oversize),
         ([PREFIX + b"\x00\x00\x00\x02x"], BadBytes),
-        ([parcel([])], BadBytes),
+        ([pack_batch([])], BadBytes),
     ],
 )
 def test_foreign_frames_are_refused_by_name(frames: list[Any], error: type[PeerError]) -> None:
     with pytest.raises(error):
-        decode(frames)
+        decode_message(frames)
 
 
 def test_announced_sizes_are_refused_before_the_payload_is_there() -> None:
     with pytest.raises(Oversize):
-        open_envelope(open_parcel(head_of("Write", "a", "", [[60 * MIB]] * 5, PLAIN))[0])
+        decode_envelope(split_batch(head_of("Write", "a", "", [[60 * MIB]] * 5, PLAIN))[0])
 
 
 def test_what_is_too_large_is_not_sent_either() -> None:
@@ -234,7 +245,7 @@ def test_what_is_too_large_is_not_sent_either() -> None:
     )
     for message in (block, whole, count, attrs.evolve(write(), token="x" * 5000)):
         with pytest.raises(Oversize):
-            encode(message, "client/a", limits=SMALL)
+            encode_message(message, "client/a", limits=SMALL)
 
 
 WRONG_LIMITS = (
@@ -256,8 +267,12 @@ def test_a_deep_or_greedy_head_costs_no_more_than_its_bytes() -> None:
     before = sys.getallocatedblocks()
     for size in (0xFFFF, 0xFFFFFFFF):
         with pytest.raises(BadBytes):
-            decode(
-                [parcel([b"\x96\xa1a\xa0\x90\x90\x00\x92\xa5Write\xdd" + size.to_bytes(4, "big")])]
+            decode_message(
+                [
+                    pack_batch(
+                        [b"\x96\xa1a\xa0\x90\x90\x00\x92\xa5Write\xdd" + size.to_bytes(4, "big")]
+                    )
+                ]
             )
     assert sys.getallocatedblocks() - before < 1_000
 
@@ -265,27 +280,27 @@ def test_a_deep_or_greedy_head_costs_no_more_than_its_bytes() -> None:
 @given(st.lists(st.binary(max_size=200), max_size=4))
 def test_random_frames_are_a_typed_error(frames: list[bytes]) -> None:
     with pytest.raises(PeerError):
-        decode(frames)
+        decode_message(frames)
     with pytest.raises(PeerError):
-        decode([PREFIX + b"".join(frames)])
+        decode_message([PREFIX + b"".join(frames)])
 
 
 @given(any_message, st.data())
 def test_a_mutated_message_is_decoded_or_refused_and_never_crashes(
     message: Any, data: st.DataObject
 ) -> None:
-    frames = [bytearray(frame) for frame in encode(message, "client/a")]
+    frames = [bytearray(frame) for frame in encode_message(message, "client/a")]
     frame = data.draw(st.sampled_from(frames))
     for _ in range(data.draw(st.integers(1, 4))):
         at = data.draw(st.integers(0, len(frame)))
         frame[at : at + data.draw(st.integers(0, 3))] = data.draw(st.binary(max_size=3))
     try:
-        source, got = decode(frames)
+        source, got = decode_message(frames)
     except PeerError:
         return
     assert type(got) in TYPES.values()
     assert isinstance(source, str)
-    encode(got, source)  # whatever was let in is whole
+    encode_message(got, source)  # whatever was let in is whole
 
 
 leaves = (
@@ -301,7 +316,7 @@ leaves = (
 @given(st.recursive(leaves, st.lists), st.sampled_from(list(TYPES)))
 def test_well_formed_nonsense_under_a_known_tag_is_a_typed_error(nonsense: Any, tag: str) -> None:
     try:
-        _, got = decode([head_of(tag, "a", "", [], nonsense)])
+        _, got = decode_message([head_of(tag, "a", "", [], nonsense)])
     except PeerError:
         return
     assert type(got).__name__ == tag
@@ -312,17 +327,19 @@ def test_nothing_on_the_receiving_path_can_execute() -> None:
         names = set(vars(module))
         assert not names & {"pickle", "marshal", "eval", "exec", "importlib", "yaml", "cloudpickle"}
     with pytest.raises(BadBytes):
-        decode([b"cos\nsystem\n(S'touch marker'\ntR."])
+        decode_message([b"cos\nsystem\n(S'touch marker'\ntR."])
 
 
 def test_a_control_word_travels_like_a_message_but_is_none() -> None:
-    assert decode(encode(Hello("client/a", "1"), "client/a"))[1] == Hello("client/a", "1")
+    assert decode_message(encode_message(Hello("client/a", "1"), "client/a"))[1] == Hello(
+        "client/a", "1"
+    )
     assert "Hello" not in MESSAGE_TYPES
 
 
 def test_an_order_keeps_the_class_of_its_body() -> None:
     order = orders.Order(0, 1, 2, 3, orders.Free(COPY))
-    assert decode(encode(order, "directory/0")) == ("directory/0", order)
+    assert decode_message(encode_message(order, "directory/0")) == ("directory/0", order)
 
 
 # ---- landing
@@ -330,7 +347,7 @@ def test_an_order_keeps_the_class_of_its_body() -> None:
 
 def test_landing_copies_blocks_one_after_the_other() -> None:
     target = bytearray(10)
-    assert land([b"ab", memoryview(b"xcdx")[1:3], b""], target, 3) == 4
+    assert copy_blocks([b"ab", memoryview(b"xcdx")[1:3], b""], target, 3) == 4
     assert target == b"\0\0\0abcd\0\0\0"
 
 
@@ -341,7 +358,7 @@ def test_landing_copies_blocks_one_after_the_other() -> None:
 def test_landing_out_of_bounds_is_refused_and_writes_nothing(target: Any, offset: int) -> None:
     before = bytes(target)
     with pytest.raises(MisuseError):
-        land([b"abcd"], target, offset)
+        copy_blocks([b"abcd"], target, offset)
     assert bytes(target) == before
 
 
@@ -361,7 +378,7 @@ def test_landing_lets_other_threads_run() -> None:
     try:
         before = ticks[0]
         for _ in range(5):
-            land([block], target)
+            copy_blocks([block], target)
         ticked = ticks[0] - before
     finally:
         sys.setswitchinterval(interval)
@@ -371,16 +388,16 @@ def test_landing_lets_other_threads_run() -> None:
 
 
 def test_memory_of_frames_is_used_again_when_nobody_looks_at_them_any_more() -> None:
-    spots = Spots(2 << 20)
-    first = spots.take(1 << 20)
+    spots = BufferPool(2 << 20)
+    first = spots.acquire(1 << 20)
     first[:] = b"a" * len(first)
     part = first[5:10].toreadonly()
     del first
-    other = spots.take(1 << 20)
+    other = spots.acquire(1 << 20)
     other[:] = b"b" * len(other)
     assert bytes(part) == b"aaaaa"
     del part
-    assert spots.take(1 << 20)[:1] == b"a"  # the same memory
-    many = [spots.take(1 << 20) for _ in range(8)]
+    assert spots.acquire(1 << 20)[:1] == b"a"  # the same memory
+    many = [spots.acquire(1 << 20) for _ in range(8)]
     del many, other
-    assert spots._bytes == 2 << 20
+    assert spots._free_bytes == 2 << 20

@@ -15,15 +15,15 @@ from pinfold.core import plain
 from pinfold.core.directory.state import RECORD_TYPES
 from pinfold.core.events import ClientMessage
 from pinfold.core.requests import HaveRead, NodeRequest
-from pinfold.transport.envelope import CONTROLS, FROM_CALLERS
+from pinfold.transport.envelope import CONTROL_TYPES, USER_INPUT_TYPES
 
 RELEASED = json.loads(Path(__file__).with_name("released_schema.json").read_text())
 
 
 def describe(hint, schema, path):
     """Return the name of a type, and add the classes, enums and unions that it uses to `schema`."""
-    hint = plain.base_of(hint)
-    if (members := plain.members_of(hint)) is not None:
+    hint = plain.unwrap_newtype(hint)
+    if (members := plain.union_members(hint)) is not None:
         names = sorted(describe(member, schema, path) for member in members)
         if len(set(names) - {"NoneType"}) == 1:
             return " | ".join(names)
@@ -31,7 +31,9 @@ def describe(hint, schema, path):
         return "union"
     if attrs.has(hint):
         fields = [
-            field for field in plain.fields_of(hint) if field[0] not in plain.added_fields(hint)
+            field
+            for field in plain.serialized_fields(hint)
+            if field[0] not in plain.added_field_defaults(hint)
         ]
         schema[f"class {hint.__name__}"] = [
             describe(kind, schema, f"{hint.__name__}.{name}") + f" {name}" for name, kind in fields
@@ -47,8 +49,8 @@ def current_schema():
     schema = {}
     for kind in (
         *RECORD_TYPES.values(),
-        *CONTROLS,
-        *FROM_CALLERS,
+        *CONTROL_TYPES,
+        *USER_INPUT_TYPES,
         *get_args(NodeRequest | HaveRead | ClientMessage),
     ):
         describe(kind, schema, "")

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from pinfold.core import orders, requests
 from pinfold.core.ids import CopyId, Peer
 from pinfold.transport.base import Limits, MisuseError
-from pinfold.transport.inproc import PERFECT, Faults, InprocWire, Port
+from pinfold.transport.inproc import NO_FAULTS, Faults, InprocWire, Port
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -39,24 +39,24 @@ def balanced(wire: InprocWire) -> bool:
 
 
 def tokens(wire: InprocWire, now_ms: int = 10**9) -> list[int]:
-    return [int(delivery.message.token) for delivery in wire.due(now_ms)]
+    return [int(delivery.message.token) for delivery in wire.deliver_until(now_ms)]
 
 
 def test_a_perfect_wire_delivers_everything_at_once_and_in_order() -> None:
     wire, a = pair()
     for number in range(100):
         a.send("b", stat(number))
-    assert wire.next_ms == 0
+    assert wire.next_arrival_ms == 0
     assert tokens(wire, 0) == list(range(100))
-    assert wire.next_ms is None
+    assert wire.next_arrival_ms is None
     assert wire.deliver_next() is None
 
 
 def test_nothing_arrives_before_its_time() -> None:
     wire, a = pair(faults=Faults(delay_ms=(5, 5)), now_ms=100)
     a.send("b", stat(1))
-    assert wire.due(104) == []
-    (delivery,) = wire.due(105)
+    assert wire.deliver_until(104) == []
+    (delivery,) = wire.deliver_until(105)
     assert (delivery.at_ms, delivery.source, delivery.target) == (105, "a", "b")
     a.send("b", stat(2))
     assert wire.deliver_next() is not None
@@ -89,12 +89,12 @@ def test_each_link_and_direction_has_its_own_faults_and_its_own_luck() -> None:
     def run(extra: int) -> list[int]:
         wire, a = pair(seed=5, faults=Faults(loss=0.5))
         wire.port("c")
-        wire.set_faults("a", "c", PERFECT)
+        wire.set_faults("a", "c", NO_FAULTS)
         for number in range(50):
             a.send("b", stat(number))
             for _ in range(extra):
                 a.send("c", stat(number))
-        got = wire.due(0)
+        got = wire.deliver_until(0)
         assert sum(delivery.target == "c" for delivery in got) == 50 * extra
         return [int(delivery.message.token) for delivery in got if delivery.target == "b"]
 
@@ -140,7 +140,7 @@ def test_time_does_not_run_ahead_over_messages_that_a_partition_ate() -> None:
     wire.set_faults("a", "b", Faults(delay_ms=(500, 500)))
     a.send("b", stat(2))
     wire.cut("a", "b")
-    assert wire.due(10) == []
+    assert wire.deliver_until(10) == []
     assert wire.now_ms == 10
 
 
@@ -153,7 +153,7 @@ def test_a_peer_that_is_not_there_is_told_to_be_unreachable_once() -> None:
         a.send("nobody", stat(number))
     assert [event.peer for event in a.unreachable()] == ["b", "nobody"]
     assert a.unreachable() == []
-    assert wire.due(0) == []
+    assert wire.deliver_until(0) == []
     wire.port("b")
     a.send("b", stat(9))
     assert tokens(wire, 0) == [9]
@@ -193,17 +193,17 @@ def test_pump_runs_conversations_and_stops_those_without_end() -> None:
     ports["a"] = wire.port("a", handler("a", "b", 4))
     ports["b"] = wire.port("b", handler("b", "a", 4))
     ports["a"].send("b", stat(1))
-    assert wire.pump(5) == 2
-    assert wire.pump(100) == 2
+    assert wire.dispatch_until(5) == 2
+    assert wire.dispatch_until(100) == 2
     assert heard == [("a", 1, 2), ("b", 2, 4), ("a", 3, 6), ("b", 4, 8)]
-    wire.set_all_faults(PERFECT)
+    wire.set_all_faults(NO_FAULTS)
     wire.remove("b")
     ports["b"] = wire.port("b", handler("b", "a", 10**9))
     wire.remove("a")
     ports["a"] = wire.port("a", handler("a", "b", 10**9))
     ports["a"].send("b", stat(1))
     with pytest.raises(MisuseError, match="no quiescence"):
-        wire.pump(100, deliveries_max=50)
+        wire.dispatch_until(100, deliveries_max=50)
 
 
 def test_through_the_codec_bytes_arrive_as_views_and_what_cannot_travel_is_refused() -> None:
@@ -213,7 +213,7 @@ def test_through_the_codec_bytes_arrive_as_views_and_what_cannot_travel_is_refus
     )
     a.send("b", write)
     a.send("b", orders.Order(0, 1, 1, 1, orders.Free(CopyId(0, 1, 0))))
-    first, second = wire.due(0)
+    first, second = wire.deliver_until(0)
     assert first.message is not write
     assert [bytes(view) for view in first.message.data] == [b"abc", b"de"]
     assert isinstance(second.message.body, orders.Free)
@@ -294,7 +294,9 @@ def test_every_message_is_accounted_for_and_time_never_goes_back(
             case "send":
                 a.send("b", stat(1))
             case "due":
-                assert all(delivery.at_ms <= before + 3 for delivery in wire.due(before + 3))
+                assert all(
+                    delivery.at_ms <= before + 3 for delivery in wire.deliver_until(before + 3)
+                )
             case "next":
                 wire.deliver_next()
             case "cut":

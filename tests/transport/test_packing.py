@@ -12,7 +12,7 @@ from hypothesis import given, settings
 
 from pinfold.core.directory.state import RECORD_TYPES
 from pinfold.core.ids import CopyId, Tier
-from pinfold.core.plain import INT_MAX, PlainError, added, pack, unpack
+from pinfold.core.plain import INT_MAX, PlainError, added_field, pack, unpack
 from pinfold.packing import Dialect, Packer
 from pinfold.testing.records import Sample
 from pinfold.transport.envelope import TYPES
@@ -167,8 +167,8 @@ class Before:
 @define
 class After:
     count: int
-    copy: CopyId = added(CopyId(0, 0, 0))
-    inner: Before | None = added(None)
+    copy: CopyId = added_field(CopyId(0, 0, 0))
+    inner: Before | None = added_field(None)
 
 
 @define

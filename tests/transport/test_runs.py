@@ -8,9 +8,9 @@ import pytest
 from pinfold import shared_buffer
 from pinfold.core.requests import Write
 from pinfold.transport.base import MIB
-from pinfold.transport.codec import encode
+from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import RunItem, WriteRun
-from pinfold.transport.runs import private_buffers
+from pinfold.transport.runs import allocate_private_buffers
 from pinfold.transport.zmq import ServerWire
 from tests.support.zmq_harness import (
     COPY,
@@ -33,7 +33,7 @@ def write(token, *data):
 def pipe_of(client, server):
     client.send(server.address, stat())
     run(client, server, until=arrived(1))
-    return client._links[server.address][0].near
+    return client._links[server.address][0].direct
 
 
 @pytest.fixture
@@ -78,8 +78,8 @@ def test_a_sink_without_space_holds_the_sender_back_and_loses_nothing(server, cl
     sent = write(1, os.urandom(MIB) * 32)
     client.lend(server.address, sent)
     assert run(client, server, until=lambda _: len(asked) > 20) == []
-    assert client._links[server.address][0].near.unsent > 0
-    server.sink = private_buffers
+    assert client._links[server.address][0].direct.unsent_bytes > 0
+    server.sink = allocate_private_buffers
     assert run(client, server, until=arrived(1)) == [("client/a", sent)]
 
 
@@ -120,8 +120,10 @@ def test_an_invalid_run_costs_only_its_connection(sharing, client, fault):
         descriptors = {"sealed": [unsealed.fileno()], "descriptor": []}.get(
             fault, [region.descriptor]
         )
-        pipe.stream(bytes(encode(WriteRun((item,), (1,)), client.name)[0]), [], descriptors)
-    assert run(client, sharing, until=lambda got: got or pipe.over) == []
+        pipe.send_with_payload(
+            bytes(encode_message(WriteRun((item,), (1,)), client.name)[0]), [], descriptors
+        )
+    assert run(client, sharing, until=lambda got: got or pipe.is_closed) == []
     assert fault in sharing.take_problems()[0].detail
     assert pipe_of(client, sharing) is not pipe
 
@@ -131,11 +133,13 @@ def test_a_stalled_sender_is_dropped_when_others_wait_for_buffers(wires, client,
     monkeypatch.setattr("pinfold.transport.server.STALL_MS", 100)
     server, other = wires(ServerWire), wires(type(client), "client/b")
     server.sink = lambda source, *rest: (
-        private_buffers(source, *rest) if source == next(iter(server.receiving())) else None
+        allocate_private_buffers(source, *rest)
+        if source == next(iter(server.incoming_writes()))
+        else None
     )
     pipe_of(client, server)
     client.lend(server.address, write(1, bytes(32 * MIB)))
     client.poll(0)
-    run(server, until=lambda _: server.receiving())
+    run(server, until=lambda _: server.incoming_writes())
     other.lend(server.address, write(2, bytes(MIB)))
     assert [source for source, _ in run(other, server, until=arrived(1))] == ["client/b"]

@@ -15,7 +15,7 @@ import zmq
 from pinfold.core.ids import Peer
 from pinfold.transport import direct
 from pinfold.transport.base import CannotBind
-from pinfold.transport.codec import encode
+from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello
 from pinfold.transport.links import LinkState
 from pinfold.transport.zmq import ClientWire, ServerWire
@@ -48,8 +48,8 @@ def test_whoever_uses_another_address_is_not_led_around_what_stands_there(
     other.send(behind, stat(2))
     run(client, other, server, until=arrived(2))
     (straight, _), (around, _) = client._links[server.address], other._links[Peer(behind)]
-    assert straight.near is not None
-    assert around.near is None
+    assert straight.direct is not None
+    assert around.direct is None
 
 
 def no_more(*_: Any) -> Any:
@@ -80,7 +80,7 @@ def test_a_server_without_a_descriptor_sends_everybody_the_long_way(
             self.tried += 1
             no_more()
 
-    server._listener = full = Full(server._listener)  # type: ignore[assignment]
+    server._unix_listener = full = Full(server._unix_listener)  # type: ignore[assignment]
     end = time.monotonic() + WAIT_S
     got: list[Any] = []
     while not got:
@@ -97,18 +97,18 @@ def test_where_only_zeromq_s_port_is_open_all_goes_there_and_nothing_is_lost(
     wires: Callable[..., Any], wall: str
 ) -> None:
     server = wires(ServerWire)
-    assert server._plain is not None
-    server._selector.forget(server._plain.fileno())
+    assert server._tcp_listener is not None
+    server._selector.unregister(server._tcp_listener.fileno())
     client = wires(ClientWire, "client/a")
     with ExitStack() as stack:
         if wall == "refuses":
-            server._plain.close()
+            server._tcp_listener.close()
         else:  # nobody accepts, and the kernel has no room for more who wait
-            server._plain.listen(0)
+            server._tcp_listener.listen(0)
             for _ in range(4):
                 waiting = stack.enter_context(socket.socket())
                 waiting.setblocking(False)
-                waiting.connect_ex(server._plain.getsockname())
+                waiting.connect_ex(server._tcp_listener.getsockname())
         for number in range(5):
             client.send(server.address, blocks(number, bytes(1 << 20)))
         assert [message.token for _, message in run(client, server, until=arrived(5))] == [
@@ -116,7 +116,7 @@ def test_where_only_zeromq_s_port_is_open_all_goes_there_and_nothing_is_lost(
         ]
     assert not client.unreachable()
     ((link, _),) = client._links.values()
-    assert link.near is None
+    assert link.direct is None
 
 
 @pytest.mark.parametrize("wires", ["far"], indirect=True)
@@ -124,19 +124,19 @@ def test_a_server_that_comes_back_without_a_wall_is_reached_past_zeromq(
     wires: Callable[..., Any],
 ) -> None:
     server, client = wires(ServerWire), wires(ClientWire, "client/a")
-    assert server._plain is not None
-    server._selector.forget(server._plain.fileno())
-    server._plain.close()
+    assert server._tcp_listener is not None
+    server._selector.unregister(server._tcp_listener.fileno())
+    server._tcp_listener.close()
     client.send(server.address, stat(1))
     run(client, server, until=arrived(1))
     ((link, dealer),) = client._links.values()
-    assert link.near is None
+    assert link.direct is None
     dealer.host = "192.0.2.1"  # where its name led before
     server.close()
     run(client, until=lambda _: link.state is LinkState.DOWN)
     server = wires(ServerWire, server.address)
     run(client, server, until=lambda _: link.state is LinkState.UP)
-    assert link.near is not None
+    assert link.direct is not None
     assert dealer.host == "127.0.0.1"
 
 
@@ -187,18 +187,18 @@ def test_when_a_wall_rises_in_the_middle_both_ends_go_on_by_zeromq(
     server, client = wires(ServerWire), wires(ClientWire, "client/a")
     client.send(server.address, stat(1))
     run(client, server, until=arrived(1))
-    ((link, _),), (seat,) = client._links.values(), server._seats.all()
-    old = seat.near
-    assert link.near is not None
+    ((link, _),), (seat,) = client._links.values(), server._inbound.list_links()
+    old = seat.direct
+    assert link.direct is not None
     assert old is not None
-    link.near.socket, old.socket = Cut(link.near.socket), Cut(old.socket)  # type: ignore[assignment]
+    link.direct.socket, old.socket = Cut(link.direct.socket), Cut(old.socket)  # type: ignore[assignment]
     client.send(server.address, stat(2))
     run(client, server, until=lambda _: client.unreachable())
     client.send(server.address, stat(3))
     assert run(client, server, until=arrived(1)) == [("client/a", stat(3))]
     server.send("client/a", let_go(1))
     assert run(client, server, until=arrived(1)) == [(server.address, let_go(1))]
-    assert seat.near is not old
+    assert seat.direct is not old
 
 
 @pytest.mark.parametrize("wires", ["near"], indirect=True)
@@ -207,10 +207,10 @@ def test_who_greets_anew_on_the_short_way_is_parted_from_it_once(
 ) -> None:
     client.send(server.address, stat())
     run(client, server, until=arrived(1))
-    pipe = client._links[server.address][0].near
+    pipe = client._links[server.address][0].direct
     assert pipe is not None
-    pipe.send(bytes(encode(Hello(client.name, "another"), client.name)[0]))
-    run(client, server, until=lambda _: pipe.over)
+    pipe.send(bytes(encode_message(Hello(client.name, "another"), client.name)[0]))
+    run(client, server, until=lambda _: pipe.is_closed)
     client.send(server.address, stat(1))
     assert run(client, server, until=arrived(1)) == [(client.name, stat(1))]
 
@@ -258,7 +258,7 @@ def test_ipv6_goes_both_ways(wires: Callable[..., Any], client: ClientWire) -> N
     assert run(client, server, until=arrived(1)) == [("client/a", stat(1))]
     server.send("client/a", let_go(1))
     assert run(client, server, until=arrived(1)) == [(server.address, let_go(1))]
-    pipe = client._links[server.address][0].near
+    pipe = client._links[server.address][0].direct
     assert pipe is None or pipe.socket.family == socket.AF_INET6
     with pytest.raises(CannotBind, match="--advertise"):
         ServerWire("tcp://[::]:0")

@@ -21,9 +21,9 @@ import zmq
 from pinfold.core import requests
 from pinfold.core.ids import Peer
 from pinfold.transport.base import MIB, IdentityTaken, MisuseError, WireBusy, WireClosed
-from pinfold.transport.codec import decode, encode, open_parcel, parcel
+from pinfold.transport.codec import decode_message, encode_message, pack_batch, split_batch
 from pinfold.transport.envelope import VERSION, Hello, Reject, Welcome
-from pinfold.transport.queues import PART_BYTES, pack_part
+from pinfold.transport.queues import PART_HEADER_BYTES, pack_part_header
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import (
     COPY,
@@ -101,15 +101,15 @@ def test_a_connection_speaks_for_the_identity_it_greeted_with_and_no_other(
 ) -> None:
     with ExitStack() as stack:
         dealer = raw_dealer(stack, server.address)
-        dealer.send(encode(Hello("client/x", "1"), "client/x")[0])
-        dealer.send(encode(stat(1), "client/y")[0])
-        dealer.send(encode(Hello("client/z", "2"), "client/x")[0])
-        dealer.send(encode(stat(2), "client/x")[0])
+        dealer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
+        dealer.send(encode_message(stat(1), "client/y")[0])
+        dealer.send(encode_message(Hello("client/z", "2"), "client/x")[0])
+        dealer.send(encode_message(stat(2), "client/x")[0])
         assert run(server, until=arrived(1)) == [("client/x", stat(2))]
         assert server.counters.problems == {"WrongSource": 2}
-        welcome = decode([dealer.recv()])[1]
+        welcome = decode_message([dealer.recv()])[1]
         assert (type(welcome), welcome.nonce) == (Welcome, "1")
-        rejection = decode([dealer.recv()])[1]
+        rejection = decode_message([dealer.recv()])[1]
         assert isinstance(rejection, Reject)
         assert rejection.reason == "WrongSource"
 
@@ -148,12 +148,12 @@ def test_the_same_life_of_a_client_takes_over_from_its_own_older_connection(
             dealer.setsockopt(zmq.RCVTIMEO, 2_000)
             dealer.setsockopt(zmq.ROUTING_ID, b"one and the same life")
             dealer.connect(server.address)
-            dealer.send(encode(stat(number), "client/a")[0])
+            dealer.send(encode_message(stat(number), "client/a")[0])
             assert run(server, until=arrived(1)) == [("client/a", stat(number))]
             dealers.append(dealer)
         server.send("client/a", let_go(1))
         server.poll(10)
-        assert decode([dealers[1].recv()]) == (server.address, let_go(1))
+        assert decode_message([dealers[1].recv()]) == (server.address, let_go(1))
         assert dealers[0].poll(50) == 0
     assert server.counters.rejections == 0
 
@@ -175,7 +175,7 @@ def test_malformed_frames_are_counted_and_the_server_serves_on(
     server: ServerWire, client: ClientWire, tmp_path: Path
 ) -> None:
     marker = tmp_path / "marker"
-    head, *payload = encode(
+    head, *payload = encode_message(
         requests.Write(Peer("x"), "t", COPY, (0,), (0,), (bytes(MIB),)), "client/x"
     )
     bad: list[list[bytes]] = [
@@ -183,30 +183,30 @@ def test_malformed_frames_are_counted_and_the_server_serves_on(
         [b"\x00" * 100],
         [b"PF"],
         [pickle.dumps(Marker(marker))],
-        [parcel([b"\x91" * 50_000])],
+        [pack_batch([b"\x91" * 50_000])],
         [bytes(head), b"x" * 16],
         [bytes(head)[:-3]],
-        [pack_part(1, 1)[:-1]],
+        [pack_part_header(1, 1)[:-1]],
         [b"a", b"b", b"c", b"d", b"e", b"f"],
-        [bytes(encode(stat(1), "client/x")[0]), b"more"],
+        [bytes(encode_message(stat(1), "client/x")[0]), b"more"],
     ]
     with ExitStack() as stack:
         dealer = raw_dealer(stack, server.address)
-        dealer.send(encode(Hello("client/x", "1"), "client/x")[0])
+        dealer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
         for frames in bad:
             dealer.send_multipart(frames)
         run(server, until=lambda _: sum(server.counters.problems.values()) == len(bad))
         assert set(server.counters.problems) == {"BadBytes"}
         # parts that belong to nothing, a part of a wrong size, a message broken off by another, and
         # one with a word in between
-        dealer.send(pack_part(1, 9) + b"x")
+        dealer.send(pack_part_header(1, 9) + b"x")
         dealer.send(head)
-        dealer.send(pack_part(1, 1) + b"too short")
+        dealer.send(pack_part_header(1, 1) + b"too short")
         dealer.send(head)
         dealer.send(head)
-        dealer.send(encode(stat(5), "client/x")[0])
-        dealer.send(pack_part(1, 1) + bytes(payload[0]))
-        dealer.send(pack_part(1, 1) + bytes(payload[0]))
+        dealer.send(encode_message(stat(5), "client/x")[0])
+        dealer.send(pack_part_header(1, 1) + bytes(payload[0]))
+        dealer.send(pack_part_header(1, 1) + bytes(payload[0]))
         client.send(server.address, stat(6))
         got = run(
             server, client, until=lambda got: len(got) == 3 and server.counters.stray_parts == 2
@@ -220,9 +220,9 @@ def test_malformed_frames_are_counted_and_the_server_serves_on(
 def test_a_damaged_message_does_not_take_along_those_that_travel_with_it(
     server: ServerWire,
 ) -> None:
-    good = [bytes(open_parcel(encode(stat(number), "client/x")[0])[0]) for number in (1, 2)]
+    good = [bytes(split_batch(encode_message(stat(number), "client/x")[0])[0]) for number in (1, 2)]
     with ExitStack() as stack:
-        raw_dealer(stack, server.address).send(parcel([good[0], good[0][:-1], b"", good[1]]))
+        raw_dealer(stack, server.address).send(pack_batch([good[0], good[0][:-1], b"", good[1]]))
         assert run(server, until=arrived(2)) == [("client/x", stat(1)), ("client/x", stat(2))]
     assert server.counters.problems == {"BadBytes": 2}
 
@@ -230,14 +230,14 @@ def test_a_damaged_message_does_not_take_along_those_that_travel_with_it(
 def test_another_version_is_refused_with_a_sentence_on_both_sides(server: ServerWire) -> None:
     with ExitStack() as stack:
         dealer = raw_dealer(stack, server.address)
-        head = bytearray(encode(stat(1), "client/x")[0])
+        head = bytearray(encode_message(stat(1), "client/x")[0])
         head[2] = VERSION + 1
         dealer.send(bytes(head))
         run(server, until=lambda _: server.counters.problems)
         (problem,) = server.take_problems()
         assert problem.kind == "WrongVersion"
         assert f"version {VERSION + 1}" in problem.detail
-        assert decode([dealer.recv()])[1].reason == "WrongVersion"
+        assert decode_message([dealer.recv()])[1].reason == "WrongVersion"
 
 
 def test_a_frame_above_the_limit_costs_its_sender_the_connection_and_nobody_else(
@@ -336,7 +336,7 @@ def test_every_socket_has_a_bounded_linger_from_the_start(server: ServerWire) ->
     for ours in (server._router.socket, dealer.socket):
         assert ours.getsockopt(zmq.LINGER) == PATIENT.linger_ms
         assert 0 < ours.getsockopt(zmq.SNDHWM) <= PATIENT.socket_frames
-        assert ours.getsockopt(zmq.MAXMSGSIZE) == PATIENT.frame_bytes_max + PART_BYTES
+        assert ours.getsockopt(zmq.MAXMSGSIZE) == PATIENT.frame_bytes_max + PART_HEADER_BYTES
         # With a finite receive queue they end the process.
         assert ours.getsockopt(zmq.HEARTBEAT_IVL) == 0
         assert ours.getsockopt(zmq.TCP_MAXRT) == PATIENT.untaken_ms
@@ -371,8 +371,8 @@ def test_half_a_message_takes_no_room_when_its_connection_is_lost(
     server = wires(ServerWire)
     client.send(server.address, stat())
     run(client, server, until=arrived(1))
-    envelope, _, _ = server._pack("client/a", blocks(1, bytes(1 << 20)))
-    server._router.send(client._route_to(server.address), parcel([envelope]))
+    envelope, _, _ = server._encode_outgoing("client/a", blocks(1, bytes(1 << 20)))
+    server._router.send(client._derive_routing_id(server.address), pack_batch([envelope]))
     run(client, until=lambda _: client._assembler._bytes)
     server.close()
     run(client, until=lambda _: client.counters.incomplete)

@@ -10,10 +10,10 @@ import attrs
 import pytest
 import zmq
 
-from pinfold.transport.codec import encode
+from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello, KeysAsked, Welcome
-from pinfold.transport.keys import Guests, KeyPair, key_of, raw_of, without_key
-from pinfold.transport.sockets import new_key
+from pinfold.transport.keys import Allowlist, KeyPair, decode_key, public_key_of, strip_key
+from pinfold.transport.sockets import generate_key_pair
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import PATIENT, arrived, blocks, let_go, run, stat, wires_fixture  # noqa: F401
 
@@ -26,18 +26,18 @@ class Cluster:
     def __init__(self, wires: Callable[..., Any], **how: Any) -> None:
         self.wires = wires
         self.roles: dict[str, str] = {}
-        self.key = new_key()
+        self.key = generate_key_pair()
         self.server: ServerWire = wires(
-            ServerWire, key=self.key, guests=Guests(lambda: dict(self.roles)), limits=SOON, **how
+            ServerWire, key=self.key, guests=Allowlist(lambda: dict(self.roles)), limits=SOON, **how
         )
 
     def client(
         self, name: str = "client/a", role: str = "client:a", key: KeyPair | None = None
     ) -> ClientWire:
-        key = key or new_key()
+        key = key or generate_key_pair()
         self.roles[key.public] = role
-        run(self.server, until=lambda _: key.public in self.server._guests.roles)
-        wire: ClientWire = self.wires(ClientWire, key.name(name), key=key)
+        run(self.server, until=lambda _: key.public in self.server._allowlist.roles)
+        wire: ClientWire = self.wires(ClientWire, key.make_peer_name(name), key=key)
         return wire
 
 
@@ -52,11 +52,11 @@ def refused(wire: Any) -> Callable[[Any], Any]:
 
 def test_who_is_on_the_list_is_served_and_known_by_the_key_in_his_name(cluster: Cluster) -> None:
     server, client = cluster.server, cluster.client()
-    assert key_of(server.address) == cluster.key.public
+    assert public_key_of(server.address) == cluster.key.public
     client.send(server.address, stat())
     ((source, message),) = run(client, server, until=arrived(1))
     assert (source, message) == (client.name, stat())
-    assert server._guests.role_of(source) == "client:a"
+    assert server._allowlist.role_of(source) == "client:a"
     server.send(source, let_go(1))
     assert run(client, server, until=arrived(1)) == [(server.address, let_go(1))]
 
@@ -64,17 +64,17 @@ def test_who_is_on_the_list_is_served_and_known_by_the_key_in_his_name(cluster: 
 def test_a_stranger_is_turned_away_counted_and_leaves_nothing(
     cluster: Cluster, wires: Callable[..., Any]
 ) -> None:
-    server, stranger = cluster.server, new_key()
-    client = wires(ClientWire, stranger.name("client/x"), key=stranger)
+    server, stranger = cluster.server, generate_key_pair()
+    client = wires(ClientWire, stranger.make_peer_name("client/x"), key=stranger)
     client.send(server.address, stat())
     run(client, server, until=refused(server))
     run(client, server, until=lambda _: client.unreachable())
     assert "the server rejected the access key" in client.take_problems()[0].detail
-    assert (len(server._seats), server._links, server.counters.received) == (0, {}, 0)
-    run(client, server, until=lambda _: not server._router._strangers)
+    assert (len(server._inbound), server._links, server.counters.received) == (0, {}, 0)
+    run(client, server, until=lambda _: not server._router._unidentified)
     # An operator lets it in: the next message finds the way.
     cluster.roles[stranger.public] = "client:x"
-    run(server, until=lambda _: stranger.public in server._guests.roles)
+    run(server, until=lambda _: stranger.public in server._allowlist.roles)
     client.send(server.address, stat())
     assert run(client, server, until=arrived(1)) == [(client.name, stat())]
 
@@ -90,16 +90,16 @@ def test_who_has_no_key_can_say_nothing(cluster: Cluster, wires: Callable[..., A
             zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
         )
         stack.callback(turned_away.close, 0)
-        dealer.connect(without_key(server.address))
-        dealer.send(encode(Hello("client/x", "1"), "client/x")[0])
+        dealer.connect(strip_key(server.address))
+        dealer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
         run(server, until=lambda _: turned_away.poll(0))
-        run(server, until=lambda _: not server._router._strangers)
+        run(server, until=lambda _: not server._router._unidentified)
     assert server.counters.bytes_received == 0
 
 
 def test_who_has_a_key_says_nothing_to_a_server_without(wires: Callable[..., Any]) -> None:
-    server, key = wires(ServerWire), new_key()
-    client = wires(ClientWire, key.name("client/a"), key=key)
+    server, key = wires(ServerWire), generate_key_pair()
+    client = wires(ClientWire, key.make_peer_name("client/a"), key=key)
     client.send(server.address, stat())
     assert "has no server key" in client.take_problems()[0].detail
     assert [event.peer for event in client.unreachable()] == [server.address]
@@ -121,22 +121,22 @@ def test_nobody_speaks_for_the_owner_of_another_key(cluster: Cluster, claimed: s
             (zmq.CURVE_SECRETKEY, mallory._key.secret),
             (zmq.CURVE_SERVERKEY, cluster.key.public),
         ):
-            dealer.setsockopt(option, raw_of(key))
-        dealer.connect(without_key(server.address))
-        name = f"{claimed}#{key_of(victim.name)}"
-        dealer.send(encode(Hello(name, "1"), name)[0])
+            dealer.setsockopt(option, decode_key(key))
+        dealer.connect(strip_key(server.address))
+        name = f"{claimed}#{public_key_of(victim.name)}"
+        dealer.send(encode_message(Hello(name, "1"), name)[0])
         run(server, until=lambda _: server.counters.problems.get("WrongSource"))
-    assert len(server._seats) == 0
+    assert len(server._inbound) == 0
     victim.send(server.address, stat())
     assert run(victim, server, until=arrived(1)) == [(victim.name, stat())]
 
 
 def test_a_client_gives_no_address_to_connect_to(cluster: Cluster) -> None:
     server, client = cluster.server, cluster.client()
-    client.name = f"tcp://127.0.0.1:9#{key_of(client.name)}"
+    client.name = f"tcp://127.0.0.1:9#{public_key_of(client.name)}"
     client.send(server.address, stat())
     run(client, server, until=lambda _: server.counters.problems.get("WrongSource"))
-    assert len(server._seats) == 0
+    assert len(server._inbound) == 0
 
 
 def test_a_withdrawn_key_is_cut_off_also_on_an_open_connection_and_others_are_not(
@@ -146,7 +146,7 @@ def test_a_withdrawn_key_is_cut_off_also_on_an_open_connection_and_others_are_no
     for wire in (client, other):
         wire.send(server.address, stat())
         run(wire, server, until=arrived(1))
-    del cluster.roles[key_of(client.name)]
+    del cluster.roles[public_key_of(client.name)]
     run(client, other, server, until=refused(server))
     for number in range(3):
         client.send(server.address, stat(number))
@@ -159,18 +159,20 @@ def test_a_withdrawn_key_is_cut_off_also_on_an_open_connection_and_others_are_no
 def test_a_node_asks_its_directory_for_the_list(
     cluster: Cluster, wires: Callable[..., Any]
 ) -> None:
-    directory, key = cluster.server, new_key()
-    node = wires(ServerWire, key=key, guests=Guests(directories=[directory.address]), limits=SOON)
+    directory, key = cluster.server, generate_key_pair()
+    node = wires(
+        ServerWire, key=key, guests=Allowlist(directories=[directory.address]), limits=SOON
+    )
     cluster.roles[key.public] = "node:n1"
-    run(directory, until=lambda _: key.public in directory._guests.roles)
+    run(directory, until=lambda _: key.public in directory._allowlist.roles)
     client = cluster.client()
     node.send(directory.address, stat())
-    run(node, directory, until=lambda _: node._guests.role_of(client.name))
+    run(node, directory, until=lambda _: node._allowlist.role_of(client.name))
     client.send(node.address, stat())
     assert run(client, node, directory, until=arrived(1)) == [(client.name, stat())]
     directory.send(node.address, let_go(1))
     assert run(directory, node, until=arrived(1)) == [(directory.address, let_go(1))]
-    del cluster.roles[key_of(client.name)]
+    del cluster.roles[public_key_of(client.name)]
     run(client, node, directory, until=refused(node))
     client.send(node.address, stat())
     run(client, node, directory, until=lambda _: client.unreachable())
@@ -180,17 +182,17 @@ def test_a_node_asks_its_directory_for_the_list(
 def test_a_node_lets_a_new_key_wait_until_its_directory_has_told_of_it(
     cluster: Cluster, wires: Callable[..., Any]
 ) -> None:
-    directory, key = cluster.server, new_key()
+    directory, key = cluster.server, generate_key_pair()
     cluster.roles[key.public] = "node:n1"
     patient = attrs.evolve(SOON, guests_wait_ms=8_000)
     node = wires(
-        ServerWire, key=key, guests=Guests(directories=[directory.address]), limits=patient
+        ServerWire, key=key, guests=Allowlist(directories=[directory.address]), limits=patient
     )
     node.send(directory.address, stat())
     run(node, directory, until=arrived(1))
     client = cluster.client()
     client.send(node.address, stat())
-    run(client, node, until=lambda _: node._router.gate._open)
+    run(client, node, until=lambda _: node._router.zap_handler._pending)
     assert run(client, node, directory, until=arrived(1)) == [(client.name, stat())]
     assert (node.counters.rejections, client.unreachable()) == (0, [])
 
@@ -198,9 +200,9 @@ def test_a_node_lets_a_new_key_wait_until_its_directory_has_told_of_it(
 def test_a_node_does_not_wait_for_ever_for_what_its_directory_says_of_a_key(
     cluster: Cluster, wires: Callable[..., Any]
 ) -> None:
-    key, client = new_key(), cluster.client()
+    key, client = generate_key_pair(), cluster.client()
     node = wires(
-        ServerWire, key=key, guests=Guests(directories=[cluster.server.address]), limits=SOON
+        ServerWire, key=key, guests=Allowlist(directories=[cluster.server.address]), limits=SOON
     )
     client.send(node.address, stat())
     run(client, node, until=refused(node))
@@ -217,7 +219,9 @@ def test_servers_with_other_keys_know_a_client_by_other_routes(
         client.send(server.address, stat())
         run(client, server, until=arrived(1))
     routes = [
-        seat.route for server in (cluster.server, other.server) for seat in server._seats.all()
+        seat.routing_id
+        for server in (cluster.server, other.server)
+        for seat in server._inbound.list_links()
     ]
     assert len(set(routes)) == 2
 
@@ -229,10 +233,10 @@ def test_a_client_is_not_told_who_may_come(
     client.send(server.address, stat())
     run(client, server, until=arrived(1))
     said: list[Any] = []
-    monkeypatch.setattr(server, "_say", lambda _, control: said.append(control))
+    monkeypatch.setattr(server, "_send_control", lambda _, control: said.append(control))
     ((_, dealer),) = client._links.values()
     for control in (KeysAsked(""), Hello(client.name, "x")):
-        dealer.send(bytes(encode(control, client.name)[0]))
+        dealer.send(bytes(encode_message(control, client.name)[0]))
     run(server, until=lambda _: said)
     assert [type(control) for control in said] == [Welcome]
 
@@ -252,5 +256,5 @@ def test_on_a_trusted_network_words_go_unencrypted_where_the_server_says_so(
             (cluster.server.address, let_go(1))
         ]
         ((link, _),) = client._links.values()
-        assert (link.near is not None and link.near.is_plain) is short
+        assert (link.direct is not None and link.direct.is_tcp) is short
         assert client.shared == {}

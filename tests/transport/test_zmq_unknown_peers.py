@@ -21,7 +21,7 @@ from pinfold.core.ids import GroupId, Peer
 from pinfold.transport import reactor as wire_module
 from pinfold.transport import sockets
 from pinfold.transport.base import MIB
-from pinfold.transport.codec import encode
+from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import (
@@ -46,19 +46,19 @@ def test_who_has_not_greeted_says_little_and_a_long_message_is_not_even_decoded(
 ) -> None:
     question = Locate(Peer("client/x"), "t", (GroupId(bytes(16)),) * 1_000)
     decoded: list[int] = []
-    whole = wire_module.open_parcel
+    whole = wire_module.split_batch
     monkeypatch.setattr(
         wire_module,
-        "open_parcel",
+        "split_batch",
         lambda frame, **how: decoded.append(len(frame)) or whole(frame, **how),
     )
     with ExitStack() as stack:
         dealer = raw_dealer(stack, server.address)
-        dealer.send(encode(question, "client/x")[0])
+        dealer.send(encode_message(question, "client/x")[0])
         run(server, until=lambda _: server.counters.problems.get("Oversize"))
         assert decoded == []
-        dealer.send(encode(Hello("client/x", "1"), "client/x")[0])
-        dealer.send(encode(question, "client/x")[0])
+        dealer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
+        dealer.send(encode_message(question, "client/x")[0])
         assert run(server, until=arrived(1)) == [("client/x", question)]
 
 
@@ -67,7 +67,7 @@ def test_who_has_not_greeted_says_little_and_a_long_message_is_not_even_decoded(
 def test_who_says_nothing_at_length_is_cut_off_and_others_are_served(
     server: ServerWire, client: ClientWire, is_plain: bool
 ) -> None:
-    door = server._plain if is_plain else server._listener
+    door = server._tcp_listener if is_plain else server._unix_listener
     assert door is not None
     with socket.socket(door.family, socket.SOCK_STREAM) as stranger:
         stranger.connect(door.getsockname())
@@ -84,9 +84,9 @@ def test_a_turn_ends_by_time_however_much_waits(
 ) -> None:
     client.send(server.address, stat())
     run(client, server, until=arrived(1))
-    whole = wire_module.open_parcel
+    whole = wire_module.split_batch
     monkeypatch.setattr(
-        wire_module, "open_parcel", lambda frame, **how: time.sleep(0.01) or whole(frame, **how)
+        wire_module, "split_batch", lambda frame, **how: time.sleep(0.01) or whole(frame, **how)
     )
     for number in range(50):
         client.send(server.address, stat(number))
@@ -108,13 +108,13 @@ def test_clients_that_take_no_answers_share_one_bound_and_whoever_takes_them_is_
         for number in range(4):
             stopped = raw_dealer(stack, server.address)
             stopped.setsockopt(zmq.RCVHWM, 1)
-            stopped.send(encode(Hello(f"client/{number}", "1"), f"client/{number}")[0])
+            stopped.send(encode_message(Hello(f"client/{number}", "1"), f"client/{number}")[0])
         run(server, until=lambda _: server.counters.greetings == 5)
         for number in range(100):
             for client in range(4):
                 server.send(f"client/{client}", blocks(number, bytes(2 * MIB)))
         assert server.counters.abandoned > 0
-        assert server._total.bytes <= 256 * MIB
+        assert server._queued_total.bytes <= 256 * MIB
         assert resident_bytes() - before < 400 * MIB  # 800 MiB were asked for
         assert {event.peer for event in server.unreachable()} <= {
             f"client/{number}" for number in range(4)
@@ -135,7 +135,7 @@ def test_what_waits_for_all_peers_together_is_bounded_and_the_largest_pile_goes(
         large, small = [f"tcp://127.0.0.1:{each.getsockname()[1]}" for each in mute]
         for target in (large, small, large, large):
             client.send(target, blocks(0, bytes(MIB)))
-        assert client._total.bytes < 2 * MIB
+        assert client._queued_total.bytes < 2 * MIB
         assert [event.peer for event in client.unreachable()] == [large]
 
 
@@ -191,7 +191,7 @@ def test_what_is_left_of_a_connection_that_was_made_anew_is_nobody_else(
         # Its route is made up by ZeroMQ, as that of an old connection is.
         rest = raw_dealer(stack, server.address)
         for name in ("client/a", "client/b"):
-            rest.send(encode(Hello(name, "1"), name)[0])
+            rest.send(encode_message(Hello(name, "1"), name)[0])
         run(client, server, until=lambda _: server.counters.greetings > before)
     assert server.counters.problems == {}
 
@@ -253,11 +253,11 @@ print([wire.counters.problems for wire in wires])
 @pytest.mark.processes
 def test_a_process_may_have_many_connections_to_many_servers() -> None:
     assert run_script(MANY_LINKS) == "[{}, {}]\n"
-    context = sockets._contexts.acquire()
+    context = sockets._default_context.acquire()
     try:
         assert context.get(zmq.MAX_SOCKETS) == context.get(zmq.SOCKET_LIMIT)
     finally:
-        sockets._contexts.release()
+        sockets._default_context.release()
 
 
 DIES_WITH_FULL_QUEUES = """

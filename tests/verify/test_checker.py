@@ -18,10 +18,10 @@ from attrs import evolve
 
 from pinfold.cli import main
 from pinfold.core.errors import InvariantViolation
-from pinfold.verify.checker.check import check_world, worst
-from pinfold.verify.checker.pool import Fields, Pool, PoolFull, digest_of
-from pinfold.verify.checker.search import NOTHING, Label, Outcome, explore
-from pinfold.verify.checker.successors import Possible
+from pinfold.verify.checker.check import check_world, worst_exit_code
+from pinfold.verify.checker.pool import BitLayout, Pool, PoolFull, digest_key
+from pinfold.verify.checker.search import NOTHING, CheckOutcome, Label, explore
+from pinfold.verify.checker.successors import SuccessorGenerator
 from pinfold.verify.checker.world import State, World
 from pinfold.verify.checker.world_file import (
     WorldFile,
@@ -30,7 +30,7 @@ from pinfold.verify.checker.world_file import (
     parse_world,
     world_names,
 )
-from pinfold.verify.coverage import watched
+from pinfold.verify.coverage import record_coverage
 from pinfold.verify.mutants import MUTANTS, planted
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -80,7 +80,7 @@ def test_everything_is_seen_once() -> None:
         Graph({0: [(1, False), (2, False)], 1: [(3, False)], 2: [(3, False)], 3: []}, rest=(3,))
     )
     assert (found.outcome, found.states, found.transitions, found.quiescent) == (
-        Outcome.FINE,
+        CheckOutcome.FINE,
         4,
         4,
         1,
@@ -91,21 +91,21 @@ def test_everything_is_seen_once() -> None:
 def test_the_shortest_way_to_a_broken_invariant_is_told() -> None:
     steps = {0: [(1, False), (2, False)], 1: [(4, False)], 2: [(9, False)], 4: [(9, False)]}
     found = explore(Graph(steps, rest=(9,), bad=9))
-    assert found.outcome is Outcome.SAFETY
+    assert found.outcome is CheckOutcome.SAFETY
     assert found.invariant == "OWN-1"
     assert [label[0] for _, label in found.path] == [("to 2",), ("to 9",)]
 
 
 def test_a_state_from_which_nothing_goes_on_is_a_deadlock() -> None:
     found = explore(Graph({0: [(1, False)], 1: [(2, True)], 2: []}, rest=(2,)))
-    assert found.outcome is Outcome.DEADLOCK, "a fault is no way on"
+    assert found.outcome is CheckOutcome.DEADLOCK, "a fault is no way on"
     assert len(found.path) == 1
 
 
 def test_a_circle_without_a_way_to_rest_is_a_trap_and_the_circle_is_told() -> None:
     steps = {0: [(1, False), (5, False)], 1: [(2, False)], 2: [(3, False)], 3: [(2, False)], 5: []}
     found = explore(Graph(steps, rest=(5,)))
-    assert found.outcome is Outcome.LIVENESS
+    assert found.outcome is CheckOutcome.LIVENESS
     assert [label[0] for _, label in found.path] == [("to 1",)]
     assert [label[0] for label in found.loop] == [("to 3",), ("to 2",)]
 
@@ -113,13 +113,13 @@ def test_a_circle_without_a_way_to_rest_is_a_trap_and_the_circle_is_told() -> No
 def test_a_circle_with_a_way_to_rest_is_fine() -> None:
     assert (
         explore(Graph({0: [(1, False)], 1: [(0, False), (2, False)], 2: []}, rest=(2,))).outcome
-        is Outcome.FINE
+        is CheckOutcome.FINE
     )
 
 
 def test_a_limit_is_no_verdict() -> None:
     found = explore(Graph({at: [(at + 1, False)] for at in range(100)}, rest=(100,)), states_max=10)
-    assert found.outcome is Outcome.INCOMPLETE
+    assert found.outcome is CheckOutcome.INCOMPLETE
     assert not found.complete
     assert found.limit == "10 states"
 
@@ -133,7 +133,7 @@ def test_a_livelock_that_grows_is_named() -> None:
             return f"{('ask', 'answer', 'timer')[to % 3]} {to}"
 
     found = explore(Growing(ways, rest=()), states_max=50)
-    assert found.outcome is Outcome.INCOMPLETE
+    assert found.outcome is CheckOutcome.INCOMPLETE
     assert found.what == "a livelock in which only counters grow: ask N; answer N; timer N"
     assert len(found.loop) == 3
     faults = {at: [(after, after % 3 == 0) for after, _ in steps] for at, steps in ways.items()}
@@ -141,7 +141,9 @@ def test_a_livelock_that_grows_is_named() -> None:
         Growing({at: [*steps, (900, False)] for at, steps in faults.items()}, rest=(900,)),
         states_max=50,
     )
-    assert (paid.outcome, paid.what) == (Outcome.INCOMPLETE, ""), "what faults pay for has an end"
+    assert (paid.outcome, paid.what) == (CheckOutcome.INCOMPLETE, ""), (
+        "what faults pay for has an end"
+    )
 
 
 @pytest.mark.parametrize("seed", range(40))
@@ -165,7 +167,11 @@ def test_what_is_kept_in_arrays_says_what_plain_sets_say(seed: int) -> None:
     while more := {at for at in seen - reach if calm[at] & reach}:
         reach |= more
     assert found.outcome is (
-        Outcome.DEADLOCK if stuck else Outcome.FINE if reach == seen else Outcome.LIVENESS
+        CheckOutcome.DEADLOCK
+        if stuck
+        else CheckOutcome.FINE
+        if reach == seen
+        else CheckOutcome.LIVENESS
     )
     if not stuck:
         assert (found.states, found.transitions) == (len(seen), sum(len(steps[at]) for at in seen))
@@ -226,9 +232,9 @@ def test_what_is_remembered_by_parts_is_what_is_worked_out_anew(text: str) -> No
     seen, state = set(), world.packed.initial()
     rng = random.Random(5)
     for _ in range(1_200):
-        cold = Possible(world.file, world.parties)
-        cold.under_way = world.possible.under_way
-        steps = world.possible.successors(state)
+        cold = SuccessorGenerator(world.file, world.step_cache)
+        cold.message_sets = world.generator.message_sets
+        steps = world.generator.successors(state)
         assert cold.successors(state) == steps
         assert world.successors(world.unpack(state)) == [
             (world.unpack(after), fault, label) for after, fault, label in steps
@@ -239,10 +245,10 @@ def test_what_is_remembered_by_parts_is_what_is_worked_out_anew(text: str) -> No
 
 
 def test_a_state_is_its_parts_side_by_side() -> None:
-    fields = Fields([5, 0, 3, 7])
+    fields = BitLayout([5, 0, 3, 7])
     assert fields.unpack(fields.pack([31, 0, 5, 100]) | 9 << fields.top) == (31, 0, 5, 100)
     with pytest.raises(PoolFull):
-        [pool.put(digest_of(at), at) for pool in [Pool[int](3)] for at in range(9)]
+        [pool.intern(digest_key(at), at) for pool in [Pool[int](3)] for at in range(9)]
 
 
 def test_two_runs_under_two_hash_seeds_see_the_same() -> None:
@@ -374,17 +380,17 @@ def test_a_story_has_the_steps_the_verdict_and_how_to_see_it_again(
     )
     assert checked.mermaid[0] == "sequenceDiagram"
     assert "--mutant two_owners" in checked.reproduce
-    assert worst([checked]) == 12
+    assert worst_exit_code([checked]) == 12
     assert main(["check", "--world", "no such world"]) == 2
     assert "no such world" in capsys.readouterr().err
 
 
 def test_rows_and_guards_that_were_gone_through_are_noted() -> None:
-    with watched() as coverage:
+    with record_coverage() as coverage:
         explore(World(parse_world("small", MOVE)), states_max=3_000)
     assert "LOCAL/MOVE/INCOMING" in coverage.taken
     assert "WRITING/SEALED/INCOMING" in coverage.taken
-    assert "LOCAL/MOVE/INCOMING" not in coverage.rows_never_taken()
+    assert "LOCAL/MOVE/INCOMING" not in coverage.untaken_transitions()
 
 
 def symmetries(file: WorldFile) -> int:

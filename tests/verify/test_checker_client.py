@@ -5,11 +5,11 @@ reach.
 import pytest
 
 from pinfold.core.client import call_lifecycle, get, holds, put, sequencing, session
-from pinfold.core.client.rpc import News
-from pinfold.verify.checker.check import check_all, story_of
+from pinfold.core.client.rpc import Completion
+from pinfold.verify.checker.check import check_worlds, format_counterexample
 from pinfold.verify.mutants.patching import Planting
 
-WILL_HAPPEN = sequencing.will_happen
+WILL_HAPPEN = sequencing.may_take_effect
 MUTANTS = {
     # Only the model checker is known to kill this one (specs/explorer.md).
     "a sealed put surely failed": (
@@ -21,33 +21,33 @@ MUTANTS = {
     "a late response keeps its pin": (
         "client_put_cancelled",
         "leaked",
-        holds.give_back,
+        holds.undo_answer,
         lambda turn, answer: None,
     ),
     "a cancelled put surely failed": (
         "client_put_cancelled",
         "failed definitely",
-        sequencing.will_happen,
+        sequencing.may_take_effect,
         lambda *_: False,
     ),
     "a put trusts the node": (
         "client_put",
         "succeeded before",
-        put._ended,
-        lambda turn, record, _: put._done(
-            turn, record, record.copy, True, News(record.call, "", None)
+        put._on_write_ended,
+        lambda turn, record, _: put._complete_put(
+            turn, record, record.copy, True, Completion(record.call, "", None)
         ),
     ),
     "a stale route is final": (
         "client_read_during_move",
         "without a new lookup",
-        get.stale,
-        call_lifecycle.give_up,
+        get.on_stale_route,
+        call_lifecycle.fail_call,
     ),
     "lost pins are not reported": (
         "client_session_loss",
         "not reported",
-        session.lose,
+        session.mark_holds_lost,
         lambda turn, _: turn.state.holds.clear(),
     ),
 }
@@ -59,7 +59,7 @@ def test_a_client_mutant_is_detected(name):
     planting = Planting()
     planting.function(right, wrong)
     try:
-        [checked] = check_all([world])
+        [checked] = check_worlds([world])
     finally:
         planting.undo()
-    assert message in "\n".join(story_of(checked))
+    assert message in "\n".join(format_counterexample(checked))

@@ -13,12 +13,12 @@ import pytest
 
 from pinfold.cli import main
 from pinfold.cli.exit_codes import MEANINGS
-from pinfold.cli.verify import CODES
+from pinfold.cli.verify import EXIT_CODES
 from pinfold.core.errors import InvariantViolation
 from pinfold.verify.checker import counterexample, play
-from pinfold.verify.checker.check import Checked, check_world
-from pinfold.verify.checker.search import Outcome, explore
-from pinfold.verify.checker.world import Packed, World
+from pinfold.verify.checker.check import WorldResult, check_world
+from pinfold.verify.checker.search import CheckOutcome, explore
+from pinfold.verify.checker.world import PackedWorld, World
 from pinfold.verify.checker.world_file import WorldFileError, load_world, parse_world
 from pinfold.verify.mutants import planted
 from tests.support.transcript import parse, replay
@@ -87,7 +87,7 @@ def test_a_value_that_the_format_does_not_have_is_seen(wrong: Any) -> None:
         check_value(wrong)
 
 
-def found(world: str, mutant: str) -> Checked:
+def found(world: str, mutant: str) -> WorldResult:
     checked = check_world(load_world(world), mutant=mutant)
     assert checked.outcome != "FINE"
     return checked
@@ -123,11 +123,13 @@ def test_a_circle_is_a_trace_with_the_state_that_comes_again() -> None:
     assert checked.itf["loop"] >= checked.steps
     with planted("orders_are_not_repeated"):
         world = World(load_world("lost_messages"))
-        search = explore(Packed(world))
-        assert counterexample.trace(world, search) == checked.itf, "two runs tell the same"
+        search = explore(PackedWorld(world))
+        assert counterexample.build_itf_trace(world, search) == checked.itf, (
+            "two runs tell the same"
+        )
 
 
-def script(checked: Checked) -> list[str]:
+def script(checked: WorldResult) -> list[str]:
     """The steps of the scenario, without its frame."""
     lines, is_script = [], True
     for line in checked.scenario.splitlines():
@@ -166,7 +168,7 @@ def test_each_step_of_a_world_has_a_line_of_its_own() -> None:
             state = work.pop(0)
             named: dict[str, Any] = {}
             for after, _, label in world.successors(state):
-                line = play.line_of(world.cast, label[0], state[world.fixed :])
+                line = play.format_scenario_line(world.participants, label[0], state[world.fixed :])
                 assert named.setdefault(line, after) == after, f"{name}: {line}"
                 if after not in seen:
                     seen.add(after)
@@ -267,4 +269,4 @@ def test_a_world_that_cannot_be_read_is_refused(tmp_path: Path) -> None:
 
 
 def test_the_page_of_exit_codes_has_those_of_the_checks() -> None:
-    assert {int(outcome) for outcome in Outcome} | set(CODES.values()) <= set(MEANINGS)
+    assert {int(outcome) for outcome in CheckOutcome} | set(EXIT_CODES.values()) <= set(MEANINGS)

@@ -4,16 +4,16 @@ import pytest
 
 from pinfold.core.commands import Locate
 from pinfold.verify.simulator import actions, fault_actions
-from pinfold.verify.simulator.config import DIRECTORY, Shape
+from pinfold.verify.simulator.config import DIRECTORY, ClusterShape
 from pinfold.verify.simulator.model import CLIENTS, SPECS, Run
-from pinfold.verify.simulator.quiescence import finish
+from pinfold.verify.simulator.quiescence import quiesce_and_check
 
 GROUP = SPECS[0].group
-LONG = len(actions.LENGTHS) - 1
+LONG = len(actions.FAULT_DURATIONS_MS) - 1
 
 
 def with_a_group(**shape):
-    run = Run(Shape(**shape))
+    run = Run(ClusterShape(**shape))
     run.start()
     actions.put(run, client=0, group=0, place=1, flag=0, timeout=3)
     actions.wait(run, 300)
@@ -26,15 +26,15 @@ def test_a_leader_deposed_after_a_failed_commit_claims_no_term():
     fault_actions.store_is_full(run, 3)
     actions.put(run, client=0, group=1, place=1, flag=0, timeout=3)
     actions.wait(run, 300)
-    assert not old.loop.begun
+    assert not old.loop.has_term
     fault_actions.depose(run, LONG)
     world.pause(old)
     actions.wait(run, 1_000)
     world.resume(old)
     actions.wait(run, 100)
     assert world.store.term == world.directory.state.meta.term
-    assert not world.lives(old)
-    finish(run)
+    assert not world.is_alive(old)
+    quiesce_and_check(run)
 
 
 def test_a_deposed_leader_answers_no_query():
@@ -47,7 +47,7 @@ def test_a_deposed_leader_answers_no_query():
         member.inbox.append(("reader", Locate("reader", "token", (GROUP,))))
     actions.wait(run, 100)
     assert [response.term for response in responses] == [2]
-    finish(run)
+    quiesce_and_check(run)
 
 
 def test_a_deposed_leader_that_trusts_its_lease_ends_no_newer_session():
@@ -61,12 +61,12 @@ def test_a_deposed_leader_that_trusts_its_lease_ends_no_newer_session():
     for _ in range(12):
         actions.ref(run, client=1, group=0)
         actions.advance(run, 1)
-    assert world.lives(old)
+    assert world.is_alive(old)
     assert world.counts.by_name["words of a deposed directory"]
     actions.wait(run, 1_000)
     client = world.members[CLIENTS[1]].machine.state
     assert (len(client.holds), client.lost_holds) == (13, ())
-    finish(run)
+    quiesce_and_check(run)
 
 
 @pytest.mark.parametrize("kind", [1, 2], ids=["from nodes", "from a backup"])
@@ -80,7 +80,7 @@ def test_restored_metadata_repeats_no_term(kind):
     fault_actions.metadata_lost(run, kind, 0)
     actions.wait(run, 300)
     assert world.store.term > term
-    finish(run)
+    quiesce_and_check(run)
 
 
 def test_a_deletion_ordered_before_a_rebuild_spares_the_adopted_object():
@@ -88,14 +88,14 @@ def test_a_deletion_ordered_before_a_rebuild_spares_the_adopted_object():
     actions.move(run, client=0, group=0, goal=2, flag=0)
     actions.wait(run, 500)
     [copy] = world.directory.state.copies[GROUP]
-    world.pause(actions.process_of(run, 0))
+    world.pause(actions.select_node_process(run, 0))
     actions.evict(run, client=0, group=0, flag=0)
     actions.wait(run, 150)
     fault_actions.crash_directory(run, which=2, length=0)
     actions.wait(run, 2_000)
     assert copy.id in world.directory.state.group_of
-    world.resume(actions.process_of(run, 0))
+    world.resume(actions.select_node_process(run, 0))
     actions.wait(run, 300)
-    assert world.remote.bytes_of(copy.id)
+    assert world.remote.blocks_of(copy.id)
     assert world.counts.by_name["late deletions fenced"]
-    finish(run)
+    quiesce_and_check(run)

@@ -15,15 +15,21 @@ from pinfold.cli import main
 from pinfold.verify.checker import full_run
 from pinfold.verify.checker.check import (
     TOPICS,
-    Checked,
+    WorldResult,
+    build_json_report,
+    check_mutants,
     check_world,
-    document,
-    lives,
-    mutant_line,
-    mutants_of,
-    summary,
+    format_mutant_result,
+    format_summary,
+    mutant_survived,
 )
-from pinfold.verify.checker.full_run import Kept, KeptError, code_digest, key_of, run
+from pinfold.verify.checker.full_run import (
+    SavedResultError,
+    SavedResults,
+    check_with_resume,
+    code_digest,
+    result_key,
+)
 from pinfold.verify.checker.world_file import WorldFile, load_world, parse_world
 from tests.support.processes import until
 
@@ -31,16 +37,16 @@ SMALL = ("reader_dies", "lapse_forgotten")
 
 
 @pytest.fixture(scope="module")
-def small() -> list[Checked]:
+def small() -> list[WorldResult]:
     return [check_world(load_world(name)) for name in SMALL]
 
 
-def kept_of(folder: Path, small: list[Checked]) -> Kept:
-    kept = Kept(folder)
-    kept.begin(False)
+def kept_of(folder: Path, small: list[WorldResult]) -> SavedResults:
+    kept = SavedResults(folder)
+    kept.prepare_folder(False)
     for checked in small:
         file = load_world(checked.world)
-        kept.put(key_of(file, file.states_max, code_digest()), checked)
+        kept.put(result_key(file, file.states_max, code_digest()), checked)
     return kept
 
 
@@ -49,21 +55,21 @@ def worlds(*names: str) -> list[WorldFile]:
 
 
 def test_what_was_said_is_kept_and_only_the_rest_is_explored(
-    tmp_path: Path, small: list[Checked]
+    tmp_path: Path, small: list[WorldResult]
 ) -> None:
     kept = kept_of(tmp_path / "kept", small[:1])
     told: list[tuple[str, bool]] = []
 
-    def again(fresh: bool = False) -> list[Checked]:
+    def again(fresh: bool = False) -> list[WorldResult]:
         told.clear()
         files = worlds(*SMALL)
-        return run(
+        return check_with_resume(
             files,
             states_max=None,
             jobs=1,
-            kept=kept,
+            saved=kept,
             fresh=fresh,
-            tell=lambda one, old: told.append((one.world, old)),
+            on_result=lambda one, old: told.append((one.world, old)),
         )
 
     results = again()
@@ -78,7 +84,7 @@ def test_what_was_said_is_kept_and_only_the_rest_is_explored(
 
 
 def test_another_world_bound_or_code_is_another_question(
-    tmp_path: Path, small: list[Checked]
+    tmp_path: Path, small: list[WorldResult]
 ) -> None:
     kept = kept_of(tmp_path, small)
     text = (
@@ -88,11 +94,11 @@ def test_another_world_bound_or_code_is_another_question(
     file = parse_world("reader_dies", text)
     known = load_world("reader_dies")
     code = code_digest()
-    assert kept.get("reader_dies", key_of(known, known.states_max, code)) == small[0]
+    assert kept.get("reader_dies", result_key(known, known.states_max, code)) == small[0]
     for key in (
-        key_of(file, known.states_max, code),
-        key_of(known, 5, code),
-        key_of(known, known.states_max, "other"),
+        result_key(file, known.states_max, code),
+        result_key(known, 5, code),
+        result_key(known, known.states_max, "other"),
     ):
         assert kept.get("reader_dies", key) is None
 
@@ -107,7 +113,7 @@ def test_another_world_bound_or_code_is_another_question(
     ],
 )
 def test_a_damaged_or_foreign_verdict_is_one_sentence(
-    tmp_path: Path, small: list[Checked], text: str | None, said: str
+    tmp_path: Path, small: list[WorldResult], text: str | None, said: str
 ) -> None:
     kept = kept_of(tmp_path, small)
     path = tmp_path / "reader_dies.json"
@@ -116,8 +122,8 @@ def test_a_damaged_or_foreign_verdict_is_one_sentence(
         del data["checked"]["states"]
         text = json.dumps(data)
     path.write_text(text)
-    with pytest.raises(KeptError, match=said):
-        run(worlds(*SMALL), states_max=None, jobs=1, kept=kept)
+    with pytest.raises(SavedResultError, match=said):
+        check_with_resume(worlds(*SMALL), states_max=None, jobs=1, saved=kept)
 
 
 def test_a_folder_that_can_t_be_made_is_one_sentence(
@@ -129,14 +135,14 @@ def test_a_folder_that_can_t_be_made_is_one_sentence(
 
 
 def test_the_section_is_written_in_the_place_of_the_old_one(
-    tmp_path: Path, small: list[Checked]
+    tmp_path: Path, small: list[WorldResult]
 ) -> None:
     page = tmp_path / "results.md"
     page.write_text(
         f"# Results\n\n## Before\n\nfirst\n\n{full_run.TITLE}\n\nold\n\n## After\n\nlast\n"
     )
     for _ in range(2):
-        full_run.write(page, small, 2)
+        full_run.update_results_page(page, small, 2)
     text = page.read_text()
     assert text.startswith("# Results\n\n## Before\n\nfirst\n\n")
     assert text.endswith("\n\n## After\n\nlast\n")
@@ -147,15 +153,13 @@ def test_the_section_is_written_in_the_place_of_the_old_one(
     assert "| deferred frees | reader_dies |" in text
     assert "| replicas | **none** |" in text
     with pytest.raises(full_run.PageError):
-        full_run.write(tmp_path / "no such page.md", small, 2)
+        full_run.update_results_page(tmp_path / "no such page.md", small, 2)
 
 
 def test_a_stopped_world_is_no_complete_one_in_the_section() -> None:
     tried = check_world(load_world("evict_recreate_one_slot"), states_max=50)
-    lines = full_run.section([tried], 1)
-    assert (
-        "- `evict_recreate_one_slot`: tried for 1 lapse, 1 early (stopped by 50 states)." in lines
-    )
+    lines = full_run.format_results_section([tried], 1)
+    assert any("| 1 lapse, 1 early (**stopped**: 50 states) |" in line for line in lines)
     assert "Not complete: evict_recreate_one_slot." in lines
 
 
@@ -169,13 +173,13 @@ def test_each_named_mutant_is_looked_for_and_one_that_lives_is_told(tmp_path: Pa
         'a = ["create g at n1", "write g", "unpin g"]\n[faults]\nexpire = 1\n'
     )
     (tmp_path / "small.toml").write_text(text)
-    found = mutants_of(["small"], folder=tmp_path)
-    assert [(one.mutant, lives(one)) for one in found] == [
+    found = check_mutants(["small"], folder=tmp_path)
+    assert [(one.mutant, mutant_survived(one)) for one in found] == [
         ("writes_outlive_sessions", False),
         ("two_owners", True),
     ]
-    assert "killed by" in mutant_line(found[0])
-    assert "LIVES" in mutant_line(found[1])
+    assert "killed by" in format_mutant_result(found[0])
+    assert "LIVES" in format_mutant_result(found[1])
 
 
 @pytest.mark.parametrize(
@@ -241,9 +245,9 @@ def test_whatever_a_whole_run_went_through_no_topic_is_left_out() -> None:
         "writing",
     )
     seen = [check_world(load_world(name), states_max=6_000) for name in shown]
-    assert document(seen)["topics_never_seen"] == []
-    assert "topics not covered (0): none" in summary(seen)
-    assert "crash of a client" in document(seen[1:])["topics_never_seen"]
+    assert build_json_report(seen)["topics_never_seen"] == []
+    assert "topics not covered (0): none" in format_summary(seen)
+    assert "crash of a client" in build_json_report(seen[1:])["topics_never_seen"]
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,16 @@ from attrs import evolve
 from hypothesis import given, note, settings
 from hypothesis import strategies as st
 
-from pinfold.verify.history import BadHistory, History, Op, Verdict, load, parse
-from pinfold.verify.history.check import RULES, check
-from pinfold.verify.history.search import search
+from pinfold.verify.history import (
+    BadHistory,
+    History,
+    HistoryVerdict,
+    Op,
+    load_history,
+    parse_history,
+)
+from pinfold.verify.history.check import RULES, check_history
+from pinfold.verify.history.search import search_orderings
 
 G = "ab" * 16
 H = "cd" * 16
@@ -80,15 +87,15 @@ def evict(at: tuple[int, int], revision: int, **more: Any) -> Op:
     return Op(op="evict", invoke=at[0], returned=at[1], outcome="ok", revision=revision, **fields)
 
 
-def judged(*ops: Op, **header: Any) -> Verdict:
-    return check(History([evolve(op, line=at) for at, op in enumerate(ops, 2)], **header))
+def judged(*ops: Op, **header: Any) -> HistoryVerdict:
+    return check_history(History([evolve(op, line=at) for at, op in enumerate(ops, 2)], **header))
 
 
 def test_another_sessions_hold_is_unknown_to_a_release() -> None:
     denied = release((3, 4), 12, GONE, outcome="refused", reason="UnknownHold", effect=False)
     took = pin((1, 2), 12, 7, hold=GONE)
-    assert judged(took, denied, complete=True).word == "violated"
-    assert judged(took, evolve(denied, session=4), complete=True).word == "ok"
+    assert judged(took, denied, complete=True).status == "violated"
+    assert judged(took, evolve(denied, session=4), complete=True).status == "ok"
 
 
 # ---- what is accepted
@@ -102,13 +109,13 @@ def test_a_pin_a_look_and_a_release_are_a_history() -> None:
         release((8, 9), 13, "h3.12.0"),
         complete=True,
     )
-    assert verdict.word == "ok"
+    assert verdict.status == "ok"
     assert "ordered by revision" in verdict.bounds
     assert (verdict.ops, verdict.groups, verdict.sessions) == (4, 1, 1)
 
 
 def test_what_overlaps_may_be_in_either_order() -> None:
-    assert judged(pin((1, 9), 12, 7), look((2, 8), 11, 7), look((3, 7), 12, 7)).word == "ok"
+    assert judged(pin((1, 9), 12, 7), look((2, 8), 11, 7), look((3, 7), 12, 7)).status == "ok"
 
 
 def test_an_answer_that_never_came_explains_what_it_may() -> None:
@@ -117,36 +124,36 @@ def test_an_answer_that_never_came_explains_what_it_may() -> None:
     told = release(
         (5, 6), 13, "h3.12.0", outcome="refused", reason="AlreadyDone", effect=False, number=14
     )
-    assert judged(took, lost, told, complete=True).word == "ok"
-    assert judged(took, told, complete=True).word == "violated"
-    assert judged(took, evolve(lost, invoke=7), told, complete=True).word == "violated"
+    assert judged(took, lost, told, complete=True).status == "ok"
+    assert judged(took, told, complete=True).status == "violated"
+    assert judged(took, evolve(lost, invoke=7), told, complete=True).status == "violated"
 
 
 def test_what_is_said_to_be_lost_is_not_a_lost_hold() -> None:
     told = release((5, 6), 13, "h3.12.0", outcome="refused", reason="HoldLost", effect=False)
-    assert judged(pin((1, 2), 12, 7), told, complete=True).word == "ok"
+    assert judged(pin((1, 2), 12, 7), told, complete=True).status == "ok"
 
 
 def test_a_session_that_was_closed_may_have_ended_its_holds() -> None:
     close = Op("a", "close", 3, 4, "ok", session=3, term=1, revision=13)
     told = release((5, 6), 13, "h3.12.0", outcome="refused", reason="AlreadyDone", effect=False)
-    assert judged(pin((1, 2), 12, 7), close, told, complete=True).word == "ok"
+    assert judged(pin((1, 2), 12, 7), close, told, complete=True).status == "ok"
 
 
 def test_clients_with_clocks_of_their_own_are_judged_by_their_own_order() -> None:
     apart = look((1, 2), 12, 7), look((100, 101), 11, 7, client="c")
-    assert judged(*apart).word == "violated"
+    assert judged(*apart).status == "violated"
     verdict = judged(*apart, clock="own")
-    assert verdict.word == "ok"
+    assert verdict.status == "ok"
     assert "not checked" in verdict.bounds
-    assert judged(look((1, 2), 12, 7), look((3, 4), 11, 7), clock="own").word == "violated"
+    assert judged(look((1, 2), 12, 7), look((3, 4), 11, 7), clock="own").status == "violated"
 
 
 def test_a_deposed_directory_may_answer_a_query_but_not_in_a_client_that_knows_better() -> None:
     stale = look((5, 6), 12, 7, client="c")
-    assert judged(look((1, 2), 14, 7, term=2), stale).word == "ok"
-    assert judged(look((1, 2), 14, 7, term=2), evolve(stale, client="b")).word == "violated"
-    assert judged(look((1, 2), 14, 7, term=2), evolve(stale, number=9)).word == "violated"
+    assert judged(look((1, 2), 14, 7, term=2), stale).status == "ok"
+    assert judged(look((1, 2), 14, 7, term=2), evolve(stale, client="b")).status == "violated"
+    assert judged(look((1, 2), 14, 7, term=2), evolve(stale, number=9)).status == "violated"
 
 
 # ---- what is refused
@@ -257,24 +264,24 @@ PLANTED: dict[str, tuple[str, list[Op], tuple[int, ...], dict[str, Any]]] = {
 def test_a_planted_fault_is_refused_with_the_smallest_part_that_shows_it(name: str) -> None:
     rule, ops, lines, header = PLANTED[name]
     verdict = judged(*ops, **header)
-    assert verdict.word == "violated"
+    assert verdict.status == "violated"
     found = next(violation for violation in verdict.violations if violation.rule == rule)
     assert tuple(sorted(op.line for op in found.ops)) == lines
     history = History(list(found.ops), header.get("clock", "common"), header.get("complete", False))
-    assert check(history).word == "violated", "the part alone shows it"
+    assert check_history(history).status == "violated", "the part alone shows it"
     for op in found.ops:
         fewer = evolve(history, ops=[one for one in found.ops if one is not op])
-        assert rule not in {one.rule for one in check(fewer).violations}, (
+        assert rule not in {one.rule for one in check_history(fewer).violations}, (
             "and no part of the part does"
         )
 
 
 def test_a_pin_holds_off_evicts_unless_something_may_have_given_it_up() -> None:
     ops = [pin((1, 2), 12, 7), evict((3, 4), 14), release((5, 6), 15, "h3.12.0")]
-    assert judged(*ops, complete=True).word == "violated"
-    assert judged(*ops).word == "ok"
+    assert judged(*ops, complete=True).status == "violated"
+    assert judged(*ops).status == "ok"
     drain = Op("b", "drain", 2, 3, "ok", session=4, number=1, term=1, revision=13, pinned_too=True)
-    assert judged(*ops, drain, complete=True).word == "ok"
+    assert judged(*ops, drain, complete=True).status == "ok"
 
 
 # ---- all orders
@@ -283,26 +290,26 @@ def test_a_pin_holds_off_evicts_unless_something_may_have_given_it_up() -> None:
 def test_answers_without_a_revision_are_searched_and_a_bound_that_is_met_is_said() -> None:
     loose = [look((1, 9), 0, epoch, client=f"c{epoch}") for epoch in range(5, 12)]
     verdict = judged(*loose)
-    assert verdict.word == "ok"
+    assert verdict.status == "ok"
     assert "all orders of 1 groups searched" in verdict.bounds
     backwards = [
         look((epoch * 2, epoch * 2 + 1), 0, 20 - epoch, client=f"c{epoch}")
         for epoch in range(5, 12)
     ]
     verdict = judged(*backwards)
-    assert verdict.word == "violated"
+    assert verdict.status == "violated"
     assert len(verdict.violations[0].ops) == 2
-    tangled = check(History([*loose, *backwards]), budget=5)
-    assert tangled.word == "unknown"
+    tangled = check_history(History([*loose, *backwards]), budget=5)
+    assert tangled.status == "unknown"
     assert "1 reached the limit" in tangled.bounds
 
 
 ORDERED = (
-    "real_time",
-    "epochs_agree",
-    "changes_happen_once",
-    "holds_begin_and_end_once",
-    "no_evict_under_a_hold",
+    "check_real_time",
+    "check_epochs_current",
+    "check_unique_revisions",
+    "check_hold_lifecycle",
+    "check_held_not_evicted",
 )
 BY_SORTING = [rule for rule in RULES if rule.__name__ in ORDERED]
 
@@ -413,11 +420,11 @@ def test_sorting_and_trying_all_orders_agree(history: History) -> None:
     for op in history.ops:
         note(str(op))
     sorted_out = "violated" if any(True for rule in BY_SORTING for _ in rule(history)) else "ok"
-    result = search(history.ops, history)
+    result = search_orderings(history.ops, history)
     WORDS[sorted_out] += 1
-    assert result.word == sorted_out
-    if result.word == "violated":
-        assert search(result.smallest, history).word == "violated"
+    assert result.status == sorted_out
+    if result.status == "violated":
+        assert search_orderings(result.smallest, history).status == "violated"
 
 
 def test_both_words_were_said_often() -> None:
@@ -434,7 +441,7 @@ def test_a_file_gives_back_what_was_saved(tmp_path: Path) -> None:
         [pin((1, 4), 12, 7), Op("a", "unpin", 5, session=3, number=13, hold="h3.12.0")], "own", True
     )
     history.save(tmp_path / "h.jsonl")
-    again = load(tmp_path / "h.jsonl")
+    again = load_history(tmp_path / "h.jsonl")
     assert (again.clock, again.complete) == ("own", True)
     assert [evolve(op, line=0) for op in again.ops] == history.ops
     assert [op.line for op in again.ops] == [2, 3]
@@ -483,13 +490,13 @@ def test_a_file_gives_back_what_was_saved(tmp_path: Path) -> None:
 )
 def test_what_is_no_history_is_one_sentence(lines: list[str], sentence: str) -> None:
     with pytest.raises(BadHistory) as raised:
-        parse(lines)
+        parse_history(lines)
     assert sentence in str(raised.value)
 
 
 def test_a_file_that_is_not_there_is_one_sentence(tmp_path: Path) -> None:
     with pytest.raises(BadHistory, match="cannot read the history"):
-        load(tmp_path / "none.jsonl")
+        load_history(tmp_path / "none.jsonl")
 
 
 @pytest.mark.parametrize(("name", "code"), [("ok", 0), ("stale read", 12)])
@@ -515,6 +522,6 @@ def test_a_large_history_is_decided_in_seconds() -> None:
         pin((at * 2, at * 2 + 5), at + 10, 7, client=f"c{at % 50}", number=at + 1)
         for at in range(60_000)
     ]
-    verdict = check(History(ops))
-    assert verdict.word == "ok"
+    verdict = check_history(History(ops))
+    assert verdict.status == "ok"
     assert verdict.seconds < 30

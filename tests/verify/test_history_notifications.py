@@ -10,7 +10,7 @@ from pinfold.core import commands as c
 from pinfold.core.effects import Ready, Send
 from pinfold.core.ids import Peer, Reason, SessionId
 from pinfold.embedded import DIRECTORY
-from pinfold.verify.history.record import Recorder, _Watched
+from pinfold.verify.history.record import Recorder, _RecordingClient
 from tests.support.directory_harness import id_of, spec_of
 
 GROUP, SPEC = id_of("A"), spec_of("A")
@@ -35,11 +35,11 @@ def test_what_was_promised_with_a_create_may_be_told_before_it_is_asked_for() ->
 
     recorder = Recorder()
     machine: Any = SimpleNamespace(state=state, step=step)
-    watched = _Watched("client/a", machine, recorder)
+    watched = _RecordingClient("client/a", machine, recorder)
     watched.step("create", 0)
     asked_at = recorder.now()
     watched.step("ask", 0)
     watched.step(told, 0)
-    (answered,) = [op for op in recorder.take() if op.op == "await"]
+    (answered,) = [op for op in recorder.take_completed() if op.op == "await"]
     assert (answered.outcome, answered.revision) == ("ok", 5)
     assert answered.invoke < asked_at

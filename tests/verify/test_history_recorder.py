@@ -23,10 +23,10 @@ from pinfold.core.evolve import evolve as changed
 from pinfold.core.ids import HoldId, Key, Layout, NodeName, Peer, Role, group_id
 from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
 from pinfold.transport.inproc import Faults
-from pinfold.verify.history import History, Op, load
-from pinfold.verify.history.check import check
+from pinfold.verify.history import History, Op, load_history
+from pinfold.verify.history.check import check_history
 from pinfold.verify.history.record import Recorder
-from pinfold.verify.history.search import decided_by_order, search
+from pinfold.verify.history.search import is_checkable_by_sorting, search_orderings
 
 LAYOUT = Layout()
 ROUGH = Faults(loss=0.08, duplicate=0.1, reorder=0.2, reorder_ms=40, delay_ms=(0, 8))
@@ -187,8 +187,8 @@ def test_a_run_under_faults_is_a_history_that_checks(seed: int, tmp_path: Path) 
     run.go(150)
     history = run.history()
     history.save(tmp_path / "h.jsonl")
-    verdict = check(load(tmp_path / "h.jsonl"))
-    assert verdict.word == "ok", list(verdict.lines())
+    verdict = check_history(load_history(tmp_path / "h.jsonl"))
+    assert verdict.status == "ok", list(verdict.format_lines())
     assert verdict.ops > 150
     words = {op.outcome for op in history.ops}
     assert {"ok", "refused"} <= words
@@ -198,7 +198,7 @@ def test_the_same_seed_gives_the_same_history() -> None:
     def lines(seed: int) -> list[str]:
         run = Run(seed)
         run.go(60)
-        return list(run.history().lines())
+        return list(run.history().format_lines())
 
     assert lines(5) == lines(5)
     assert lines(5) != lines(6)
@@ -211,9 +211,9 @@ def test_a_history_may_be_taken_piece_by_piece() -> None:
     for _ in range(3):
         for run in (pieces, whole):
             run.go(50)
-        taken.append(pieces.recorder.take())
+        taken.append(pieces.recorder.take_completed())
     assert all(taken)
-    assert pieces.recorder.take() == []
+    assert pieces.recorder.take_completed() == []
     ended = [evolve(op, line=0) for op in whole.history().ops if op.returned is not None]
     assert all(op in ended for piece in taken for op in piece)
     assert sum(map(len, taken)) + len(
@@ -270,7 +270,7 @@ def test_a_late_command_of_an_earlier_life_is_not_applied() -> None:
         "ok",
         f"h{ref.session}.{ref.number}.0",
     )
-    assert check(history).word == "ok"
+    assert check_history(history).status == "ok"
 
 
 def test_the_history_has_everything_that_happened(real: History) -> None:
@@ -290,12 +290,12 @@ def test_the_history_has_everything_that_happened(real: History) -> None:
         "open",
     } <= ok
     assert {op.term for op in real.ops} > {1, 2}, "directories have come and gone"
-    assert all(decided_by_order(op) for op in real.ops)
-    assert check(real).word == "ok"
+    assert all(is_checkable_by_sorting(op) for op in real.ops)
+    assert check_history(real).status == "ok"
     searched = {op.group for op in real.ops if op.group}
     for group in sorted(searched):
         few = [op for op in real.ops if op.group == group][:40]
-        assert search(few, changed_to(real, complete=False)).word in ("ok", "unknown")
+        assert search_orderings(few, changed_to(real, complete=False)).status in ("ok", "unknown")
 
 
 def changed_to(history: History, **fields: Any) -> History:
@@ -455,10 +455,10 @@ FAULTS = {
 def test_a_lie_in_a_real_history_is_found(
     fault: Callable[[History], History], real: History
 ) -> None:
-    verdict = check(fault(real))
-    assert verdict.word == "violated"
+    verdict = check_history(fault(real))
+    assert verdict.status == "violated"
     found = [violation for violation in verdict.violations if violation.rule == FAULTS[fault]]
-    assert found, list(verdict.lines())
+    assert found, list(verdict.format_lines())
     assert all(1 <= len(violation.ops) <= 3 for violation in found)
 
 
@@ -479,8 +479,8 @@ def test_a_directory_that_forgets_a_hold_is_found(monkeypatch: pytest.MonkeyPatc
     state.referred.pop(record.group)
     state.held[record.id.session].pop(hold)  # type: ignore[index]
     assert run.cluster.call("client/a", Do(c.Unref(hold)))
-    verdict = check(run.recorder.history(complete=True))
-    assert verdict.word == "violated"
+    verdict = check_history(run.recorder.history(complete=True))
+    assert verdict.status == "violated"
     assert "lost hold" in verdict.violations[0].sentence
 
 
@@ -496,8 +496,8 @@ def test_a_directory_that_answers_from_an_old_record_is_found() -> None:
     assert now.epoch > old.epoch
     state.routes[SPECS[0].group] = changed(state.routes[SPECS[0].group], epoch=old.epoch)
     run.cluster.call("client/c", Do(c.Pin(SPECS[0].group)))
-    verdict = check(run.recorder.history(complete=True))
-    assert verdict.word == "violated"
+    verdict = check_history(run.recorder.history(complete=True))
+    assert verdict.status == "violated"
     assert "stale read" in verdict.violations[0].sentence
     assert any(copy.role is Role.AUTHORITATIVE for copy in state.copies[SPECS[0].group])
 
@@ -506,7 +506,9 @@ def test_a_refusal_that_does_not_say_whether_it_happened_is_written_down_as_unkn
     """A repeated release whose first answer was lost is told that the session is over."""
     for reason, outcome in (("SessionEnded", "unknown"), ("AlreadyDone", "refused")):
         recorder = Recorder()
-        recorder.asked((7, 5), [Op("unpin", "client/a", 1, session=7, number=5, hold="h7.2.0")])
-        recorder.answered((7, 5), a.Refused(Refusal(reason), 9), 1, 9)
+        recorder.on_request(
+            (7, 5), [Op("unpin", "client/a", 1, session=7, number=5, hold="h7.2.0")]
+        )
+        recorder.on_response((7, 5), a.Refused(Refusal(reason), 9), 1, 9)
         (op,) = recorder.history().ops
         assert (op.outcome, op.returned is None) == (outcome, outcome == "unknown")

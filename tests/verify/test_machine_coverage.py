@@ -11,7 +11,7 @@ import pytest
 from pinfold.core import commands as c
 from pinfold.core.directory.records import table
 from pinfold.core.errors import Refusal
-from pinfold.verify.coverage import all_checks, watched
+from pinfold.verify.coverage import all_preconditions, record_coverage
 from tests.support.directory_harness import CLIENT, World, id_of
 from tests.support.machine_coverage import (
     ARGUED,
@@ -83,8 +83,8 @@ def test_the_page_has_a_line_for_each_and_says_what_is_missing() -> None:
 
 def test_a_refusal_counts_when_the_door_gives_it_and_not_when_it_is_asked_aloud() -> None:
     check = "LOCAL/EVICT: unpinned"
-    assert check in all_checks()
-    with watched() as coverage:
+    assert check in all_preconditions()
+    with record_coverage() as coverage:
         w = World()
         w.put("A")
         w.pin("A")
@@ -105,6 +105,6 @@ def test_a_refusal_counts_when_the_door_gives_it_and_not_when_it_is_asked_aloud(
 
 def test_nothing_is_watched_any_more_afterwards() -> None:
     before = dict(table.TABLE)
-    with watched():
+    with record_coverage():
         assert not any(table.TABLE[key] is row for key, row in before.items())
     assert all(table.TABLE[key] is row for key, row in before.items())

@@ -121,7 +121,7 @@ def test_the_oracle_is_the_file_that_judged() -> None:
     def violated() -> None:
         raise InvariantViolation("OWN-1", "two owners")
 
-    assert judged(lambda: transitions.noted(None)) == CRASH  # type: ignore[arg-type]
+    assert judged(lambda: transitions.with_new_version(None)) == CRASH  # type: ignore[arg-type]
     assert judged(violated) == "tests/verify/test_mutants.py"
     assert judged(lambda: more.windows_have_no_end(None)) == CRASH, "a fault that breaks by itself"  # type: ignore[arg-type]
 
@@ -166,8 +166,8 @@ def wrong_if(name: str, driver: str, oracle: str, broken: Any) -> Check:
 def attempted(check: Check) -> list[str]:
     """What the fast tier says of one mutant, whose killers are a good check and `check`."""
     mutant = mutants()["an_epoch_lasts_for_ever"]
-    shipped = transitions.decided
-    good = wrong_if("good", "a", "a.py", lambda: transitions.decided is not shipped)
+    shipped = transitions.with_new_epoch
+    good = wrong_if("good", "a", "a.py", lambda: transitions.with_new_epoch is not shipped)
     killers = {
         mutant.name: [
             Death(one.name, one.driver, "p", f"{one.name}.py", "") for one in (good, check)
@@ -181,14 +181,17 @@ def attempted(check: Check) -> list[str]:
 def test_the_fast_tier_tells_a_killer_that_kills_no_more_and_a_check_that_fails_without_a_fault() -> (
     None
 ):
-    shipped = transitions.decided
+    shipped = transitions.with_new_epoch
     assert (
-        attempted(wrong_if("other", "b", "b.py", lambda: transitions.decided is not shipped)) == []
+        attempted(wrong_if("other", "b", "b.py", lambda: transitions.with_new_epoch is not shipped))
+        == []
     )
     assert "other p" in attempted(wrong_if("other", "b", "b.py", lambda: False))[0]
     assert (
         "the same oracle twice"
-        in attempted(wrong_if("other", "b", "a.py", lambda: transitions.decided is not shipped))[0]
+        in attempted(
+            wrong_if("other", "b", "a.py", lambda: transitions.with_new_epoch is not shipped)
+        )[0]
     )
     assert (
         "other fails without a fault" in attempted(wrong_if("other", "b", "b.py", lambda: True))[0]

@@ -18,19 +18,26 @@ import pytest
 from hypothesis import assume, given, note, settings
 from hypothesis import strategies as st
 
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.invariants import check_group, check_progress
 from pinfold.core.directory.records import ledger
-from pinfold.core.directory.records.table import ROWS, On, Row, find
-from pinfold.core.directory.records.transitions import Known
+from pinfold.core.directory.records.table import TRANSITIONS, On, Transition, find_transition
+from pinfold.core.directory.records.transitions import Facts
 from pinfold.core.directory.state import Copy, Group, Meta
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, Role, State
 from proofs import given as known_before
-from proofs.logic import every, implies, no, one_of, some
-from proofs.properties import ANY, NAMED, check
-from proofs.view import NEEDED, NOBODY, Id, allowed, step, told_to
+from proofs.logic import all_of, any_of, at_most_one, implies, negate
+from proofs.properties import EXISTENTIAL, UNIVERSAL, invariant_holds
+from proofs.view import (
+    NO_COPY_EVENTS,
+    REQUIRED_PRECONDITIONS,
+    RevisionId,
+    apply_transition,
+    build_facts,
+    is_allowed,
+)
 from proofs.view import Any as AnyView
 from tests.core.directory.test_directory_walk import WORLDS
 from tests.support.directory_walk import Walk
@@ -47,17 +54,17 @@ from tests.support.record_views import (
     views,
 )
 
-BY_STATE = {state: [row for row in ROWS if row.state is state] for state in State}
+BY_STATE = {state: [row for row in TRANSITIONS if row.state is state] for state in State}
 TAKES = (On.PIN, On.CREATE)
 """Rows after which the door takes a PIN on the copy concerned."""
 
-Chosen = tuple[Row, Record, Copy, dict[str, Any], Known]
+Chosen = tuple[Transition, Record, Copy, dict[str, Any], Facts]
 
 
 @st.composite
 def steps(draw: st.DrawFn) -> Chosen:
     """A row, a record in its state, a copy that the row may concern, and the facts."""
-    row = draw(st.sampled_from(ROWS))
+    row = draw(st.sampled_from(TRANSITIONS))
     record = draw(records(row.state))
     able = subjects(row, record)
     while not able:
@@ -68,12 +75,12 @@ def steps(draw: st.DrawFn) -> Chosen:
     return row, record, c, known, told(row, record, c, known)
 
 
-def apply(row: Row, record: Record, c: Copy, k: Known) -> Record:
+def apply(row: Transition, record: Record, c: Copy, k: Facts) -> Record:
     """The real ledger's step, on a state of its own."""
     after = Record(record.state.copy())
     turn = after.turn()
     turn.next_revision()
-    ledger.change(turn, after.group, row, c, k)
+    ledger.apply_transition(turn, after.group, row, c, k)
     meta = after.state.meta
     after.state.meta = Meta(
         meta.store_id, meta.shard, meta.shards, meta.term, turn.revision, meta.clock_ms
@@ -90,19 +97,21 @@ def test_the_records_are_those_that_the_invariants_allow(record: Record) -> None
 @given(chosen=steps())
 def test_every_view_of_a_record_meets_the_precondition(chosen: Chosen) -> None:
     row, record, c, _, k = chosen
-    if row.on in (On.GONE, On.ENDED, On.PIN, On.DUE):
-        assert find(record.group, row.on, c) is row
+    if row.event in (On.GONE, On.ENDED, On.PIN, On.DUE):
+        assert find_transition(record.group, row.event, c) is row
     for v, shown in views(row, record, c, k):
         note(f"{row.name} {v} {shown}")
-        if row.on is On.SEALED and not v.told:
+        if row.event is On.SEALED and not v.reported_manifest:
             continue
-        assert known_before.given(row, v)
+        assert known_before.precondition(row, v)
         others = all(
-            check.says(record.group, c, k) for check in row.checks if check.name not in NEEDED
+            check.predicate(record.group, c, k)
+            for check in row.checks
+            if check.name not in REQUIRED_PRECONDITIONS
         )
-        says = all(check.says(record.group, c, k) for check in row.checks)
-        assert says == (allowed(row, v) and others)
-        made = told_to(row, v)
+        says = all(check.predicate(record.group, c, k) for check in row.checks)
+        assert says == (is_allowed(row, v) and others)
+        made = build_facts(row, v)
         for name in (
             "revision",
             "now",
@@ -119,7 +128,7 @@ def test_every_view_of_a_record_meets_the_precondition(chosen: Chosen) -> None:
         ):
             assert getattr(made, name) == getattr(k, name), name
         assert (made.authority, made.promote) == (k.authority, k.promote)
-        if row.on not in NOBODY:
+        if row.event not in NO_COPY_EVENTS:
             assert made.pins == k.pins
 
 
@@ -129,28 +138,31 @@ def test_a_step_of_the_ledger_is_the_step_of_each_view_and_keeps_every_invariant
     chosen: Chosen,
 ) -> None:
     row, record, c, _, k = chosen
-    if not all(check.says(record.group, c, k) for check in row.checks):
+    if not all(check.predicate(record.group, c, k) for check in row.checks):
         return
     after = apply(row, record, c, k)
     check_group(after.state, SPEC.group)
     check_progress(record.state, after.state)
     for v, shown in views(row, record, c, k):
         note(f"{row.name} {v} {shown}")
-        real = after_of(row, v, shown, c, after, row.on in TAKES)
-        stepped = step(row, v)
+        real = after_of(row, v, shown, c, after, row.event in TAKES)
+        stepped = apply_transition(row, v)
         for name in ("state", "epoch", "version", "leaving", "created", "failures", "move_after"):
-            assert getattr(stepped.g, name) == getattr(real.g, name), name
-        assert (stepped.g.manifest or 0) == real.g.manifest
-        assert (stepped.g.target, stepped.g.source) == (Id(*real.g.target), Id(*real.g.source))
+            assert getattr(stepped.group, name) == getattr(real.group, name), name
+        assert (stepped.group.manifest or 0) == real.group.manifest
+        assert (stepped.group.target, stepped.group.source) == (
+            RevisionId(*real.group.target),
+            RevisionId(*real.group.source),
+        )
         pairs = list(zip(stepped.others, real.others, shown, strict=True))
-        if row.on not in NOBODY:
-            pairs.append((stepped.c, real.c, c))
+        if row.event not in NO_COPY_EVENTS:
+            pairs.append((stepped.copy, real.copy, c))
         for ended, wanted, copy in pairs:
             assert ended.listed == wanted.listed
             if copy is not None and wanted.listed:
                 assert ended == wanted
-        for invariant in ANY:
-            assert check(invariant, row, v, stepped), invariant
+        for invariant in UNIVERSAL:
+            assert invariant_holds(invariant, row, v, stepped), invariant
 
 
 class Witness:
@@ -158,20 +170,20 @@ class Witness:
 
     def __init__(self) -> None:
         self.met: dict[str, int] = {}
-        self.change = ledger.change
+        self.change = ledger.apply_transition
 
-    def __call__(self, turn: Turn, g: Group, row: Row, c: Copy, k: Known) -> None:
+    def __call__(self, turn: StepContext, g: Group, row: Transition, c: Copy, k: Facts) -> None:
         # A first `Create` has no record yet: it is the base of the induction.
         if g.id in turn.state.groups:
             record = Record(turn.state, g.id)
             for v, shown in views(row, record, c, k):
-                assert known_before.given(row, v), (row.name, v, shown)
-                assert allowed(row, v), (row.name, v, shown)
-                stepped = step(row, v)
+                assert known_before.precondition(row, v), (row.name, v, shown)
+                assert is_allowed(row, v), (row.name, v, shown)
+                stepped = apply_transition(row, v)
                 wrong = [
                     name
-                    for name in (ANY if isinstance(v, AnyView) else NAMED)
-                    if not check(name, row, v, stepped)
+                    for name in (UNIVERSAL if isinstance(v, AnyView) else EXISTENTIAL)
+                    if not invariant_holds(name, row, v, stepped)
                 ]
                 assert not wrong, (row.name, wrong, v)
             self.met[row.name] = self.met.get(row.name, 0) + 1
@@ -187,7 +199,7 @@ def test_what_happens_in_a_directory_among_honest_nodes_is_what_the_proofs_speak
     Here are the real callers, in all that they do in a long walk.
     """
     witness = Witness()
-    monkeypatch.setattr(ledger, "change", witness)
+    monkeypatch.setattr(ledger, "apply_transition", witness)
     walk = Walk(7, **WORLDS[world])
     walk.run(3_000)  # a node that was restarted is away for a lease, and little happens meanwhile
     walk.settle()
@@ -219,7 +231,7 @@ def spoiled(draw: st.DrawFn) -> tuple[Chosen, Record]:
     """A step, and its result with one thing wrong, as a faulty row might leave it."""
     chosen = draw(steps())
     row, record, c, _, k = chosen
-    assume(all(check.says(record.group, c, k) for check in row.checks))
+    assume(all(check.predicate(record.group, c, k) for check in row.checks))
     after = apply(row, record, c, k)
     group, copies = after.group, list(after.copies)
     what = draw(st.sampled_from(KINDS))
@@ -278,11 +290,11 @@ def test_whatever_the_invariants_complain_of_on_a_record_some_view_complains_of(
     SEEN["faults"] += 1
     blamed = []
     for v, shown in views(row, record, c, k):
-        real = after_of(row, v, shown, c, after, row.on in TAKES)
+        real = after_of(row, v, shown, c, after, row.event in TAKES)
         blamed += [
             name
-            for name in (ANY if isinstance(v, AnyView) else NAMED)
-            if not check(name, row, v, real)
+            for name in (UNIVERSAL if isinstance(v, AnyView) else EXISTENTIAL)
+            if not invariant_holds(name, row, v, real)
         ]
     assert blamed, (row.name, after.group, after.copies)
 
@@ -301,15 +313,16 @@ def test_a_record_begins_where_the_proofs_begin() -> None:
     its view is admitted.
     """
     record = record_of(Group(SPEC.group, SPEC), (), {}, 0)
-    row = next(row for row in ROWS if row.name == "EVICTED/CREATE")
+    row = next(row for row in TRANSITIONS if row.name == "EVICTED/CREATE")
     (c,) = subjects(row, record)
     for v, _ in views(row, record, c, told(row, record, c, {})):
-        assert known_before.given(row, v)
-        assert allowed(row, v)
+        assert known_before.precondition(row, v)
+        assert is_allowed(row, v)
 
 
 def test_a_directory_gives_one_copy_id_per_revision() -> None:
-    """`Id` tells ids apart by revision alone; so no two copies of a directory may share one.
+    """`RevisionId` tells ids apart by revision alone; so no two copies of a directory may share
+    one.
 
     Each takes the next revision.
     """
@@ -339,8 +352,15 @@ CONSTANT = {"spec", "reason", "cause", "writer", "node", "tier"}
 
 def test_rows_decide_by_nothing_but_what_the_views_vary() -> None:
     """No branch, comparison or boolean of a row has a field in it that a view keeps constant."""
-    functions: set[Any] = {row.body for row in ROWS} | {row.others for row in ROWS if row.others}
-    functions |= {check.says for row in ROWS for check in row.checks if check.name in NEEDED}
+    functions: set[Any] = {row.body for row in TRANSITIONS} | {
+        row.others for row in TRANSITIONS if row.others
+    }
+    functions |= {
+        check.predicate
+        for row in TRANSITIONS
+        for check in row.checks
+        if check.name in REQUIRED_PRECONDITIONS
+    }
     for function in functions:
         tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
         tests = [node.test for node in ast.walk(tree) if isinstance(node, ast.If | ast.IfExp)]
@@ -361,10 +381,10 @@ def test_rows_decide_by_nothing_but_what_the_views_vary() -> None:
 @pytest.mark.parametrize("b", [True, False])
 @pytest.mark.parametrize("c", [True, False])
 def test_logic_is_logic(a: bool, b: bool, c: bool) -> None:
-    assert no(a) is (not a)
+    assert negate(a) is (not a)
     assert implies(a, b) is (not a or b)
-    assert every(a, b, c) is (a and b and c)
-    assert some(a, b, c) is (a or b or c)
-    assert one_of(a, b, c) is (a + b + c <= 1)
-    assert every() is True
-    assert some() is False
+    assert all_of(a, b, c) is (a and b and c)
+    assert any_of(a, b, c) is (a or b or c)
+    assert at_most_one(a, b, c) is (a + b + c <= 1)
+    assert all_of() is True
+    assert any_of() is False

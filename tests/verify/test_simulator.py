@@ -20,32 +20,38 @@ from pinfold.cli import main
 from pinfold.core.client.calls import Do
 from pinfold.core.commands import Ref
 from pinfold.core.errors import InvariantViolation
-from pinfold.verify.history import load
-from pinfold.verify.history.check import check
+from pinfold.verify.history import load_history
+from pinfold.verify.history.check import check_history
 from pinfold.verify.mutants import MUTANTS
 from pinfold.verify.simulator import (
     BadRun,
-    Outcome,
-    line,
-    plan,
+    SimulationResult,
+    format_failure,
+    format_result,
+    make_plan,
     run_plan,
     run_twice,
     simulate,
-    story_of,
-    sum_of,
-    worst,
+    sum_results,
+    worst_exit_code,
 )
 from pinfold.verify.simulator import api as simulator
-from pinfold.verify.simulator.config import Shape
-from pinfold.verify.simulator.fault_actions import FAULTS, SHOWS
+from pinfold.verify.simulator.config import ClusterShape
+from pinfold.verify.simulator.fault_actions import FAULT_COUNTERS, FAULTS
 from pinfold.verify.simulator.faulty_io import Clock
-from pinfold.verify.simulator.run import PROFILES, Failure, drive, faults_of, steps_of
-from pinfold.verify.simulator.trace import first_difference
+from pinfold.verify.simulator.run import (
+    PROFILES,
+    Failure,
+    count_faults,
+    generate_steps,
+    run_simulation,
+)
+from pinfold.verify.simulator.trace import find_first_difference
 from pinfold.verify.simulator.world import World
 
 
-def fine(outcome: Outcome) -> Outcome:
-    assert outcome.verdict == "fine", "\n".join(story_of(outcome))
+def fine(outcome: SimulationResult) -> SimulationResult:
+    assert outcome.verdict == "fine", "\n".join(format_failure(outcome))
     return outcome
 
 
@@ -59,11 +65,11 @@ def test_seeds_of_each_profile_come_to_rest_and_all_its_faults_happen(profile: s
     for outcome in outcomes:
         assert outcome.history == "ok"
         assert outcome.history_ops > 40
-        assert set(PROFILES[profile].promises) <= set(outcome.faults)
+        assert set(PROFILES[profile].required_faults) <= set(outcome.faults)
         assert outcome.missing == []
     if profile == "calm":
         assert outcomes[0].faults == {}
-    total = sum_of(outcomes)
+    total = sum_results(outcomes)
     assert total.events == sum(outcome.events for outcome in outcomes)
     if profile == "storm":
         assert len(total.rows_never_taken) < 80
@@ -71,22 +77,22 @@ def test_seeds_of_each_profile_come_to_rest_and_all_its_faults_happen(profile: s
 
 def test_every_fault_is_in_the_storm_and_counts_as_something() -> None:
     assert set(PROFILES["storm"].faults) == set(FAULTS)
-    assert set(SHOWS) == set(FAULTS).union(
+    assert set(FAULT_COUNTERS) == set(FAULTS).union(
         *(PROFILES[name].faults for name in ("devices", "purges", "hot"))
     )
-    assert all(SHOWS.values())
-    assert len(set(PROFILES["storm"].promises)) >= 25
+    assert all(FAULT_COUNTERS.values())
+    assert len(set(PROFILES["storm"].required_faults)) >= 25
     for name, profile in PROFILES.items():
         assert profile.name == name
-        assert set(profile.faults) <= set(SHOWS)
+        assert set(profile.faults) <= set(FAULT_COUNTERS)
 
 
 def test_a_promise_that_nothing_keeps_is_a_failed_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(simulator, "EXTRA_MAX", 20)
-    monkeypatch.setitem(SHOWS, next(iter(PROFILES["network"].faults)), ("pigs flown",))
+    monkeypatch.setattr(simulator, "EXTRA_STEPS_MAX", 20)
+    monkeypatch.setitem(FAULT_COUNTERS, next(iter(PROFILES["network"].faults)), ("pigs flown",))
     outcome = simulate(1, steps=20, profile="network")
     assert (outcome.verdict, outcome.code, outcome.missing) == ("hollow", 3, ["pigs flown"])
-    assert "never happened: pigs flown" in story_of(outcome)
+    assert "never happened: pigs flown" in format_failure(outcome)
 
 
 @pytest.mark.parametrize(("seed", "profile"), [(20, "storm"), (35, "mixed")])
@@ -96,14 +102,14 @@ def test_what_a_start_has_found_is_durable_even_if_its_own_first_commit_fails(
     """A commit of unknown outcome had happened; the start that found it wrote its leases, and that
     failed too.
     """
-    fine(run_plan(plan(seed, steps=150, profile=profile)))
+    fine(run_plan(make_plan(seed, steps=150, profile=profile)))
 
 
 def test_a_guard_that_was_let_go_is_not_had_again_by_a_late_second_answer() -> None:
     """The engine lets go; `Guarded` comes once more before `Let` arrives; then the node may move
     the bytes.
     """
-    fine(run_plan(plan(144, steps=400, profile="mixed")))
+    fine(run_plan(make_plan(144, steps=400, profile="mixed")))
 
 
 def test_content_that_a_rebuild_adopts_first_is_not_therefore_newer():
@@ -122,7 +128,7 @@ def test_disks_of_others_are_taken_out_at_the_end_of_a_run_at_the_latest() -> No
         ("other_disk", (1, 4)),
         ("other_disk", (0, 7)),
     )
-    fine(run_plan(evolve(plan(32, steps=1, profile="mixed"), actions=disks)))
+    fine(run_plan(evolve(make_plan(32, steps=1, profile="mixed"), actions=disks)))
 
 
 def test_seconds_of_virtual_time_bound_a_run_too() -> None:
@@ -136,7 +142,7 @@ def test_seconds_of_virtual_time_bound_a_run_too() -> None:
 
 
 def test_two_processes_under_two_hash_seeds_have_one_digest() -> None:
-    wanted = plan(5, steps=40, profile="network")
+    wanted = make_plan(5, steps=40, profile="network")
     twice = fine(run_twice(wanted))
     assert twice == run_plan(wanted), "and the same as in this process"
 
@@ -155,7 +161,9 @@ sys.exit(main(sys.argv[1:]))
 
 
 def test_an_order_that_comes_from_a_hash_is_found_and_its_first_event_told() -> None:
-    outcome = run_twice(plan(5, steps=40, profile="calm"), [sys.executable, "-c", ORDER_OF_A_SET])
+    outcome = run_twice(
+        make_plan(5, steps=40, profile="calm"), [sys.executable, "-c", ORDER_OF_A_SET]
+    )
     assert (outcome.verdict, outcome.code, outcome.invariant) == ("violated", 12, "DET-1")
     said, one, other = outcome.what.split("\n")
     assert re.fullmatch(r"two runs of seed 5 differ from line \d+ of their traces on:", said)
@@ -165,7 +173,7 @@ def test_an_order_that_comes_from_a_hash_is_found_and_its_first_event_told() -> 
 
 def test_a_process_that_says_nothing_is_one_sentence() -> None:
     with pytest.raises(BadRun, match="seed 5 under PYTHONHASHSEED=1 exited with code 7: nothing"):
-        run_twice(plan(5), [sys.executable, "-c", "import sys; sys.exit(7)"])
+        run_twice(make_plan(5), [sys.executable, "-c", "import sys; sys.exit(7)"])
 
 
 def test_other_seeds_and_profiles_are_other_runs() -> None:
@@ -178,9 +186,9 @@ def test_other_seeds_and_profiles_are_other_runs() -> None:
 
 
 def test_first_difference_names_the_line() -> None:
-    assert first_difference(["a", "b"], ["a", "b"]) is None
-    assert first_difference(["a", "b"], ["a", "c"]) == (2, "b", "c")
-    assert first_difference(["a", "b"], ["a"]) == (2, "b", "")
+    assert find_first_difference(["a", "b"], ["a", "b"]) is None
+    assert find_first_difference(["a", "b"], ["a", "c"]) == (2, "b", "c")
+    assert find_first_difference(["a", "b"], ["a"]) == (2, "b", "")
 
 
 # ---- traces and histories
@@ -190,7 +198,9 @@ def test_trace_and_history_are_written_and_the_history_can_be_judged(tmp_path: P
     def files(folder: Path) -> tuple[list[str], list[str]]:
         folder.mkdir()
         outcome = fine(
-            run_plan(plan(6, steps=60, profile="network", trace=folder / "t", history=folder / "h"))
+            run_plan(
+                make_plan(6, steps=60, profile="network", trace=folder / "t", history=folder / "h")
+            )
         )
         lines = (folder / "t").read_text().splitlines()
         documents = [json.loads(each) for each in lines]
@@ -198,8 +208,8 @@ def test_trace_and_history_are_written_and_the_history_can_be_judged(tmp_path: P
         assert len(lines) == outcome.events + outcome.actions
         words = {"n", "at", "who", "event"}
         assert all(words <= set(document) <= words | {"out", "sum"} for document in documents)
-        verdict = check(load(folder / "h"))
-        assert (verdict.word, verdict.ops) == ("ok", outcome.history_ops)
+        verdict = check_history(load_history(folder / "h"))
+        assert (verdict.status, verdict.ops) == ("ok", outcome.history_ops)
         return lines, (folder / "h").read_text().splitlines()
 
     assert files(tmp_path / "one") == files(tmp_path / "two")
@@ -209,7 +219,7 @@ def test_a_lie_to_a_client_is_found_in_the_history(monkeypatch: pytest.MonkeyPat
     """Two clients are given one hold, which no machine can see."""
     from pinfold.verify.history import record
 
-    right = record._told
+    right = record._apply_response
 
     def lie(op: Any, answer: Any) -> Any:
         return [
@@ -217,7 +227,7 @@ def test_a_lie_to_a_client_is_found_in_the_history(monkeypatch: pytest.MonkeyPat
             for each in right(op, answer)
         ]
 
-    monkeypatch.setattr(record, "_told", lie)
+    monkeypatch.setattr(record, "_apply_response", lie)
     outcome = simulate(1, steps=300, profile="calm")
     assert (outcome.verdict, outcome.code, outcome.invariant, outcome.history) == (
         "violated",
@@ -264,7 +274,7 @@ def test_a_fault_is_gone_after_its_run() -> None:
 
 def test_what_was_found_is_told_and_its_one_line_shows_it_again() -> None:
     outcome = simulate(3, steps=150, profile="network", mutant="two_owners")
-    story = story_of(outcome)
+    story = format_failure(outcome)
     lines = [text for text in story if text.startswith("REPRODUCE: ")]
     assert story[-1:] == lines
     assert outcome.invariant in story[-2]
@@ -284,12 +294,12 @@ def test_what_was_found_is_told_and_its_one_line_shows_it_again() -> None:
 
 
 def test_a_shorter_list_of_actions_fails_alike() -> None:
-    outcome = run_plan(plan(3, steps=60, profile="calm", mutant="two_owners"), shorten=True)
+    outcome = run_plan(make_plan(3, steps=60, profile="calm", mutant="two_owners"), shorten=True)
     assert outcome.wrong
     words = shlex.split(outcome.reproduce)
     actions = json.loads(words[words.index("--actions") + 1])
     assert len(actions) < 6
-    again = run_plan(plan(3, profile="calm", mutant="two_owners", actions=actions))
+    again = run_plan(make_plan(3, profile="calm", mutant="two_owners", actions=actions))
     assert (again.invariant, again.what) == (outcome.invariant, outcome.what)
 
 
@@ -299,7 +309,7 @@ def test_an_error_that_is_no_invariant_keeps_its_traceback(monkeypatch: pytest.M
     def broken(*_: object) -> None:
         raise ZeroDivisionError("on purpose")
 
-    monkeypatch.setattr(monitor, "copies_are_there", broken)
+    monkeypatch.setattr(monitor, "check_recorded_copies", broken)
     outcome = simulate(1, steps=20)
     assert (outcome.verdict, outcome.code, outcome.wrong) == ("broken", 1, True)
     assert "Traceback" in outcome.what
@@ -310,9 +320,9 @@ def test_what_never_comes_to_rest_is_told_as_such() -> None:
     def actions(run: Any) -> Any:
         yield "put", (0, 0, 3, 1, 3)
         yield "wait", (500,)
-        run.ask = lambda *_: 0  # nobody gives anything back
+        run.submit_call = lambda *_: 0  # nobody gives anything back
 
-    failure = drive(1, Shape(seed=1), actions)
+    failure = run_simulation(1, ClusterShape(seed=1), actions)
     assert isinstance(failure, Failure)
     assert isinstance(failure.error, InvariantViolation)
     assert failure.error.invariant == "LIVE-1"
@@ -323,30 +333,32 @@ def test_what_never_comes_to_rest_is_told_as_such() -> None:
 
 def test_clocks_drift_and_jump() -> None:
     clock = Clock(5_000, 0, 1_100)
-    assert (clock.at(0), clock.at(1_000)) == (5_000, 6_100)
+    assert (clock.local_time(0), clock.local_time(1_000)) == (5_000, 6_100)
     assert all(
-        clock.at(clock.when(local)) >= local > clock.at(clock.when(local) - 1)
+        clock.local_time(clock.virtual_time(local))
+        >= local
+        > clock.local_time(clock.virtual_time(local) - 1)
         for local in range(5_001, 9_000, 37)
     )
-    clock.set(1_000, jump=-600)
-    assert (clock.at(1_000), clock.at(2_000)) == (5_500, 6_600)
-    clock.set(2_000, rate=1_000)
-    assert clock.at(3_000) == 7_600
+    clock.adjust(1_000, jump=-600)
+    assert (clock.local_time(1_000), clock.local_time(2_000)) == (5_500, 6_600)
+    clock.adjust(2_000, rate=1_000)
+    assert clock.local_time(3_000) == 7_600
 
 
 def test_a_fault_counts_when_it_has_happened_and_not_before() -> None:
     def actions(run: Any) -> Any:
-        yield from steps_of(1, 7)
-        assert faults_of(run) == {}
+        yield from generate_steps(1, 7)
+        assert count_faults(run) == {}
         yield "commit_fault", (0,)
-        assert faults_of(run) == {}
+        assert count_faults(run) == {}
         run.world.call("client/a", 9_999, Do(Ref(next(iter(run.sealed)), "")), 500)
         run.on_reply = run.world.on_reply = lambda *_: None
         yield "advance", (50,)
-        assert faults_of(run) == {"commits refused": 1}
+        assert count_faults(run) == {"commits refused": 1}
         raise EndOfTest
 
-    failure = drive(1, Shape(seed=1), actions)
+    failure = run_simulation(1, ClusterShape(seed=1), actions)
     assert isinstance(failure, Failure)
     assert isinstance(failure.error, EndOfTest), failure.error
 
@@ -357,14 +369,14 @@ class EndOfTest(Exception):
 
 def runs_into(monkeypatch: pytest.MonkeyPatch, what: Callable[[Any], None]) -> str:
     """What the whole-state check says when `what` has been done to a cluster with a group in it."""
-    monkeypatch.setattr(World, "WHOLE_EVERY", 1)
+    monkeypatch.setattr(World, "FULL_CHECK_INTERVAL", 1)
 
     def actions(run: Any) -> Any:
-        yield from steps_of(1, 7)
+        yield from generate_steps(1, 7)
         what(run)
         yield "advance", (50,)
 
-    failure = drive(1, Shape(seed=1), actions)
+    failure = run_simulation(1, ClusterShape(seed=1), actions)
     assert isinstance(failure, Failure)
     assert isinstance(failure.error, InvariantViolation), failure.error
     return failure.error.invariant
@@ -383,7 +395,7 @@ def test_a_store_that_says_done_and_does_nothing_is_noticed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def lie(run: Any) -> None:
-        run.world.store._apply = lambda batch: None
+        run.world.store._apply_batch = lambda batch: None
         run.world.call("client/a", 9_999, Do(Ref(next(iter(run.sealed)), "")), 500)
         run.on_reply = run.world.on_reply = lambda *_: None
 
@@ -396,12 +408,12 @@ def test_a_store_that_says_done_and_does_nothing_is_noticed(
 def test_the_command_runs_seeds_and_says_what_happened(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "--seeds", "1..2", "--steps", "40", "--profile", "calm"]) == 0
     told = capsys.readouterr().out.splitlines()
-    assert told[:2] == [line(simulate(seed, steps=40, profile="calm")) for seed in (1, 2)]
+    assert told[:2] == [format_result(simulate(seed, steps=40, profile="calm")) for seed in (1, 2)]
     assert told[2].startswith("2 runs, 80 actions, ")
     assert main(["simulate", "--seed", "1", "--steps", "40", "--profile", "calm", "--json"]) == 0
     document = json.loads(capsys.readouterr().out)
     assert document["code"] == 0
-    assert Outcome(**document["runs"][0]) == simulate(1, steps=40, profile="calm")
+    assert SimulationResult(**document["runs"][0]) == simulate(1, steps=40, profile="calm")
 
 
 def test_the_command_ends_with_the_worst_verdict(capsys: pytest.CaptureFixture[str]) -> None:
@@ -416,9 +428,9 @@ def test_the_command_ends_with_the_worst_verdict(capsys: pytest.CaptureFixture[s
     outcome = simulate(1, steps=20, profile="calm")
     others = [evolve(outcome, verdict=verdict) for verdict in ("hollow", "stuck", "violated")]
     assert [
-        worst([]),
-        worst([outcome]),
-        *(worst([outcome, *others[:many]]) for many in (1, 2, 3)),
+        worst_exit_code([]),
+        worst_exit_code([outcome]),
+        *(worst_exit_code([outcome, *others[:many]]) for many in (1, 2, 3)),
     ] == [0, 0, 3, 13, 12]
 
 

@@ -56,7 +56,7 @@ def test_a_failure_is_found_shrunk_and_replayed(pinfold, faults, tmp_path):
 
 
 def test_time_limits_end_the_search_and_the_shrinking(faults):
-    plan = simulator.plan(0, profile="calm", faults=faults, shrink_seconds=0)
+    plan = simulator.make_plan(0, profile="calm", faults=faults, shrink_seconds=0)
     [outcome] = simulator.run_all([plan] * 3, seconds=0)
     assert len(simulator.run_plan(plan, shorten=True).steps) == outcome.actions > 1
 
@@ -64,7 +64,7 @@ def test_time_limits_end_the_search_and_the_shrinking(faults):
 def test_the_documented_fault_runs(faults):
     page = (Path(__file__).parents[2] / "specs/simulator.md").read_text()
     faults.write_text(re.search("```python\n(.*?)```", page, re.DOTALL)[1])
-    outcome = simulator.run_plan(simulator.plan(0, profile="calm", steps=40, faults=faults))
+    outcome = simulator.run_plan(simulator.make_plan(0, profile="calm", steps=40, faults=faults))
     assert (outcome.verdict, outcome.faults["rack_power_loss"] > 0) == ("fine", True)
 
 

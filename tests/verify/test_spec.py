@@ -25,7 +25,7 @@ def bind(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 def test_recorded_runs_of_the_cluster_map_to_actions_of_the_model() -> None:
     """Needs no TLC: every step at the machines' doors must have a name."""
-    script = "import traces; print(sum(len(traces.record(seed, 60).events) for seed in range(20)))"
+    script = "import traces; print(sum(len(traces.record_random_trace(seed, 60).events) for seed in range(20)))"
     done = subprocess.run(
         [sys.executable, "-c", script],
         cwd=BIND,

@@ -15,21 +15,21 @@ from attrs import evolve
 from click.testing import CliRunner
 
 from pinfold.cli import workloads as cli_job
-from pinfold.cli.common import Given
+from pinfold.cli.common import CliContext
 from pinfold.cli.root import root
-from pinfold.cli.workloads import _lines
+from pinfold.cli.workloads import _format_report
 from pinfold.core.answers import PrefixPinned, Route
 from pinfold.core.client.calls import Do, GetGroup, GotGroup, PutDone, PutGroup
 from pinfold.core.commands import PinPrefix
 from pinfold.core.errors import Refusal, WorldError
 from pinfold.core.ids import CopyId, GroupId, HoldId, NodeName, Peer, Tier
 from pinfold.processes.cluster import LocalCluster
-from pinfold.workloads.calls import Outcome
-from pinfold.workloads.client import ClientJob, ReplayingClient
-from pinfold.workloads.demo import JobOptions, JobRun, Room
-from pinfold.workloads.faults import NAMES, Plan, Progress
-from pinfold.workloads.generator import Family, generate, payload
-from pinfold.workloads.report import Fault, Report, Tally
+from pinfold.workloads.calls import CallResult
+from pinfold.workloads.client import ReplayingClient, WorkerOptions
+from pinfold.workloads.demo import TierCapacities, WorkloadOptions, WorkloadRun
+from pinfold.workloads.faults import FAULT_NAMES, FaultSchedule, Progress
+from pinfold.workloads.generator import GroupTemplate, generate_requests, make_payload
+from pinfold.workloads.report import FaultRecord, Report, Tally
 from pinfold.workloads.trace import TraceError
 from tests.support.trace_files import write_trace
 
@@ -84,7 +84,7 @@ def test_a_short_demo_survives_every_fault_and_leaves_nothing_behind(tmp_path: P
         figures["orphan_copies"],
     ) == (0, 0, 0, 0)
     assert (figures["kills"], figures["pauses"]) == (3, 1)
-    assert figures["recovery_s"].keys() == set(NAMES)
+    assert figures["recovery_s"].keys() == set(FAULT_NAMES)
     assert all(
         figures[name] > 0
         for name in ("moves_committed", "moves_aborted", "evictions", "bytes_verified", "demotions")
@@ -100,7 +100,7 @@ def test_a_short_demo_survives_every_fault_and_leaves_nothing_behind(tmp_path: P
 @pytest.mark.processes
 def test_a_replay_is_the_same_without_faults(tmp_path: Path) -> None:
     trace = tmp_path / "trace.jsonl"
-    write_trace(trace, generate(3, 30))
+    write_trace(trace, generate_requests(3, 30))
     ended = pinfold(
         "replay",
         "--trace",
@@ -132,7 +132,7 @@ def test_a_replay_is_the_same_without_faults(tmp_path: Path) -> None:
 
 def test_an_embedded_replay_tells_the_keys_of_a_replay() -> None:
     ended = CliRunner().invoke(
-        root, ["replay", "--embedded", "--no-bytes", "--requests", "20", "--json"], obj=Given()
+        root, ["replay", "--embedded", "--no-bytes", "--requests", "20", "--json"], obj=CliContext()
     )
     assert ended.exit_code == 0, ended.output
     figures = json.loads(ended.stdout)
@@ -168,7 +168,7 @@ def test_a_malformed_trace_is_one_sentence_and_exit_code_2(tmp_path: Path) -> No
     ],
 )
 def test_a_wrong_flag_is_one_sentence(arguments: list[str], sentence: str) -> None:
-    ended = CliRunner().invoke(root, arguments, obj=Given())
+    ended = CliRunner().invoke(root, arguments, obj=CliContext())
     assert ended.exit_code == 2
     assert sentence in ended.stderr
 
@@ -178,22 +178,22 @@ def test_a_wrong_flag_is_one_sentence(arguments: list[str], sentence: str) -> No
     [("unbounded", None), ("1500blocks", 1_500), ("64MiB", 16_384), ("1MB", 244), (None, 7)],
 )
 def test_a_capacity_is_blocks_or_bytes_or_unbounded(text: str | None, slots: int | None) -> None:
-    assert cli_job.slots_of(text, 4_096, 7) == slots
+    assert cli_job.parse_capacity_blocks(text, 4_096, 7) == slots
 
 
 def test_what_must_not_be_is_exit_code_1_and_a_line_to_reproduce_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def run(self: JobRun) -> Report:
+    def run(self: WorkloadRun) -> Report:
         report = Report("demo", seed=self.options.seed)
         report.tally.wrong_bytes = 4_096
         return report
 
-    monkeypatch.setattr(JobRun, "run", run)
+    monkeypatch.setattr(WorkloadRun, "run", run)
     ended = CliRunner().invoke(
         root,
         ["demo", "--seed", "5", "--requests", "90", "--json"],
-        obj=Given(),
+        obj=CliContext(),
         standalone_mode=False,
     )
     assert ended.return_value == 1
@@ -207,15 +207,15 @@ def test_what_must_not_be_is_exit_code_1_and_a_line_to_reproduce_it(
 def test_a_run_that_breaks_off_is_a_violation_and_its_folder_stays(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def work(self: JobRun, cluster: LocalCluster) -> None:
+    def work(self: WorkloadRun, cluster: LocalCluster) -> None:
         raise WorldError("n1 exited unexpectedly")
 
-    monkeypatch.setattr(JobRun, "_work", work)
+    monkeypatch.setattr(WorkloadRun, "_run_workload", work)
     monkeypatch.setattr(LocalCluster, "start", lambda self: None)
     monkeypatch.setattr(LocalCluster, "stop", lambda self: None)
     monkeypatch.setattr(LocalCluster, "endpoint", "tcp://nowhere")
     said: list[str] = []
-    run = JobRun(JobOptions("demo", requests=20), said.append)
+    run = WorkloadRun(WorkloadOptions("demo", requests=20), said.append)
     report = run.run()
     assert (report.ok, report.violations, report.problems) == (False, 1, ["n1 exited unexpectedly"])
     assert run.data.is_dir()
@@ -231,13 +231,13 @@ class ScriptedCaller:
 
     def __init__(self, spoil: bool) -> None:
         self.spoil = spoil
-        self.family = Family()
+        self.family = GroupTemplate()
 
     def count(self, name: str) -> int:
         return 0
 
-    def calls(self, ops: Sequence[Any], timeout_ms: int) -> list[Outcome]:
-        return [Outcome(self.answer(op), None, True, 1_000) for op in ops]
+    def calls(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
+        return [CallResult(self.answer(op), None, True, 1_000) for op in ops]
 
     def route(self, group: GroupId, place: int) -> Route:
         return Route(
@@ -261,7 +261,7 @@ class ScriptedCaller:
             return PrefixPinned(tuple(self.routes.values()), HoldId(1, 1, 0), 1)
         if isinstance(op, GetGroup):
             route = self.routes[op.group]
-            data = [payload(op.group, block, 4_096) for block in range(4)]
+            data = [make_payload(op.group, block, 4_096) for block in range(4)]
             if self.spoil and route.copy.revision == 1:
                 data[2] = data[2][:-1] + bytes([data[2][-1] ^ 1])
             return GotGroup(
@@ -274,10 +274,10 @@ class ScriptedCaller:
 
 @pytest.mark.parametrize("spoil", [False, True])
 def test_a_client_compares_every_byte_that_it_is_given(spoil: bool) -> None:
-    requests = [next(request for request in generate(1, 50) if len(request.hash_ids) > 12)]
-    job = ClientJob("", "c", "n1", 0, "", 1, 4, 4_096)
+    requests = [next(request for request in generate_requests(1, 50) if len(request.hash_ids) > 12)]
+    job = WorkerOptions("", "c", "n1", 0, "", 1, 4, 4_096)
     client = ReplayingClient(job, requests, ScriptedCaller(spoil))  # type: ignore[arg-type]
-    [groups] = client.serve(0)
+    [groups] = client.serve_request(0)
     assert len(groups) == -(-len(requests[0].hash_ids) // 4), "pins on all that was read and put"
     assert client.tally.hit_blocks == 8
     assert client.tally.bytes_verified == (7 if spoil else 8) * 4_096
@@ -293,11 +293,11 @@ def test_lookups_and_store_reads_have_their_own_latencies():
             route = super().route(group, place)
             return route if place else evolve(route, address=Peer(""))
 
-    requests = [next(request for request in generate(1, 50) if len(request.hash_ids) > 12)]
+    requests = [next(request for request in generate_requests(1, 50) if len(request.hash_ids) > 12)]
     client = ReplayingClient(
-        ClientJob("", "c", "n1", 0, "", 1, 4, 4_096), requests, FirstInStore(False)
+        WorkerOptions("", "c", "n1", 0, "", 1, 4, 4_096), requests, FirstInStore(False)
     )
-    [groups] = client.serve(0)
+    [groups] = client.serve_request(0)
     counts = {name: latency.count for name, latency in client.tally.latency.items()}
     assert counts == {
         "locate": 1,
@@ -312,14 +312,16 @@ def test_lookups_and_store_reads_have_their_own_latencies():
 
 def test_a_refusal_that_nothing_explains_is_a_problem() -> None:
     class Refusing(ScriptedCaller):
-        def calls(self, ops: Sequence[Any], timeout_ms: int) -> list[Outcome]:
+        def calls(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
             reason = "LayoutMismatch" if ops and isinstance(ops[0], PutGroup) else "Unreachable"
-            return [Outcome(None, Refusal(reason), True, 1_000) for _ in ops]
+            return [CallResult(None, Refusal(reason), True, 1_000) for _ in ops]
 
     client = ReplayingClient(
-        ClientJob("", "c", "n1", 0, "", 1, 4, 4_096), list(generate(1, 1)), Refusing(False)
+        WorkerOptions("", "c", "n1", 0, "", 1, 4, 4_096),
+        list(generate_requests(1, 1)),
+        Refusing(False),
     )  # type: ignore[arg-type]
-    [groups] = client.serve(0)
+    [groups] = client.serve_request(0)
     assert groups == []
     assert client.tally.degraded == 1
     assert client.problems
@@ -331,39 +333,39 @@ def test_a_refusal_that_nothing_explains_is_a_problem() -> None:
 
 def test_the_seed_fixes_when_and_whom_the_faults_hit() -> None:
     nodes = ("n1", "n2", "n3")
-    assert Plan.draw(3, 900, nodes) == Plan.draw(3, 900, nodes)
-    assert len({str(Plan.draw(seed, 900, nodes)) for seed in range(20)}) == 20
+    assert FaultSchedule.from_seed(3, 900, nodes) == FaultSchedule.from_seed(3, 900, nodes)
+    assert len({str(FaultSchedule.from_seed(seed, 900, nodes)) for seed in range(20)}) == 20
     for seed in range(50):
         for requests in (40, 100, 900):
-            plan = Plan.draw(seed, requests, nodes)
-            assert list(plan.places) == sorted(set(plan.places)), "one after the other"
-            assert 0 < plan.places[0] < plan.places[-1] < requests
+            plan = FaultSchedule.from_seed(seed, requests, nodes)
+            assert list(plan.start_counts) == sorted(set(plan.start_counts)), "one after the other"
+            assert 0 < plan.start_counts[0] < plan.start_counts[-1] < requests
             assert plan.victims[0] != plan.victims[1]
 
 
 def test_requests_go_on_during_a_fault_up_to_the_place_of_the_next() -> None:
-    plan = Plan((10, 20, 30, 40), ("n1", "n2"))
-    assert [plan.limit(over) for over in range(5)] == [20, 30, 40, None, None]
+    plan = FaultSchedule((10, 20, 30, 40), ("n1", "n2"))
+    assert [plan.request_limit(over) for over in range(5)] == [20, 30, 40, None, None]
 
 
 def test_who_waits_for_progress_is_let_go_when_the_run_ends() -> None:
     progress = Progress()
-    progress.reach(5)
+    progress.advance_to(5)
     assert progress.wait_for(5)
     progress.stop()
     assert not progress.wait_for(6)
 
 
 def test_a_capacity_is_spread_over_nodes_and_tiers_and_the_store_is_half_of_it() -> None:
-    room = Room.for_capacity(900, 4)
-    assert room == Room(dram=100 + 4, ssd=200, store=450)
-    small = Room.for_capacity(1, 16)
+    room = TierCapacities.for_capacity(900, 4)
+    assert room == TierCapacities(dram=100 + 4, ssd=200, store=450)
+    small = TierCapacities.for_capacity(1, 16)
     assert small.dram + small.ssd >= 4 * 16
 
 
 def test_a_run_is_refused_before_anything_starts_when_its_trace_is_none() -> None:
     with pytest.raises(TraceError, match="cannot be read"):
-        JobRun(JobOptions("demo", trace=os.devnull + "/x"), lambda sentence: None)
+        WorkloadRun(WorkloadOptions("demo", trace=os.devnull + "/x"), lambda sentence: None)
 
 
 def test_the_summary_is_short_and_readable():
@@ -381,9 +383,9 @@ def test_the_summary_is_short_and_readable():
         tally=tally,
         moves_committed=4,
         leaked_holds=1,
-        faults=[Fault("node", 10, 0.5)],
+        faults=[FaultRecord("node", 10, 0.5)],
     )
-    assert _lines(report) == [
+    assert _format_report(report) == [
         "workload         100 requests, 2,000 blocks in 2.0 s (1,500 operations/s)",
         "cache            25.0% hit rate, 0 evictions, 0 demotions",
         "migrations       4 completed, 0 aborted",

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from pinfold.workloads.embedded import EmbeddedJob, EmbeddedRun
-from pinfold.workloads.generator import Shape, generate
+from pinfold.workloads.embedded import EmbeddedOptions, EmbeddedRun
+from pinfold.workloads.generator import WorkloadShape, generate_requests
 from pinfold.workloads.report import Report
 from pinfold.workloads.trace import TraceRequest, read_trace
 from tests.support.reference_cache import Prefix, ReferenceCache
 from tests.workloads.test_reference_cache import NaiveCache
 
 ROOT = Path(__file__).resolve().parents[2]
-SMALL = Shape(
+SMALL = WorkloadShape(
     sessions=3,
     system_prompts=2,
     system_tokens_max=2_000,
@@ -26,12 +26,12 @@ SMALL = Shape(
     turns_max=4,
     context_max=12_000,
 )
-CROWDED = Shape(sessions=6)
+CROWDED = WorkloadShape(sessions=6)
 
 
 def run(requests: Sequence[TraceRequest], **job: int | bool | None) -> Report:
     """A run that is as it should be."""
-    report = EmbeddedRun(EmbeddedJob(**job), requests).run()  # type: ignore[arg-type]
+    report = EmbeddedRun(EmbeddedOptions(**job), requests).run()  # type: ignore[arg-type]
     assert report.ok, report.problems
     return report
 
@@ -81,21 +81,21 @@ def expected(
     ],
 )
 def test_hits_evictions_and_skips_are_those_of_the_reference(
-    shape: Shape, group_blocks: int, capacity: int | None, high: int, low: int
+    shape: WorkloadShape, group_blocks: int, capacity: int | None, high: int, low: int
 ) -> None:
-    requests = list(generate(1, 30, shape))
+    requests = list(generate_requests(1, 30, shape))
     report = run(requests, group_blocks=group_blocks, capacity=capacity, high=high, low=low)
     assert counts(report) == expected(requests, group_blocks, capacity, high, low)
 
 
 def test_so_they_are_when_all_invariants_are_asked_after_every_tenth_step() -> None:
-    requests = list(generate(3, 25, SMALL))
+    requests = list(generate_requests(3, 25, SMALL))
     report = run(requests, group_blocks=2, capacity=40, check_every=10)
     assert counts(report) == expected(requests, 2, 40, 950, 900)
 
 
 def test_every_byte_of_a_hit_is_verified_on_the_way_through_the_codec_too() -> None:
-    requests = list(generate(4, 25, SMALL))
+    requests = list(generate_requests(4, 25, SMALL))
     report = run(
         requests,
         group_blocks=2,
@@ -111,7 +111,7 @@ def test_every_byte_of_a_hit_is_verified_on_the_way_through_the_codec_too() -> N
 
 
 def test_no_capacity_bound_means_no_eviction_and_nothing_skipped() -> None:
-    requests = list(generate(5, 60, CROWDED))
+    requests = list(generate_requests(5, 60, CROWDED))
     report = run(requests, group_blocks=4)
     assert counts(report) == (*expected(requests, 4, None, 950, 900)[:2], 0, 0)
     assert report.tally.hit_blocks_by_tier == {"dram": report.tally.hit_blocks}
@@ -148,9 +148,9 @@ class PolicyCache(NaiveCache):
 def test_another_policy_counts_what_a_naive_cache_with_it_counts(
     policy: str, group_blocks: int, capacity: int
 ) -> None:
-    requests = list(generate(1, 30, CROWDED))
+    requests = list(generate_requests(1, 30, CROWDED))
     report = EmbeddedRun(
-        EmbeddedJob(group_blocks=group_blocks, capacity=capacity, policy=policy), requests
+        EmbeddedOptions(group_blocks=group_blocks, capacity=capacity, policy=policy), requests
     ).run()
     naive = PolicyCache(policy, capacity)
     for request in requests:
@@ -160,9 +160,9 @@ def test_another_policy_counts_what_a_naive_cache_with_it_counts(
 
 
 def test_the_cost_policy_evicts_and_stays_sound() -> None:
-    requests = list(generate(6, 30, CROWDED))
+    requests = list(generate_requests(6, 30, CROWDED))
     report = EmbeddedRun(
-        EmbeddedJob(group_blocks=2, capacity=150, policy="cost", check_every=50), requests
+        EmbeddedOptions(group_blocks=2, capacity=150, policy="cost", check_every=50), requests
     ).run()
     assert report.ok, report.problems
     assert report.evictions > 0
@@ -172,7 +172,7 @@ def test_the_cost_policy_evicts_and_stays_sound() -> None:
 def test_the_same_run_has_the_same_digest_under_any_hash_seed() -> None:
     code = (
         "from pinfold.workloads.embedded import *; from pinfold.workloads.generator import *;"
-        "job = EmbeddedJob(group_blocks=2, capacity=60, with_bytes=True, block_bytes=256);"
+        "job = EmbeddedOptions(group_blocks=2, capacity=60, with_bytes=True, block_bytes=256);"
         "print(EmbeddedRun(job, generate(7, 25)).run().settings['digest'])"
     )
     said = [
@@ -193,7 +193,8 @@ def test_the_same_run_has_the_same_digest_under_any_hash_seed() -> None:
 
 def test_another_workload_has_another_digest() -> None:
     one, other = (
-        run(list(generate(seed, 5, SMALL)), group_blocks=4).settings["digest"] for seed in (1, 2)
+        run(list(generate_requests(seed, 5, SMALL)), group_blocks=4).settings["digest"]
+        for seed in (1, 2)
     )
     assert one != other
 

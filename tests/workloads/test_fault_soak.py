@@ -4,15 +4,17 @@ import pytest
 
 from pinfold.cli import main
 from pinfold.core.errors import Refusal
-from pinfold.workloads.availability import Call, score
-from pinfold.workloads.calls import Outcome
-from pinfold.workloads.demo import JobOptions
+from pinfold.workloads.availability import ScoredCall, score_service
+from pinfold.workloads.calls import CallResult
+from pinfold.workloads.demo import WorkloadOptions
 from pinfold.workloads.fault_soak import SCENARIOS, FaultSoak, parse_kinds
 
 
 def calls(count, operation="get", needs="n1", ns=100, failed=False):
     return [
-        Call(operation, needs, Outcome(None, Refusal("Unreachable") if failed else None, True, ns))
+        ScoredCall(
+            operation, needs, CallResult(None, Refusal("Unreachable") if failed else None, True, ns)
+        )
     ] * count
 
 
@@ -29,9 +31,9 @@ def calls(count, operation="get", needs="n1", ns=100, failed=False):
     ],
 )
 def test_only_calls_to_healthy_parts_are_scored(seen, problems):
-    service = score(seen, calls(9) + calls(9, "put"), ["n2"])
-    assert service.problems() == problems
-    assert service.problems("n2") == [*problems, "status does not name n2"]
+    service = score_service(seen, calls(9) + calls(9, "put"), ["n2"])
+    assert service.list_problems() == problems
+    assert service.list_problems("n2") == [*problems, "status does not name n2"]
 
 
 def test_fault_kinds(capsys):
@@ -44,7 +46,7 @@ def test_fault_kinds(capsys):
 @pytest.mark.nightly
 @pytest.mark.processes
 def test_soak_with_a_hung_store():
-    report = FaultSoak(JobOptions("soak", minutes=0.1), print, ["hung-store"]).run()
+    report = FaultSoak(WorkloadOptions("soak", minutes=0.1), print, ["hung-store"]).run()
     # Timing needs a quiet host.
     assert [problem for problem in report.problems if "latency rose" not in problem] == []
     assert "shared" in report.service[0]["named"]

@@ -12,28 +12,30 @@ from hypothesis import strategies as st
 
 from pinfold.core.ids import GroupId, group_id
 from pinfold.workloads.generator import (
-    Draw,
-    Family,
-    Shape,
-    chunks,
-    generate,
-    members,
-    payload,
-    verify,
+    GroupTemplate,
+    RandomStream,
+    WorkloadShape,
+    generate_requests,
+    is_valid_payload,
+    make_groups,
+    make_payload,
+    split_chunks,
 )
 from pinfold.workloads.trace import BLOCK_TOKENS, parse_request, to_line
 
 ROOT = Path(__file__).resolve().parents[2]
-SMALL = Shape(sessions=3, system_prompts=2, user_tokens_max=900, turns_max=4, context_max=9_000)
+SMALL = WorkloadShape(
+    sessions=3, system_prompts=2, user_tokens_max=900, turns_max=4, context_max=9_000
+)
 
 # ---- requests
 
 
 @given(st.integers(0, 2**64), st.integers(0, 60))
 def test_a_seed_gives_a_well_formed_trace_and_always_the_same(seed: int, requests: int) -> None:
-    made = list(generate(seed, requests, SMALL))
+    made = list(generate_requests(seed, requests, SMALL))
     assert len(made) == requests
-    assert made == list(generate(seed, requests, SMALL))
+    assert made == list(generate_requests(seed, requests, SMALL))
     assert made == [parse_request(to_line(one).encode(), "f", 1) for one in made], (
         "the strict reader takes it"
     )
@@ -44,7 +46,7 @@ def test_a_seed_gives_a_well_formed_trace_and_always_the_same(seed: int, request
 def test_equal_ids_mean_equal_prefixes(seed: int) -> None:
     before: dict[int, int | None] = {}
     top = -1
-    for request in generate(seed, 60, SMALL):
+    for request in generate_requests(seed, 60, SMALL):
         parent = None
         for one in request.hash_ids:
             assert before.setdefault(one, parent) == parent
@@ -54,8 +56,8 @@ def test_equal_ids_mean_equal_prefixes(seed: int) -> None:
 
 
 def test_a_turn_repeats_the_full_blocks_of_the_turn_before_and_not_its_unfinished_one() -> None:
-    one_session = Shape(sessions=1, system_prompts=1, turns_max=9, context_max=100_000)
-    requests = list(generate(3, 40, one_session))
+    one_session = WorkloadShape(sessions=1, system_prompts=1, turns_max=9, context_max=100_000)
+    requests = list(generate_requests(3, 40, one_session))
     grown = [
         (early, late)
         for early, late in pairwise(requests)
@@ -72,7 +74,7 @@ def test_a_turn_repeats_the_full_blocks_of_the_turn_before_and_not_its_unfinishe
 def test_the_default_shape_shares_about_as_much_as_conversations_do() -> None:
     seen: set[int] = set()
     blocks = hits = 0
-    for request in generate(7, 1_000):
+    for request in generate_requests(7, 1_000):
         ids = request.hash_ids
         hits += next((n for n, one in enumerate(ids) if one not in seen), len(ids))
         blocks += len(ids)
@@ -82,8 +84,8 @@ def test_the_default_shape_shares_about_as_much_as_conversations_do() -> None:
 
 
 def test_seeds_differ_and_so_do_prompts() -> None:
-    assert list(generate(1, 20)) != list(generate(2, 20))
-    roots = {request.hash_ids[0] for request in generate(1, 300)}
+    assert list(generate_requests(1, 20)) != list(generate_requests(2, 20))
+    roots = {request.hash_ids[0] for request in generate_requests(1, 300)}
     assert 2 <= len(roots) < 60
 
 
@@ -110,45 +112,45 @@ def test_another_process_makes_the_same_whatever_its_hash_seed() -> None:
 
 
 def test_draws_stay_in_their_bounds_and_reach_both_ends() -> None:
-    draw = Draw(1)
+    draw = RandomStream(1)
     assert {draw.below(3) for _ in range(200)} == {0, 1, 2}
     assert {draw.between(5, 6) for _ in range(200)} == {5, 6}
     assert draw.below(1) == 0
-    skewed = [draw.skewed(0, 9) for _ in range(4_000)]
+    skewed = [draw.skewed_between(0, 9) for _ in range(4_000)]
     assert set(skewed) == set(range(10))
     assert sum(skewed) / 4_000 < 3.5 < 4.5
 
 
 def test_a_shape_without_sessions_is_refused() -> None:
     with pytest.raises(ValueError, match="sessions must be at least 1, got 0"):
-        Shape(sessions=0)
+        WorkloadShape(sessions=0)
 
 
 # ---- groups
 
 
 def test_blocks_are_grouped_from_the_front_and_the_tail_is_its_own_group() -> None:
-    found = chunks((10, 11, 12, 13, 14, 15, 16), 3)
+    found = split_chunks((10, 11, 12, 13, 14, 15, 16), 3)
     assert [one.hash_ids for one in found] == [(10, 11, 12), (13, 14, 15), (16,)]
     assert [one.prefix for one in found] == [(12, 3), (15, 3), (16, 1)]
     assert [one.first for one in found] == [0, 3, 6]
-    assert chunks((), 3) == []
+    assert split_chunks((), 3) == []
     with pytest.raises(ValueError, match="at least one block, got 0"):
-        chunks((1,), 0)
+        split_chunks((1,), 0)
 
 
 @given(st.lists(st.integers(0), unique=True, max_size=20), st.integers(1, 6))
 def test_groups_are_the_whole_prompt_and_only_the_last_is_short(ids: list[int], size: int) -> None:
-    found = chunks(tuple(ids), size)
+    found = split_chunks(tuple(ids), size)
     assert [one for chunk in found for one in chunk.hash_ids] == ids
     assert all(chunk.blocks == size for chunk in found[:-1])
 
 
 def test_members_know_their_parents_and_a_group_is_known_by_last_id_and_length() -> None:
-    family = Family(tenant="t", block_bytes=64)
-    long, short = list(generate(5, 40, SMALL))[-2:]
+    family = GroupTemplate(tenant="t", block_bytes=64)
+    long, short = list(generate_requests(5, 40, SMALL))[-2:]
     for request in (long, short):
-        found = members(request, 2, family)
+        found = make_groups(request, 2, family)
         assert [member.parent for member in found] == [
             None,
             *(member.group for member in found[:-1]),
@@ -163,10 +165,10 @@ def test_members_know_their_parents_and_a_group_is_known_by_last_id_and_length()
                 len(member.hash_ids),
             )
             assert member.sizes == (64,) * len(member.hash_ids)
-    one = chunks((1, 2), 2)[0]
-    assert family.key(one).tokens == (0, 2 * BLOCK_TOKENS)
-    assert group_id(family.key(one)) != group_id(family.key(chunks((2,), 1)[0]))
-    assert group_id(family.key(one)) != group_id(Family(tenant="u").key(one))
+    one = split_chunks((1, 2), 2)[0]
+    assert family.make_key(one).tokens == (0, 2 * BLOCK_TOKENS)
+    assert group_id(family.make_key(one)) != group_id(family.make_key(split_chunks((2,), 1)[0]))
+    assert group_id(family.make_key(one)) != group_id(GroupTemplate(tenant="u").make_key(one))
 
 
 # ---- bytes
@@ -176,36 +178,36 @@ G, H = GroupId(b"g" * 16), GroupId(b"h" * 16)
 
 @pytest.mark.parametrize("size", [0, 1, 7, 1015, 1016, 1017, 1024, 1025, 4096, 10_000])
 def test_a_payload_has_its_size_and_verifies_as_any_buffer(size: int) -> None:
-    data = payload(G, 1, size)
+    data = make_payload(G, 1, size)
     assert len(data) == size
-    assert verify(G, 1, size, data)
-    assert verify(G, 1, size, bytearray(data))
-    assert verify(G, 1, size, memoryview(b"x" + data)[1:])
+    assert is_valid_payload(G, 1, size, data)
+    assert is_valid_payload(G, 1, size, bytearray(data))
+    assert is_valid_payload(G, 1, size, memoryview(b"x" + data)[1:])
 
 
 @pytest.mark.parametrize("size", [16, 1024, 4096, 70_000])
 def test_another_block_group_size_or_place_does_not_verify(size: int) -> None:
-    data = payload(G, 1, size)
-    assert not verify(H, 1, size, data)
-    assert not verify(G, 2, size, data)
-    assert not verify(G, 1, size, data[:-1])
-    assert not verify(G, 1, size, data + b"\0")
-    assert not verify(G, 1, size, data[1:] + data[:1])
+    data = make_payload(G, 1, size)
+    assert not is_valid_payload(H, 1, size, data)
+    assert not is_valid_payload(G, 2, size, data)
+    assert not is_valid_payload(G, 1, size, data[:-1])
+    assert not is_valid_payload(G, 1, size, data + b"\0")
+    assert not is_valid_payload(G, 1, size, data[1:] + data[:1])
 
 
 def test_no_two_pieces_of_one_block_are_alike() -> None:
-    data = payload(G, 0, 64 * 1024)
+    data = make_payload(G, 0, 64 * 1024)
     assert len({data[at : at + 1024] for at in range(0, len(data), 1024)}) == 64
 
 
 @given(st.integers(0, 4095), st.integers(0, 7))
 def test_one_flipped_bit_is_found(place: int, bit: int) -> None:
-    data = bytearray(payload(G, 0, 4096))
+    data = bytearray(make_payload(G, 0, 4096))
     data[place] ^= 1 << bit
-    assert not verify(G, 0, 4096, data)
+    assert not is_valid_payload(G, 0, 4096, data)
 
 
 def test_a_negative_place_or_size_is_refused() -> None:
     for block, size in ((-1, 4), (0, -1)):
         with pytest.raises(ValueError, match="invalid block index"):
-            payload(G, block, size)
+            make_payload(G, block, size)

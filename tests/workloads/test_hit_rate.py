@@ -10,7 +10,7 @@ import pytest
 from pinfold.core import commands as c
 from pinfold.core.client.calls import Do
 from pinfold.core.directory.state import StoreSpec
-from pinfold.workloads.cache_model import exact_lru
+from pinfold.workloads.cache_model import model_exact_lru
 from pinfold.workloads.hit_rate import ENGINE, EngineCluster
 
 FOUR = dict.fromkeys(("n1", "n2", "n3", "n4"), 100)
@@ -35,11 +35,11 @@ def conversations(head=(), active=24):
 
 def served(cluster, stream, requests):
     chains = list(islice(stream, requests))
-    return chains, sum(map(cluster.serve, chains))
+    return chains, sum(map(cluster.serve_request, chains))
 
 
 def ideal(before, chains, capacity):
-    return sum(list(exact_lru(before + chains, capacity))[len(before) :])
+    return sum(list(model_exact_lru(before + chains, capacity))[len(before) :])
 
 
 def lose_node(cluster):
@@ -112,7 +112,7 @@ def test_losing_one_node_of_four_costs_about_a_quarter(head):
         chain[len(head)]: chain for chain in served(cluster, conversations(head), 300)[0]
     }.values()
     left = [
-        sum(max(0, cluster.usable(chain, lost) - len(head)) for chain in chains)
+        sum(max(0, cluster.usable_prefix_length(chain, lost) - len(head)) for chain in chains)
         for lost in ("", *FOUR)
     ]
     assert left[0] >= 380, "nearly everything that takes space is usable"
@@ -125,7 +125,7 @@ def test_losing_one_node_of_four_costs_about_a_quarter(head):
 def test_unequal_nodes_evict_at_the_same_age(sizes):
     cluster = EngineCluster({f"n{at}": size for at, size in enumerate(sizes)})
     chains, _ = served(cluster, map(prompt, count()), 100)
-    assert sum(map(cluster.usable, chains[-45:])) >= 0.9 * 360
+    assert sum(map(cluster.usable_prefix_length, chains[-45:])) >= 0.9 * 360
 
 
 def test_a_common_head_does_not_pull_prompts_to_its_node():
@@ -139,23 +139,23 @@ def test_a_busy_writer_prefers_its_host_but_uses_the_whole_cluster():
     served(cluster, stream, 10)
     assert cluster.state.used == {"n3": 80}
     chains, _ = served(cluster, stream, 100)
-    assert sum(map(cluster.usable, chains[-50:])) >= 0.9 * 400
+    assert sum(map(cluster.usable_prefix_length, chains[-50:])) >= 0.9 * 400
 
 
 @pytest.mark.parametrize("step", [7, 256])
 def test_a_prompt_larger_than_a_node_fits_into_a_full_cluster(step):
     cluster = EngineCluster(FOUR)
     served(cluster, map(prompt, count()), 55)
-    cluster.serve(prompt("long", 330), step=step)
+    cluster.serve_request(prompt("long", 330), step=step)
     cluster.advance(2_000)
-    assert cluster.usable(prompt("long", 330)) == 330
+    assert cluster.usable_prefix_length(prompt("long", 330)) == 330
 
 
 @pytest.mark.parametrize("step", [8, 256])
 def test_a_prompt_larger_than_the_cache_keeps_its_head(step):
     cluster = EngineCluster({"n1": 100})
-    cluster.serve(prompt("long", 300), step=step)
-    assert cluster.usable(prompt("long", 300)) >= 80
+    cluster.serve_request(prompt("long", 300), step=step)
+    assert cluster.usable_prefix_length(prompt("long", 300)) >= 80
 
 
 LIMITS = {
@@ -174,41 +174,41 @@ def test_every_limit_evicts_a_long_chain_from_its_tail(limit):
     cluster.restart_node("n1")
     cluster.advance(5_000)
     old, new = prompt("old", 300), prompt("new", 200)
-    cluster.serve(old, step=32)
-    cluster.serve(new, step=32)
-    assert (cluster.usable(new), cluster.failed_stores) == (200, 0)
-    assert 180 <= cluster.usable(old) == sum(map(bool, cluster.nodes_of(old))) <= 200
+    cluster.serve_request(old, step=32)
+    cluster.serve_request(new, step=32)
+    assert (cluster.usable_prefix_length(new), cluster.failed_stores) == (200, 0)
+    assert 180 <= cluster.usable_prefix_length(old) == sum(map(bool, cluster.nodes_of(old))) <= 200
 
 
 @pytest.mark.parametrize("event", [drain, restart_directory])
 def test_hot_prompts_outlive_newer_cold_ones(event):
     cluster, stream = EngineCluster(FOUR), map(prompt, count())
     hot = served(cluster, stream, 48)[0][:12]
-    assert sum(map(cluster.serve, hot)) == 96
+    assert sum(map(cluster.serve_request, hot)) == 96
     event(cluster)
     cluster.advance(2_000)
     served(cluster, stream, 15)
-    assert sum(map(cluster.usable, hot)) == 96
+    assert sum(map(cluster.usable_prefix_length, hot)) == 96
 
 
 def test_a_shared_store_takes_the_overflow_of_whole_chains():
     cluster = EngineCluster({"n1": 100}, stores=(StoreSpec("s1", 1_000),), spill=True)
     chains = [prompt(name) for name in range(40)]
     for chain in chains:
-        cluster.serve(chain)
+        cluster.serve_request(chain)
         cluster.advance(5)
-    assert sum(map(cluster.usable, chains)) == 320
+    assert sum(map(cluster.usable_prefix_length, chains)) == 320
     assert cluster.nodes_of(chains[0]) == [{"s1"}] * 8
     assert "puts_deferred" not in cluster.state.counters
 
 
 def test_priority_ranks_a_tenants_own_groups_and_takes_nothing_from_others():
     cluster = EngineCluster({"n1": 120})
-    cluster.serve(prompt("important"), priority=1)
+    cluster.serve_request(prompt("important"), priority=1)
     for name in range(20):
-        cluster.serve(prompt(name))
-        cluster.serve(prompt(name), tenant="greedy", priority=1_000)
-    assert cluster.usable(prompt("important")) == 8
+        cluster.serve_request(prompt(name))
+        cluster.serve_request(prompt(name), tenant="greedy", priority=1_000)
+    assert cluster.usable_prefix_length(prompt("important")) == 8
     assert (
         48
         <= sum(group.spec.key.tenant == "greedy" for group in cluster.state.groups.values())

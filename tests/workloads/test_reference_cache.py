@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.workloads.generator import Draw, Shape, generate
+from pinfold.workloads.generator import RandomStream, WorkloadShape, generate_requests
 from pinfold.workloads.trace import read_trace
 from tests.support.reference_cache import Prefix, ReferenceCache, replay
 
@@ -95,7 +95,7 @@ def compare(chains: Iterable[Sequence[int]], n: int, capacity: int, marks: tuple
 def test_it_counts_what_the_definition_counts(
     seed: int, n: int, capacity: int, marks: tuple[int, int]
 ) -> None:
-    shape = Shape(
+    shape = WorkloadShape(
         sessions=3,
         system_prompts=2,
         system_tokens_max=2_000,
@@ -103,7 +103,9 @@ def test_it_counts_what_the_definition_counts(
         turns_max=4,
         context_max=12_000,
     )
-    compare([request.hash_ids for request in generate(seed, 40, shape)], n, capacity, marks)
+    compare(
+        [request.hash_ids for request in generate_requests(seed, 40, shape)], n, capacity, marks
+    )
 
 
 @given(st.integers(0, 2**32), st.integers(1, 3), st.integers(1, 24), MARKS)
@@ -112,7 +114,7 @@ def test_it_does_so_for_any_chains_even_if_they_end_early(
 ) -> None:
     # A prompt that is the beginning of an earlier one touches a parent after its children, as
     # conversations rarely do.
-    draw = Draw(seed)
+    draw = RandomStream(seed)
     paths = [[draw.below(2) for _ in range(draw.below(8))] for _ in range(60)]
     names: dict[tuple[int, ...], int] = {}
     chains = [

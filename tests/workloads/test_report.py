@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pinfold.workloads import plot
-from pinfold.workloads.report import Fault, Latency, Report, Sample, Tally
+from pinfold.workloads.report import FaultRecord, LatencyHistogram, Report, Sample, Tally
 
 KEYS = [
     "job",
@@ -54,8 +54,8 @@ KEYS = [
 times = st.lists(st.integers(0, 10**12), max_size=200)
 
 
-def recorded(values_ns: list[int]) -> Latency:
-    made = Latency()
+def recorded(values_ns: list[int]) -> LatencyHistogram:
+    made = LatencyHistogram()
     for value in values_ns:
         made.record(value)
     return made
@@ -87,9 +87,9 @@ def a_report() -> Report:
         kills=1,
         pauses=1,
         faults=[
-            Fault("kill node", 100, 2.25),
-            Fault("kill node", 150, 1.0),
-            Fault("pause node", 299),
+            FaultRecord("kill node", 100, 2.25),
+            FaultRecord("kill node", 150, 1.0),
+            FaultRecord("pause node", 299),
         ],
         samples=[Sample(n, n * 3, n * 2, {"DRAM": n / 300, "SSD": 0.5}) for n in range(0, 301, 10)],
     )
@@ -121,7 +121,7 @@ def test_merged_is_the_same_as_recorded_together(one: list[int], other: list[int
 @given(times)
 def test_latencies_survive_json(values: list[int]) -> None:
     there = json.loads(json.dumps(recorded(values).to_plain()))
-    assert Latency.from_plain(there).summary() == recorded(values).summary()
+    assert LatencyHistogram.from_plain(there).summary() == recorded(values).summary()
 
 
 def test_a_summary_is_in_microseconds() -> None:
@@ -153,8 +153,8 @@ def test_the_histogram_stays_small_however_different_the_times() -> None:
 
 def test_tallies_add_up_and_survive_json() -> None:
     one, other = a_report().tally, a_report().tally
-    other.refused("Pinned")
-    other.refused("NoSpace")
+    other.record_refusal("Pinned")
+    other.record_refusal("NoSpace")
     other.record("locate", 5)
     one.merge(Tally.from_plain(json.loads(json.dumps(other.to_plain()))))
     assert (one.requests, one.blocks, one.hit_blocks, one.operations) == (600, 2_000, 1_280, 401)
@@ -284,7 +284,7 @@ def test_text_from_outside_cannot_become_markup() -> None:
     report.job = evil
     report.settings = {evil: evil}
     report.problems = [evil]
-    report.faults = [Fault(evil, 10, 1.0)]
+    report.faults = [FaultRecord(evil, 10, 1.0)]
     report.tally.refusals = {evil: 1}
     report.tally.record(evil, 1)
     report.samples[5].fill[evil] = 0.5
@@ -299,11 +299,11 @@ def test_one_sample_or_one_value_is_a_chart_too() -> None:
     report.samples = report.samples[:1]
     Reader(report.to_html())
     for chart in (
-        plot.bar_chart("b", [("zero", 0)]),
-        plot.span_chart("s", [("zero", 0, 0, 0)]),
-        plot.span_chart("s", [("same", 5.0, 5.0, 5.0)]),
-        plot.line_chart("l", [plot.Series("s", [(3, 0)])], "x", 0.0),
-        plot.line_chart("l", [plot.Series("s", [(3, 1)])], "x", 1.0, log_x=True),
+        plot.render_bar_chart("b", [("zero", 0)]),
+        plot.render_percentile_chart("s", [("zero", 0, 0, 0)]),
+        plot.render_percentile_chart("s", [("same", 5.0, 5.0, 5.0)]),
+        plot.render_line_chart("l", [plot.Series("s", [(3, 0)])], "x", 0.0),
+        plot.render_line_chart("l", [plot.Series("s", [(3, 1)])], "x", 1.0, log_x=True),
     ):
         Reader(chart)
         assert "nan" not in chart
@@ -318,7 +318,7 @@ def places(chart: str) -> list[list[tuple[float, float]]]:
 
 
 def test_lines_are_drawn_to_scale() -> None:
-    chart = plot.line_chart(
+    chart = plot.render_line_chart(
         "l", [plot.Series("s", [(0, 0), (50, 0.5), (100, 1)])], "x", 1.0, percent=True
     )
     (((x0, y0), (x1, y1), (x2, y2)),) = places(chart)
@@ -329,7 +329,8 @@ def test_lines_are_drawn_to_scale() -> None:
     for step, lines in ((2, [14, 4, 29]), (10, [2, 5])):  # a line with few points has dots, too
         gap = [(at, float("nan") if at in (0, 30, 40) else 1.0) for at in range(0, 100, step)]
         assert [
-            len(line) for line in places(plot.line_chart("l", [plot.Series("s", gap)], "x", 1.0))
+            len(line)
+            for line in places(plot.render_line_chart("l", [plot.Series("s", gap)], "x", 1.0))
         ] == lines
 
 
@@ -345,23 +346,23 @@ def test_lines_are_drawn_to_scale() -> None:
     ],
 )
 def test_figures_are_written_for_people(value: float, text: str) -> None:
-    assert plot.number(value) == text
+    assert plot.format_number(value) == text
 
 
 @pytest.mark.parametrize(
     ("value", "text"), [(12.34, "12.3 us"), (1_500, "1.5 ms"), (2_000_000, "2 s")]
 )
 def test_times_are_written_in_the_unit_that_suits_them(value: float, text: str) -> None:
-    assert plot.micros(value) == text
+    assert plot.format_micros(value) == text
 
 
 @given(st.floats(1e-6, 1e12), st.integers(1, 10))
 def test_axes_reach_what_they_show_with_round_ticks(high: float, ticks: int) -> None:
-    axis = plot.linear_axis(high, 0, 100, ticks)
+    axis = plot.make_linear_axis(high, 0, 100, ticks)
     assert axis.high >= high * (1 - 1e-9)
     assert len(axis.ticks) <= ticks + 1
-    assert axis.at(0) == 0
-    assert axis.at(axis.high) == pytest.approx(100)
-    log = plot.log_axis(high / 1000, high, 0, 100)
+    assert axis.position_of(0) == 0
+    assert axis.position_of(axis.high) == pytest.approx(100)
+    log = plot.make_log_axis(high / 1000, high, 0, 100)
     assert log.low <= high / 1000 * (1 + 1e-9)
     assert log.high >= high * (1 - 1e-9)

@@ -18,14 +18,14 @@ from pinfold.core.commands import Spec
 from pinfold.core.directory.state import Copy, DirectoryState, Group, Meta
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import CopyId, GroupId, HoldId, Key, Layout, NodeName, Role, State, Tier
-from pinfold.workloads.calls import Outcome
-from pinfold.workloads.client import ClientJob
-from pinfold.workloads.demo import JobOptions
-from pinfold.workloads.generator import payload
-from pinfold.workloads.hold_checker import PATIENCE_S, Keeper
+from pinfold.workloads.calls import CallResult
+from pinfold.workloads.client import WorkerOptions
+from pinfold.workloads.demo import WorkloadOptions
+from pinfold.workloads.generator import make_payload
+from pinfold.workloads.hold_checker import UNREADABLE_LIMIT_S, HoldChecker
 from pinfold.workloads.report import Report, Sample
-from pinfold.workloads.resource_usage import Usage, growth
-from pinfold.workloads.soak import KILLED, SoakRun, at_risk, published
+from pinfold.workloads.resource_usage import Usage, compute_growth
+from pinfold.workloads.soak import LOSS_NODE_KILLED, SoakRun, find_groups_at_risk, scan_disk_copies
 from tests.workloads.test_demo import pinfold
 
 MB = 1 << 20
@@ -75,24 +75,28 @@ def test_at_risk_is_what_was_in_the_memory_of_the_dead_node_alone(tmp_path: Path
         [copy(12, "n1"), copy(4, "n2", Role.RETIRING)],  # other bytes: the group was created anew
         [copy(13, "n2")],
     )
-    on_disk = published(tmp_path)
-    assert {group[0] for group in at_risk(state, "n1", on_disk)} == {1, 3, 4}
-    assert {group[0] for group in at_risk(state, "n1", on_disk, room=2)} == {1, 3, 4}, (
-        "one block and its header fill it"
+    on_disk = scan_disk_copies(tmp_path)
+    assert {group[0] for group in find_groups_at_risk(state, "n1", on_disk)} == {1, 3, 4}
+    assert {group[0] for group in find_groups_at_risk(state, "n1", on_disk, disk_slots=2)} == {
+        1,
+        3,
+        4,
+    }, "one block and its header fill it"
+    assert find_groups_at_risk(state, "n1", on_disk, disk_slots=3) == set(), (
+        "it could have written more down"
     )
-    assert at_risk(state, "n1", on_disk, room=3) == set(), "it could have written more down"
 
 
 def test_a_loss_that_no_rule_allows_is_a_violation() -> None:
-    run = SoakRun(JobOptions("soak", minutes=1.0), lambda sentence: None)
+    run = SoakRun(WorkloadOptions("soak", minutes=1.0), lambda sentence: None)
     one, other = GroupId(b"1" * 16), GroupId(b"2" * 16)
-    run.note_losses([one], 7, {one: KILLED})
+    run.record_losses([one], 7, {one: LOSS_NODE_KILLED})
     assert (
         run.report.ok,
-        run.report.losses[KILLED],
+        run.report.losses[LOSS_NODE_KILLED],
         run.report.losses["acknowledged and held"],
     ) == (True, 1, 7)
-    run.note_losses([one, other], 7, {one: KILLED})
+    run.record_losses([one, other], 7, {one: LOSS_NODE_KILLED})
     assert run.report.violations == 1
     assert other.hex() in run.report.problems[0]
 
@@ -113,9 +117,9 @@ class Cluster:
 
     def write_down(self) -> None: ...
 
-    def calls(self, ops: Sequence[Any], timeout_ms: int) -> list[Outcome]:
+    def calls(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
         return [
-            Outcome(value, Refusal("Unreadable") if value is None else None, True, 1)
+            CallResult(value, Refusal("Unreadable") if value is None else None, True, 1)
             for value in map(self.answer, ops)
         ]
 
@@ -123,7 +127,7 @@ class Cluster:
         if isinstance(op, PutGroup):
             return PutDone(op.spec.group, CopyId(0, 1, 0), HoldId(1, 1, 0), True)
         if isinstance(op, GetGroup) and op.group not in self.gone | self.silent:
-            data = [payload(op.group, block, 4_096) for block in range(8)]
+            data = [make_payload(op.group, block, 4_096) for block in range(8)]
             if op.group in self.spoilt:
                 data[7] = bytes(4_096)
             route: Any = SimpleNamespace(node="n1", copy="c0.1.0")
@@ -141,23 +145,23 @@ class Cluster:
 DESCRIBED = Described(None, State.LOCAL, 1, 1, 0, b"", None, None, 0, False, (), (), 0, 0)  # type: ignore[arg-type]
 
 
-def keeper_of(cluster: Cluster) -> Keeper:
-    return Keeper(ClientJob("", "keeper", "n1", 0, "", 1, 8, 4_096, soak=True), cluster)  # type: ignore[arg-type]
+def keeper_of(cluster: Cluster) -> HoldChecker:
+    return HoldChecker(WorkerOptions("", "keeper", "n1", 0, "", 1, 8, 4_096, soak=True), cluster)  # type: ignore[arg-type]
 
 
 def test_a_keeper_tells_of_each_group_that_is_gone_and_of_each_byte_that_is_wrong() -> None:
     cluster = Cluster()
     keeper = keeper_of(cluster)
-    assert keeper.keep(5) == 5
-    first, second, *_ = keeper.kept
+    assert keeper.put_and_hold(5) == 5
+    first, second, *_ = keeper.refs
     cluster.gone, cluster.spoilt = {first}, {second}
-    keeper.check(keeper.kept)
-    told = keeper.account()
+    keeper.verify_groups(keeper.refs)
+    told = keeper.take_report()
     assert told["lost"] == [first.hex()]
     assert [problem.partition(" of ")[0] for problem in told["problems"]] == [
         "BYTES-1: wrong bytes: block 7"
     ]
-    assert len(keeper.kept) == 4
+    assert len(keeper.refs) == 4
 
 
 def test_a_group_may_be_unreadable_for_a_while_and_no_longer(
@@ -165,13 +169,15 @@ def test_a_group_may_be_unreadable_for_a_while_and_no_longer(
 ) -> None:
     cluster = Cluster()
     keeper = keeper_of(cluster)
-    keeper.keep(2)
-    cluster.silent = set(list(keeper.kept)[:1])
-    keeper.check(keeper.kept)
-    assert keeper.account()["problems"] == []
-    keeper.silent = {group: since - PATIENCE_S for group, since in keeper.silent.items()}
-    keeper.check(keeper.kept)
-    [problem] = keeper.account()["problems"]
+    keeper.put_and_hold(2)
+    cluster.silent = set(list(keeper.refs)[:1])
+    keeper.verify_groups(keeper.refs)
+    assert keeper.take_report()["problems"] == []
+    keeper.unreadable_since = {
+        group: since - UNREADABLE_LIMIT_S for group, since in keeper.unreadable_since.items()
+    }
+    keeper.verify_groups(keeper.refs)
+    [problem] = keeper.take_report()["problems"]
     assert problem.startswith("LIVE-1")
 
 
@@ -185,11 +191,11 @@ def samples(memory: Sequence[int], files: Sequence[int]) -> list[dict[str, Usage
 def test_what_grows_to_the_end_is_not_flat_and_what_fills_a_cache_at_first_is() -> None:
     level = [100] * 40
     leak = list(range(100, 180, 2))
-    assert growth(samples([10, 40, 60, 90, *level], [30, 30, 30, 30, *level]))["n1"].flat
-    assert not growth(samples(leak, level))["n1"].flat
-    assert not growth(samples(level, leak))["n1"].flat
+    assert compute_growth(samples([10, 40, 60, 90, *level], [30, 30, 30, 30, *level]))["n1"].is_flat
+    assert not compute_growth(samples(leak, level))["n1"].is_flat
+    assert not compute_growth(samples(level, leak))["n1"].is_flat
     restarts = [20 if at % 7 == 0 else 100 for at in range(40)]
-    assert growth(samples(restarts, level))["n1"].flat
+    assert compute_growth(samples(restarts, level))["n1"].is_flat
 
 
 def test_the_page_shows_memory_and_open_files_of_each_process() -> None:
@@ -209,5 +215,5 @@ def test_the_page_shows_memory_and_open_files_of_each_process() -> None:
 def test_who_is_not_there_is_left_out() -> None:
     both = samples([100] * 8, [9] * 8)
     both[0]["c0"] = both[7]["c0"] = Usage(MB, 1)
-    assert growth(both).keys() == {"n1"}
-    assert growth([]) == {}
+    assert compute_growth(both).keys() == {"n1"}
+    assert compute_growth([]) == {}

@@ -12,12 +12,12 @@ from collections.abc import Iterator
 from typing import Final
 
 from pinfold.core.commands import Batch, Cancel, Command, Create
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import creation
 from pinfold.core.directory.policy import eviction, placement, tenants
 from pinfold.core.directory.records import capacity, quotas
-from pinfold.core.directory.records.indexes import add
-from pinfold.core.directory.state import Deferred
+from pinfold.core.directory.records.indexes import add_count
+from pinfold.core.directory.state import DeferredCommands
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId, NodeName, SessionId
 
@@ -26,17 +26,17 @@ WAIT_MS: Final = 200
 
 The command is then applied with the space that is available.
 """
-Plan = dict[GroupId | None, NodeName]
-Booked = dict[str, tuple[int, int]]
+PlannedNodes = dict[GroupId | None, NodeName]
+TenantBookings = dict[str, tuple[int, int]]
 """The slots and records that a command adds, per tenant."""
 
 
-def admit(turn: Turn, command: Command) -> Command | None:
+def place_or_defer_puts(ctx: StepContext, command: Command) -> Command | None:
     """Return the command with a node chosen for each put, or None if the command is deferred."""
-    state, body = turn.state, command.body
+    state, body = ctx.state, command.body
     items = list(body.items) if isinstance(body, Batch) else [body]
-    puts = {at: item for at, item in enumerate(items) if type(item) is Create and item.wait}
-    if not puts or len(items) > turn.config.batch_items:
+    puts = {index: item for index, item in enumerate(items) if type(item) is Create and item.wait}
+    if not puts or len(items) > ctx.config.batch_items:
         return command
     parents = tuple(
         [
@@ -45,111 +45,123 @@ def admit(turn: Turn, command: Command) -> Command | None:
             if put.spec.parent and put.spec.parent in state.groups
         ]
     )
-    _protect(turn, parents, 1)
+    _protect_parents(ctx, parents, 1)
     claims: dict[NodeName, int] = {}
-    planned: Plan = {}
-    booked: Booked = {}
-    for at, item in puts.items():
-        if node := _place(turn, command.session, item, planned, booked):
-            items[at] = evolve(item, node=node)
+    planned: PlannedNodes = {}
+    booked: TenantBookings = {}
+    for index, item in puts.items():
+        if node := _place_put(ctx, command.session, item, planned, booked):
+            items[index] = evolve(item, node=node)
             slots = item.spec.slots
-            add(claims, node, slots)
-            add(state.claimed, node, slots)
+            add_count(claims, node, slots)
+            add_count(state.claimed, node, slots)
     command = evolve(command, body=Batch(tuple(items)) if isinstance(body, Batch) else items[0])
-    state.deferred[command.session] = Deferred(
-        (command,), tuple(claims.items()), turn.tenant, turn.now + WAIT_MS, parents
+    state.deferred[command.session] = DeferredCommands(
+        (command,), tuple(claims.items()), ctx.tenant, ctx.now + WAIT_MS, parents
     )
-    if all(_fits(turn, node, state.claimed[node]) for node in claims):
-        return _release(turn, command.session).commands[0]
-    turn.count("puts_deferred", len(planned))
-    turn.wake(turn.now + WAIT_MS)
+    if all(_can_stop_waiting(ctx, node, state.claimed[node]) for node in claims):
+        return _end_deferral(ctx, command.session).commands[0]
+    ctx.increment_counter("puts_deferred", len(planned))
+    ctx.request_tick(ctx.now + WAIT_MS)
     return None
 
 
-def _place(turn: Turn, session: SessionId, item: Create, planned: Plan, booked: Booked) -> NodeName:
+def _place_put(
+    ctx: StepContext,
+    session: SessionId,
+    item: Create,
+    planned: PlannedNodes,
+    booked: TenantBookings,
+) -> NodeName:
     """Choose a node for a new group and evict for it.
 
     Return "" if the `Create` will not reserve space.
     """
     spec = item.spec
-    known = turn.state.groups.get(spec.group)
-    if known is not None and not creation.would_write(turn, session, known):
-        return placement.NONE
-    if spec.group in planned or creation.check(turn, session, item) is not None:
-        return placement.NONE
-    if turn.state.tenants and tenants.pace(turn, item):
-        return placement.NONE
-    slots, tenant, after = spec.slots, spec.key.tenant, spec.parent or item.beside
-    home = planned.get(after) or placement.home_of(turn, after)
+    existing = ctx.state.groups.get(spec.group)
+    if existing is not None and not creation.would_start_write(ctx, session, existing):
+        return placement.NO_NODE
+    if spec.group in planned or creation.check_create(ctx, session, item) is not None:
+        return placement.NO_NODE
+    if ctx.state.tenants and tenants.pace_put(ctx, item):
+        return placement.NO_NODE
+    slots, tenant, predecessor = spec.slots, spec.key.tenant, spec.parent or item.beside
+    home = planned.get(predecessor) or placement.find_home_node(ctx, predecessor)
     avoid = (item.avoid, *item.unreachable)
-    node = placement.choose(
-        turn,
+    node = placement.choose_node(
+        ctx,
         slots,
-        wish=item.node,
+        preferred=item.node,
         home=home,
         host=item.host,
         avoid=avoid,
         evicting=True,
         planned=len(planned),
     )
-    if node and (quota := quotas.quota_of(turn.config, tenant, turn.state.tenants)):
-        before, records = booked.get(tenant, (0, 0))
-        if slots * 1000 > quota * turn.config.high or not eviction.free_quota(
-            turn, tenant, before + slots, records + 1
+    if node and (quota := quotas.quota_of(ctx.config, tenant, ctx.state.tenants)):
+        booked_slots, records = booked.get(tenant, (0, 0))
+        if slots * 1000 > quota * ctx.config.high or not eviction.evict_for_quota(
+            ctx, tenant, booked_slots + slots, records + 1
         ):
-            return placement.NONE
-        booked[tenant] = before + slots, records + 1
+            return placement.NO_NODE
+        booked[tenant] = booked_slots + slots, records + 1
     if node:
-        eviction.free_for(turn, node, slots)
+        eviction.evict_to_fit(ctx, node, slots)
         planned[spec.group] = node
     return node
 
 
-def enqueue(turn: Turn, command: Command) -> None:
+def enqueue_behind_deferred(ctx: StepContext, command: Command) -> None:
     """Queue a command behind its session's deferred one.
 
     A duplicate is dropped, and a `Cancel` replaces the command with its sequence number.
     """
-    waiting = turn.state.deferred[command.session]
-    queued = {one.sequence: one for one in waiting.commands}
+    deferral = ctx.state.deferred[command.session]
+    queued = {pending.sequence: pending for pending in deferral.commands}
     if command.sequence not in queued or type(command.body) is Cancel:
         queued[command.sequence] = command
     if type(command.body) is Cancel:
-        turn.wake(turn.now)
-    turn.state.deferred[command.session] = evolve(
-        waiting, commands=tuple([queued[number] for number in sorted(queued)])
+        ctx.request_tick(ctx.now)
+    ctx.state.deferred[command.session] = evolve(
+        deferral, commands=tuple([queued[number] for number in sorted(queued)])
     )
 
 
-def resumable(turn: Turn) -> Iterator[Deferred]:
+def pop_resumable_commands(ctx: StepContext) -> Iterator[DeferredCommands]:
     """Remove and yield the deferrals that have their space or must stop waiting, oldest first."""
-    state = turn.state
-    for session, waiting in tuple(state.deferred.items()):
-        short = [node for node, slots in waiting.claims if not _fits(turn, node, slots)]
-        if waiting.due <= turn.now:
-            state.slow_to_free.update(dict.fromkeys(short))
-        elif short and session in state.sessions and type(waiting.commands[0].body) is not Cancel:
+    state = ctx.state
+    for session, deferral in tuple(state.deferred.items()):
+        full_nodes = [
+            node for node, slots in deferral.claims if not _can_stop_waiting(ctx, node, slots)
+        ]
+        if deferral.due <= ctx.now:
+            state.slow_to_free.update(dict.fromkeys(full_nodes))
+        elif (
+            full_nodes
+            and session in state.sessions
+            and type(deferral.commands[0].body) is not Cancel
+        ):
             continue
-        yield _release(turn, session)
+        yield _end_deferral(ctx, session)
 
 
-def _fits(turn: Turn, node: NodeName, slots: int) -> bool:
+def _can_stop_waiting(ctx: StepContext, node: NodeName, slots: int) -> bool:
     """Return whether `slots` fit on a node, or nothing is being freed there to wait for."""
-    return node not in turn.state.freeing or turn.state.used[node] + slots <= capacity.limit_of(
-        turn, node
-    )
+    return node not in ctx.state.freeing or ctx.state.used[
+        node
+    ] + slots <= capacity.effective_capacity(ctx, node)
 
 
-def _release(turn: Turn, session: SessionId) -> Deferred:
-    waiting = turn.state.deferred.pop(session)
-    for node, slots in waiting.claims:
-        add(turn.state.claimed, node, -slots)
-    _protect(turn, waiting.parents, -1)
-    return waiting
+def _end_deferral(ctx: StepContext, session: SessionId) -> DeferredCommands:
+    deferral = ctx.state.deferred.pop(session)
+    for node, slots in deferral.claims:
+        add_count(ctx.state.claimed, node, -slots)
+    _protect_parents(ctx, deferral.parents, -1)
+    return deferral
 
 
-def _protect(turn: Turn, parents: tuple[GroupId, ...], more: int) -> None:
+def _protect_parents(ctx: StepContext, parents: tuple[GroupId, ...], delta: int) -> None:
     """Protect the parents of pending puts from eviction as chain tails (1), or stop (-1)."""
     for parent in parents:
-        add(turn.state.extending, parent, more)
-        turn.state.unranked[parent] = None
+        add_count(ctx.state.extending, parent, delta)
+        ctx.state.unranked[parent] = None

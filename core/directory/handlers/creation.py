@@ -9,14 +9,19 @@ from typing import Final
 
 from pinfold.core.answers import Created, Exists, ItemAnswer, Joined
 from pinfold.core.commands import Create, Spec
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import pinning, purging, queries
 from pinfold.core.directory.policy import eviction, placement, tenants, usage
 from pinfold.core.directory.records import capacity, holds, migration
-from pinfold.core.directory.records.indexes import enter_order, index, unindex
-from pinfold.core.directory.records.ledger import copy_in, happen, read_off, why_not
+from pinfold.core.directory.records.indexes import index_group, insert_sorted, unindex_group
+from pinfold.core.directory.records.ledger import (
+    check_transition,
+    find_copy,
+    gather_facts,
+    try_transition,
+)
 from pinfold.core.directory.records.table import On
-from pinfold.core.directory.records.transitions import NOWHERE, Known
+from pinfold.core.directory.records.transitions import NULL_COPY, Facts
 from pinfold.core.directory.state import Copy, DirectoryConfig, Group
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
@@ -38,87 +43,91 @@ ON_CREATE = On.CREATE
 HOLDKIND_PIN = HoldKind.PIN
 
 
-def create(turn: Turn, session: SessionId, hold: HoldId, body: Create) -> ItemAnswer | Refusal:
+def handle_create(
+    ctx: StepContext, session: SessionId, hold: HoldId, body: Create
+) -> ItemAnswer | Refusal:
     """Start a write, join the write in progress, or pin the existing data.
 
     The transition table decides which of the three applies.
     """
     spec = body.spec
-    refusal = check(turn, session, body)
+    refusal = check_create(ctx, session, body)
     if refusal is not None:
         return refusal
-    if spec.parent is not None and _closes_a_cycle(turn, spec):
+    if spec.parent is not None and _would_close_cycle(ctx, spec):
         spec = evolve(spec, parent=None)
         body = evolve(body, spec=spec)
-    group = turn.state.groups.get(spec.group) or Group(spec.group, spec)
-    known = Known(turn.revision + 1, turn.now, writer=session)
+    group = ctx.state.groups.get(spec.group) or Group(spec.group, spec)
+    facts = Facts(ctx.revision + 1, ctx.now, writer=session)
     if group.created:
-        known = read_off(turn, group, NOWHERE, writer=session)
-        refusal = why_not(turn, group, ON_CREATE, NOWHERE, known)
+        facts = gather_facts(ctx, group, NULL_COPY, writer=session)
+        refusal = check_transition(ctx, group, ON_CREATE, NULL_COPY, facts)
     if refusal is None:
-        return _reserve(turn, session, hold, body, group, known)
+        return _reserve_copy(ctx, session, hold, body, group, facts)
     if refusal.reason == "Exists":
-        copy = pinning.readable_copy(turn, group.id, body.node)
+        copy = pinning.choose_readable_copy(ctx, group.id, body.node)
         if copy is not None:
-            known = Known(turn.revision, turn.now, readable=1)
+            facts = Facts(ctx.revision, ctx.now, readable=1)
             if body.pin:
-                no = pinning.pin_copy(turn, hold, group, copy, known, body.request)
+                pin_refusal = pinning.try_pin_copy(ctx, hold, group, copy, facts, body.request)
             else:
-                no = why_not(turn, group, On.PIN, copy, known)
-            return no or Exists(
+                pin_refusal = check_transition(ctx, group, On.PIN, copy, facts)
+            return pin_refusal or Exists(
                 group.id,
-                pinning.route(turn, group, copy),
+                pinning.build_read_route(ctx, group, copy),
                 hold if body.pin else None,
-                turn.revision,
+                ctx.revision,
             )
     elif refusal.reason != "Joined":
         return refusal
-    _promise(turn, session, body, group.target, turn.now + turn.config.write_ms)
+    _register_promise(ctx, session, body, group.target, ctx.now + ctx.config.write_ms)
     if body.avoid and group.state is WRITING and group.writer == session:
-        copy = copy_in(turn.state.copies[group.id], group.target)
+        copy = find_copy(ctx.state.copies[group.id], group.target)
         if copy is not None and copy.node == body.avoid:
-            migration.end_incoming(turn, group, copy.id, Reason.CANCELLED)
-    return Joined(group.id, group.target, turn.revision)
+            migration.abort_incoming_copy(ctx, group, copy.id, Reason.CANCELLED)
+    return Joined(group.id, group.target, ctx.revision)
 
 
-def check(turn: Turn, session: SessionId, body: Create) -> Refusal | None:
+def check_create(ctx: StepContext, session: SessionId, body: Create) -> Refusal | None:
     """Return a refusal that depends neither on space nor on the group's state, or None."""
     spec = body.spec
-    refusal = check_spec(turn.config, spec) or (holds.full(turn, session) if body.pin else None)
+    refusal = check_spec(ctx.config, spec) or (
+        holds.check_hold_limit(ctx, session) if body.pin else None
+    )
     if refusal is not None:
         return refusal
-    if turn.tenant not in ("", spec.key.tenant):
+    if ctx.tenant not in ("", spec.key.tenant):
         return Refusal(
-            "Forbidden", f"the caller's key is for tenant {turn.tenant!r}", check="own_tenant"
+            "Forbidden", f"the caller's key is for tenant {ctx.tenant!r}", check="own_tenant"
         )
-    if purging.is_closed(turn.state, spec):
+    if purging.is_purge_blocking(ctx.state, spec):
         return Refusal(
             "Leaving",
             "a purge is in progress",
             check="purged",
-            retry_after_ms=turn.config.retry_after_ms,
+            retry_after_ms=ctx.config.retry_after_ms,
         )
-    if body.node and body.node not in turn.state.nodes:
+    if body.node and body.node not in ctx.state.nodes:
         return Refusal("UnknownNode", f"{body.node!r}", check="known_node")
-    group = turn.state.groups.get(spec.group)
+    group = ctx.state.groups.get(spec.group)
     if group is None:
-        meta = turn.state.meta
+        meta = ctx.state.meta
         if shard_of(spec.group, meta.shards) != meta.shard:
             return Refusal(
                 "WrongShard",
                 f"the group belongs to shard {shard_of(spec.group, meta.shards)}",
                 check="own_shard",
             )
-        if eviction.would_cut_its_chain(turn, spec):
+        if eviction.would_evict_own_prefix(ctx, spec):
             return Refusal(
                 "TooLarge",
                 "the prompt is longer than the cache or the quota; its start is kept",
                 check="chain_fits",
             )
-        if capacity.is_crowded(turn):
+        if capacity.is_at_group_limit(ctx):
             return Refusal(
                 "TooManyRecords",
-                f"limit of {turn.config.groups_max} groups reached",
+                f"limit of {ctx.config.groups_max} groups reached",
                 check="groups_max",
             )
     elif (group.spec.key, group.spec.sizes, group.spec.checksum) != (
@@ -130,32 +139,36 @@ def check(turn: Turn, session: SessionId, body: Create) -> Refusal | None:
     return None
 
 
-def would_write(turn: Turn, session: SessionId, group: Group) -> bool:
+def would_start_write(ctx: StepContext, session: SessionId, group: Group) -> bool:
     """Return whether a `Create` of this recorded group would start a new write."""
     return (
-        why_not(turn, group, ON_CREATE, NOWHERE, read_off(turn, group, NOWHERE, writer=session))
+        check_transition(
+            ctx, group, ON_CREATE, NULL_COPY, gather_facts(ctx, group, NULL_COPY, writer=session)
+        )
         is None
     )
 
 
-def _closes_a_cycle(turn: Turn, spec: Spec) -> bool:
+def _would_close_cycle(ctx: StepContext, spec: Spec) -> bool:
     """Return whether a new group would be its own ancestor.
 
     A cycle has no tail, so its groups would always be evicted last.
     """
-    state, ancestor = turn.state, spec.parent
-    for _ in range(turn.config.locate_groups_max if spec.group in state.children else 0):
+    state, ancestor = ctx.state, spec.parent
+    for _ in range(ctx.config.locate_groups_max if spec.group in state.children else 0):
         if ancestor is None or ancestor == spec.group or ancestor not in state.groups:
             break
         ancestor = state.groups[ancestor].spec.parent
     return ancestor == spec.group
 
 
-def _promise(turn: Turn, session: SessionId, body: Create, copy: CopyId, due: int) -> None:
+def _register_promise(
+    ctx: StepContext, session: SessionId, body: Create, copy: CopyId, due: int
+) -> None:
     """Register a waiter for the copy, if the `Create` asked to be notified when it is readable."""
     if body.promise:
-        queries.promise(
-            turn, turn.state.sessions[session].client, body.promise, body.spec.group, copy, due
+        queries.notify_when_readable(
+            ctx, ctx.state.sessions[session].client, body.promise, body.spec.group, copy, due
         )
 
 
@@ -211,83 +224,89 @@ def check_spec(config: DirectoryConfig, spec: Spec) -> Refusal | None:
     return None
 
 
-def _reserve(
-    turn: Turn, session: SessionId, hold: HoldId, body: Create, group: Group, known: Known
+def _reserve_copy(
+    ctx: StepContext, session: SessionId, hold: HoldId, body: Create, group: Group, facts: Facts
 ) -> ItemAnswer | Refusal:
     """Reserve a copy for a new write. Only capacity and tenant limits can still refuse it."""
-    state, config, spec = turn.state, turn.config, body.spec
+    state, config, spec = ctx.state, ctx.config, body.spec
     slots = spec.slots
-    if state.tenants and (early := tenants.pace(turn, body)):
+    if state.tenants and (throttled := tenants.pace_put(ctx, body)):
         tenants.count_throttled(state, spec.key.tenant)
-        return capacity.too_large(turn, slots, placement.NONE) or early
-    place = _choose(turn, body, slots)
-    refusal = capacity.over_quota(turn, spec) if place else None
+        return capacity.check_group_size(ctx, slots, placement.NO_NODE) or throttled
+    location = _choose_write_node(ctx, body, slots)
+    refusal = capacity.check_quota(ctx, spec) if location else None
     if refusal is not None:
         return refusal
-    known.room = bool(place)
-    node = state.nodes.get(place)
+    facts.room = bool(location)
+    node = state.nodes.get(location)
     write_ms = body.write_ms if 0 < body.write_ms < config.write_ms else config.write_ms
     copy = Copy(
-        CopyId(state.meta.shard, turn.revision + 1, 0),
-        place,
+        CopyId(state.meta.shard, ctx.revision + 1, 0),
+        location,
         False,
-        capacity.tier_wish(body.tier),
+        capacity.to_local_tier(body.tier),
         INCOMING,
         slots,
         node.incarnation if node is not None else 0,
-        turn.now + write_ms,
+        ctx.now + write_ms,
     )
-    refusal = begin(turn, group, spec, ON_CREATE, copy, known)
+    refusal = add_copy_with_spec(ctx, group, spec, ON_CREATE, copy, facts)
     if refusal is not None:
-        where = capacity.everywhere(turn, slots, body.node)
-        return capacity.too_large(turn, slots, NodeName("")) or capacity.wanted(
-            turn, refusal, slots, where
+        candidates = capacity.list_candidate_nodes(ctx, slots, body.node)
+        return capacity.check_group_size(ctx, slots, NodeName("")) or capacity.request_eviction(
+            ctx, refusal, slots, candidates
         )
-    state.last_placed = place
+    state.last_placed = location
     if state.tickets:
         state.tickets.pop((spec.key.tenant, spec.group), None)
     if (
         spec.parent is not None
         and len(state.copies.get(spec.parent, ())) == 1
-        and placement.is_common_head(state, spec.parent)
+        and placement.is_shared_prefix(state, spec.parent)
     ):
-        state.common_heads[spec.parent] = None
-        turn.wake(turn.now)
+        state.shared_prefixes[spec.parent] = None
+        ctx.request_tick(ctx.now)
     if body.pin:
-        holds.take(turn, hold, HOLDKIND_PIN, group.id, copy.id, body.request)
-    usage.stored(turn, group.id)
-    _promise(turn, session, body, copy.id, copy.due)
+        holds.take_hold(ctx, hold, HOLDKIND_PIN, group.id, copy.id, body.request)
+    usage.record_new_group(ctx, group.id)
+    _register_promise(ctx, session, body, copy.id, copy.due)
     address = node.address if node is not None else Peer("")
     return Created(
-        group.id, copy.id, place, address, hold if body.pin else None, turn.revision, turn.revision
+        group.id, copy.id, location, address, hold if body.pin else None, ctx.revision, ctx.revision
     )
 
 
-def begin(turn: Turn, group: Group, spec: Spec, on: On, copy: Copy, known: Known) -> Refusal | None:
+def add_copy_with_spec(
+    ctx: StepContext, group: Group, spec: Spec, event: On, copy: Copy, facts: Facts
+) -> Refusal | None:
     """Apply a transition that adds `copy` to a group, and set and index the group's `spec`.
 
     The event is CREATE for a new write, or FOUND for a copy that is adopted after a restore.
     """
-    new = evolve(group, spec=spec) if group.created else group
-    refusal = happen(turn, new, on, copy, known)
+    updated = evolve(group, spec=spec) if group.created else group
+    refusal = try_transition(ctx, updated, event, copy, facts)
     if refusal is None:
         if group.created:
-            unindex(turn.state, group)
+            unindex_group(ctx.state, group)
         else:
-            enter_order(turn.state.in_order, group.id)
-        index(turn.state, new)
+            insert_sorted(ctx.state.sorted_groups, group.id)
+        index_group(ctx.state, updated)
     return refusal
 
 
-def _choose(turn: Turn, body: Create, slots: int) -> NodeName:
+def _choose_write_node(ctx: StepContext, body: Create, slots: int) -> NodeName:
     """Choose a node that has space now. A node to avoid is chosen only if no other has space."""
-    home = placement.NONE if body.node else placement.home_of(turn, body.spec.parent or body.beside)
-    found = placement.choose(
-        turn,
+    home = (
+        placement.NO_NODE
+        if body.node
+        else placement.find_home_node(ctx, body.spec.parent or body.beside)
+    )
+    node = placement.choose_node(
+        ctx,
         slots,
-        wish=body.node,
+        preferred=body.node,
         home=home,
         host=body.host,
         avoid=(body.avoid, *body.unreachable),
     )
-    return found or placement.choose(turn, slots, wish=body.node)
+    return node or placement.choose_node(ctx, slots, preferred=body.node)

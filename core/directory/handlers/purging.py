@@ -20,30 +20,30 @@ from typing import Final
 from pinfold.core import effects
 from pinfold.core.answers import ItemAnswer, PurgeAccepted
 from pinfold.core.commands import Purge, Spec
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import migration
 from pinfold.core.directory.records.indexes import ids_after
-from pinfold.core.directory.records.ledger import NO_COPIES, happen, read_off
+from pinfold.core.directory.records.ledger import NO_COPIES, gather_facts, try_transition
 from pinfold.core.directory.records.table import On
-from pinfold.core.directory.records.transitions import NOWHERE
-from pinfold.core.directory.state import OWN, DirectoryState, Group, Node, Purged, is_awaited
+from pinfold.core.directory.records.transitions import NULL_COPY
+from pinfold.core.directory.state import SELF_KEY, DirectoryState, Group, Node, Purged, is_awaited
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId, NodeName, Reason
-from pinfold.core.selection import matches, models_of, revisions_of
+from pinfold.core.selection import matches_filters, matching_models, matching_revisions
 
-START: Final = GroupId(b"")
-LOOK: Final = 16
+PASS_START: Final = GroupId(b"")
+BATCHES_PER_TICK: Final = 16
 """Groups that all purges together examine per `Tick`, in multiples of `housekeeping_items`.
 
 The batch can be large, because nearly all groups do not match.
 """
 
-OF_TENANT: Final = 16
+TENANT_PURGES_MAX: Final = 16
 """Maximum concurrent model purges of one tenant, so that other tenants can still purge."""
 
 
-def name_of(tenant: str, model: str, revision: str = "") -> str:
+def make_purge_id(tenant: str, model: str, revision: str = "") -> str:
     """Return the ID of a purge: a hash, so that it is short enough for a metadata store key."""
     selection = (tenant, model, revision) if revision else (tenant, model)
     return blake2b(
@@ -51,11 +51,11 @@ def name_of(tenant: str, model: str, revision: str = "") -> str:
     ).hexdigest()
 
 
-def purge(turn: Turn, body: Purge) -> ItemAnswer | Refusal:
-    state, config = turn.state, turn.config
-    if turn.tenant not in ("", body.tenant):
+def handle_purge(ctx: StepContext, body: Purge) -> ItemAnswer | Refusal:
+    state, config = ctx.state, ctx.config
+    if ctx.tenant not in ("", body.tenant):
         return Refusal(
-            "Forbidden", f"the caller's key is for tenant {turn.tenant!r}", check="own_tenant"
+            "Forbidden", f"the caller's key is for tenant {ctx.tenant!r}", check="own_tenant"
         )
     if (
         not body.tenant
@@ -66,162 +66,180 @@ def purge(turn: Turn, body: Purge) -> ItemAnswer | Refusal:
             f"a purge needs a tenant, of at most {config.key_chars_max} characters",
             check="tenant",
         )
-    name = name_of(body.tenant, body.model, body.revision)
-    going = [one for one in state.passes if turn.tenant and state.purges[one].tenant == turn.tenant]
-    if (body.model or body.revision) and name not in going and len(going) >= OF_TENANT:
+    name = make_purge_id(body.tenant, body.model, body.revision)
+    running = [
+        purge_id
+        for purge_id in state.purge_passes
+        if ctx.tenant and state.purges[purge_id].tenant == ctx.tenant
+    ]
+    if (body.model or body.revision) and name not in running and len(running) >= TENANT_PURGES_MAX:
         return Refusal(
             "TooManyRecords",
-            f"{OF_TENANT} purges of this tenant are in progress",
+            f"{TENANT_PURGES_MAX} purges of this tenant are in progress",
             check="of_tenant",
         )
-    over = ""
+    replaced = ""
     if name not in state.purges and len(state.purges) >= config.purges_max:
-        over = next((known for known, purged in state.purges.items() if purged.gone), "")
-        if not over:
+        replaced = next((other_id for other_id, purged in state.purges.items() if purged.gone), "")
+        if not replaced:
             return Refusal(
                 "TooManyRecords", f"{config.purges_max} purges are in progress", check="purges_max"
             )
-    turn.next_revision()
-    if over:
-        del state.purges[over]
-        turn.persist.append((effects.PURGES, over, None))
-    _put(turn, name, Purged(body.tenant, body.model, revision=body.revision))
-    state.passes[name] = START, False
-    state.repair_at = turn.now  # the first pass begins at once
-    turn.wake(turn.now)
-    turn.count("purges")
-    return PurgeAccepted(name, turn.revision)
+    ctx.next_revision()
+    if replaced:
+        del state.purges[replaced]
+        ctx.persist.append((effects.PURGES, replaced, None))
+    _save_purge(ctx, name, Purged(body.tenant, body.model, revision=body.revision))
+    state.purge_passes[name] = PASS_START, False
+    state.repair_at = ctx.now  # the first pass begins at once
+    ctx.request_tick(ctx.now)
+    ctx.increment_counter("purges")
+    return PurgeAccepted(name, ctx.revision)
 
 
-def _put(turn: Turn, name: str, purged: Purged) -> None:
-    turn.state.purges[name] = purged
-    turn.persist.append((effects.PURGES, name, purged))
+def _save_purge(ctx: StepContext, name: str, purged: Purged) -> None:
+    ctx.state.purges[name] = purged
+    ctx.persist.append((effects.PURGES, name, purged))
 
 
-def _of(state: DirectoryState, spec: Spec) -> list[Purged]:
+def _find_matching_purges(state: DirectoryState, spec: Spec) -> list[Purged]:
     """Return the purges that match a group."""
     if not state.purges:
         return []
     names = [
-        name_of(spec.key.tenant, model, revision)
-        for model in models_of(spec)
-        for revision in revisions_of(spec)
+        make_purge_id(spec.key.tenant, model, revision)
+        for model in matching_models(spec)
+        for revision in matching_revisions(spec)
     ]
     return [state.purges[name] for name in names if name in state.purges]
 
 
-def is_closed(state: DirectoryState, spec: Spec) -> bool:
+def is_purge_blocking(state: DirectoryState, spec: Spec) -> bool:
     """Return whether a purge in its first pass forbids creating this group."""
-    return any(not purged.last for purged in _of(state, spec))
+    return any(not purged.last for purged in _find_matching_purges(state, spec))
 
 
-def is_old(state: DirectoryState, spec: Spec, revision: int) -> bool:
+def is_copy_purged(state: DirectoryState, spec: Spec, revision: int) -> bool:
     """Return whether a purge covers the copy of this group whose ID has `revision`."""
-    return any(not purged.last or revision <= purged.last for purged in _of(state, spec))
+    return any(
+        not purged.last or revision <= purged.last for purged in _find_matching_purges(state, spec)
+    )
 
 
-def go_on(turn: Turn, begins: bool) -> None:
+def advance_purges(ctx: StepContext, may_start: bool) -> None:
     """Advance each purge's pass by one batch. A new pass starts only if `may_start` is set."""
-    state = turn.state
-    bite = max(1, LOOK * turn.config.housekeeping_items // max(1, len(state.passes)))
-    for name, (after, before) in tuple(state.passes.items()):
-        if after == START and not begins:
+    state = ctx.state
+    batch_size = max(
+        1, BATCHES_PER_TICK * ctx.config.housekeeping_items // max(1, len(state.purge_passes))
+    )
+    for name, (after, found_earlier) in tuple(state.purge_passes.items()):
+        if after == PASS_START and not may_start:
             continue
-        some = list(islice(ids_after(state.in_order, after), bite))
+        batch = list(islice(ids_after(state.sorted_groups, after), batch_size))
         found = [
             group_id
-            for group_id in some
-            if _give_up(turn, state.groups[group_id], state.purges[name])
+            for group_id in batch
+            if _purge_group(ctx, state.groups[group_id], state.purges[name])
         ]
-        state.passes[name] = (some[-1], before or bool(found)) if some else (START, False)
-        if not some:
-            _pass_ends(turn, name, before)
+        state.purge_passes[name] = (
+            (batch[-1], found_earlier or bool(found)) if batch else (PASS_START, False)
+        )
+        if not batch:
+            _finish_pass(ctx, name, found_earlier)
 
 
-def _give_up(turn: Turn, group: Group, purged: Purged) -> bool:
+def _purge_group(ctx: StepContext, group: Group, purged: Purged) -> bool:
     """Evict a group that matches a purge, or defer the eviction until its write and holds end.
 
     Return whether the group still has a purged copy.
     """
-    if group.spec.key.tenant != purged.tenant or not matches(
+    if group.spec.key.tenant != purged.tenant or not matches_filters(
         group.spec, purged.model, purged.revision
     ):
         return False
     if not purged.last and not group.leaving:
-        if migration.evict(turn, group, Reason.EVICTED) is None:
-            turn.count("evictions_asked")
+        if migration.try_evict_group(ctx, group, Reason.EVICTED) is None:
+            ctx.increment_counter("evictions_asked")
         else:
-            happen(turn, group, On.LEAVE, NOWHERE, read_off(turn, group, NOWHERE))
-    copies = turn.state.copies.get(group.id, NO_COPIES)
+            try_transition(ctx, group, On.LEAVE, NULL_COPY, gather_facts(ctx, group, NULL_COPY))
+    copies = ctx.state.copies.get(group.id, NO_COPIES)
     return any(not purged.last or copy.id.revision <= purged.last for copy in copies)
 
 
-def _pass_ends(turn: Turn, name: str, found: bool) -> None:
+def _finish_pass(ctx: StepContext, name: str, found: bool) -> None:
     """End a purge's pass over all groups.
 
     The first pass records `last`. A later one completes the purge if no purged copy can remain.
     """
-    state = turn.state
+    state = ctx.state
     purged = state.purges[name]
     if not purged.last:
-        turn.next_revision()
-        _put(turn, name, evolve(purged, last=turn.revision))
+        ctx.next_revision()
+        _save_purge(ctx, name, evolve(purged, last=ctx.revision))
     elif (
         found
-        or not all(node.retired or has_told(state, node) for node in state.nodes.values())
-        or _awaits(state)
+        or not all(
+            node.retired or has_clean_inventory(state, node) for node in state.nodes.values()
+        )
+        or _is_any_location_awaited(state)
     ):
         return
-    elif not [store for store in turn.config.stores if not _is_tidy(turn, store.name, purged.last)]:
+    elif not [
+        store for store in ctx.config.stores if not _is_store_clean(ctx, store.name, purged.last)
+    ]:
         # The list above is built in full, so that all stores are scanned at the same time.
-        del state.passes[name]
-        _put(turn, name, evolve(purged, gone=True))
-        turn.emptied.append(NodeName(name))
+        del state.purge_passes[name]
+        _save_purge(ctx, name, evolve(purged, gone=True))
+        ctx.emptied.append(NodeName(name))
 
 
-def obstacle(state: DirectoryState) -> str:
+def describe_purge_blocker(state: DirectoryState) -> str:
     """Describe what the running purges are waiting for."""
-    places = [
-        name for name, node in state.nodes.items() if not (node.retired or has_told(state, node))
+    locations = [
+        name
+        for name, node in state.nodes.items()
+        if not (node.retired or has_clean_inventory(state, node))
     ]
-    places += [
-        place for place in state.marks if place not in (OWN, *places) and is_awaited(state, place)
+    locations += [
+        location
+        for location in state.marks
+        if location not in (SELF_KEY, *locations) and is_awaited(state, location)
     ]
     return (
-        f"an inventory from {', '.join(places)}"
-        if places
+        f"an inventory from {', '.join(locations)}"
+        if locations
         else "holds and writes to end, and nodes and stores to delete"
     )
 
 
-def has_told(state: DirectoryState, node: Node) -> bool:
+def has_clean_inventory(state: DirectoryState, node: Node) -> bool:
     """Return whether a node is alive and has reported an inventory without unrecorded copies.
 
     A node that was unreachable may have purged copies that are no longer recorded.
     """
     link = state.links.get(node.name)
-    return node.alive and link is not None and link.ready and not link.strange
+    return node.alive and link is not None and link.ready and not link.has_unknown_copies
 
 
-def _is_tidy(turn: Turn, store: NodeName, since: int) -> bool:
+def _is_store_clean(ctx: StepContext, store: NodeName, since: int) -> bool:
     """Return whether a scan since revision `since` found no unrecorded objects in a store.
 
     If no scan has, make the next scan due immediately.
     """
-    state = turn.state
-    note = state.scans.get(store)
-    if state.tidy.get(store, 0) >= since or (note is None and store not in state.marks):
+    state = ctx.state
+    scan = state.scans.get(store)
+    if state.clean_scans.get(store, 0) >= since or (scan is None and store not in state.marks):
         return True
-    if note is not None and not note.node:
-        state.scans[store] = evolve(note, due=turn.now)
+    if scan is not None and not scan.node:
+        state.scans[store] = evolve(scan, due=ctx.now)
     return False
 
 
-def _awaits(state: DirectoryState) -> bool:
+def _is_any_location_awaited(state: DirectoryState) -> bool:
     """Return whether any node or store has yet to report its contents after a restore."""
-    return any(is_awaited(state, place) for place in state.marks if place != OWN)
+    return any(is_awaited(state, location) for location in state.marks if location != SELF_KEY)
 
 
-def still_going(state: DirectoryState) -> dict[str, tuple[GroupId, bool]]:
+def restart_purge_passes(state: DirectoryState) -> dict[str, tuple[GroupId, bool]]:
     """Return a new pass for each incomplete purge, at the start of a term."""
-    return {name: (START, False) for name, purged in state.purges.items() if not purged.gone}
+    return {name: (PASS_START, False) for name, purged in state.purges.items() if not purged.gone}

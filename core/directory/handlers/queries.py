@@ -20,45 +20,47 @@ from pinfold.core.answers import (
     StatusReport,
 )
 from pinfold.core.commands import Await, Describe, ListGroups, Locate, Status
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import pinning, purging, validation
-from pinfold.core.directory.handlers.sessions import told
+from pinfold.core.directory.handlers.sessions import send_response
 from pinfold.core.directory.policy import prefetch, read_rates
 from pinfold.core.directory.records import capacity, health, table
-from pinfold.core.directory.records.holds import find, line_of
-from pinfold.core.directory.records.indexes import drop_from, ids_after
-from pinfold.core.directory.records.ledger import NO_COPIES, authority_of, copy_in
+from pinfold.core.directory.records.holds import find_hold, make_hold_line
+from pinfold.core.directory.records.indexes import ids_after, remove_nested
+from pinfold.core.directory.records.ledger import NO_COPIES, authority_of, find_copy
 from pinfold.core.directory.records.transitions import is_readable
-from pinfold.core.directory.state import UNUSED, Copy, DirectoryState, Group, Waiter
+from pinfold.core.directory.state import NEVER_USED, Copy, DirectoryState, Group, Waiter
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NO_COPY, CopyId, GroupId, NodeName, Peer, Reason, Role, State, Tier
 from pinfold.core.reports import Part
-from pinfold.core.selection import matches
+from pinfold.core.selection import matches_filters
 
 
-def locate(turn: Turn, event: Locate) -> QueryAnswer:
+def handle_locate(ctx: StepContext, event: Locate) -> QueryAnswer:
     """Return routes for the longest readable prefix, or for every readable group in the query.
 
     The lookup counts as a use of those groups unless `touch` is off.
     """
-    if len(event.groups) > turn.config.locate_groups_max:
+    if len(event.groups) > ctx.config.locate_groups_max:
         return Refused(
             Refusal(
                 "TooLarge",
-                f"at most {turn.config.locate_groups_max} groups",
+                f"at most {ctx.config.locate_groups_max} groups",
                 check="locate_groups_max",
             ),
-            turn.revision,
+            ctx.revision,
         )
     routes: list[Route] = []
     missing: list[Missing] = []
-    for group_id, found in zip(event.groups, turn.routes(event.groups), strict=True):
-        group = turn.group(group_id) if found is None else None
-        copy = pinning.readable_copy(turn, group_id, event.near) if group is not None else None
+    for group_id, route in zip(event.groups, ctx.cached_routes(event.groups), strict=True):
+        group = ctx.visible_group(group_id) if route is None else None
+        copy = (
+            pinning.choose_readable_copy(ctx, group_id, event.near) if group is not None else None
+        )
         if group is not None and copy is not None:
-            found = pinning.route(turn, group, copy)  # noqa: PLW2901
-        if found is not None:
-            routes.append(found)
+            route = pinning.build_read_route(ctx, group, copy)  # noqa: PLW2901
+        if route is not None:
+            routes.append(route)
             continue
         missing.append(
             Missing(group_id, -1, Reason.NONE)
@@ -68,25 +70,25 @@ def locate(turn: Turn, event: Locate) -> QueryAnswer:
         if event.prefix:
             break
     if event.touch:
-        pinning.note_lookup(turn, event.groups, routes, event.near, chain=event.chain)
+        pinning.record_lookup(ctx, event.groups, routes, event.near, chain=event.chain)
     if event.prefetch:
-        prefetch.request(turn, routes, event.near)
+        prefetch.request_prefetch(ctx, routes, event.near)
     return Located(tuple(routes), tuple(missing))
 
 
-def describe(turn: Turn, event: Describe) -> QueryAnswer:
-    state = turn.state
-    group = turn.group(event.group)
+def handle_describe(ctx: StepContext, event: Describe) -> QueryAnswer:
+    state = ctx.state
+    group = ctx.visible_group(event.group)
     if group is None:
-        return Refused(Refusal("UnknownGroup", check="known"), turn.revision)
+        return Refused(Refusal("UnknownGroup", check="known"), ctx.revision)
     copies = state.copies.get(group.id, NO_COPIES)
-    places: list[CopyId | GroupId] = [*[copy.id for copy in copies], group.id]
-    holds = chain.from_iterable(turn.holds_on(place) for place in places)
-    _, last_ms, count, *_ = state.access.get(group.id, UNUSED)
+    targets: list[CopyId | GroupId] = [*[copy.id for copy in copies], group.id]
+    holds = chain.from_iterable(ctx.holds_on(target) for target in targets)
+    _, last_ms, count, *_ = state.access.get(group.id, NEVER_USED)
     lines = [
-        line_of(found)
-        for hold in islice(holds, turn.config.holds_told_max)
-        if (found := find(turn, hold)) is not None
+        make_hold_line(found)
+        for hold in islice(holds, ctx.config.holds_told_max)
+        if (found := find_hold(ctx, hold)) is not None
     ]
     return Described(
         group.spec,
@@ -99,85 +101,87 @@ def describe(turn: Turn, event: Describe) -> QueryAnswer:
         group.source,
         group.cause,
         group.leaving,
-        tuple(_copy_line(turn, copy) for copy in copies),
+        tuple(_make_copy_line(ctx, copy) for copy in copies),
         tuple(sorted(lines, key=lambda line: line.hold)),
         last_ms,
         count,
     )
 
 
-def _copy_line(turn: Turn, copy: Copy) -> CopyLine:
-    tier = turn.state.hints.get(copy.id, copy.tier)
+def _make_copy_line(ctx: StepContext, copy: Copy) -> CopyLine:
+    tier = ctx.state.hints.get(copy.id, copy.tier)
     return CopyLine(
         copy.id,
         copy.node,
         tier,
         copy.role,
         copy.absent,
-        turn.state.pinned.get(copy.id, 0),
+        ctx.state.pinned.get(copy.id, 0),
         copy.store,
     )
 
 
-def list_groups(turn: Turn, event: ListGroups) -> QueryAnswer:
+def handle_list_groups(ctx: StepContext, event: ListGroups) -> QueryAnswer:
     """Return one page of groups, in ID order.
 
     A page examines a bounded number of groups, so a filtered page may be short even though more
     groups match.
     """
-    state, config = turn.state, turn.config
+    state, config = ctx.state, ctx.config
     if not 1 <= event.limit <= config.list_max:
         return Refused(
             Refusal(
                 "BadRequest", f"the page limit must be 1 to {config.list_max}", check="list_max"
             ),
-            turn.revision,
+            ctx.revision,
         )
-    found: list[GroupLine] = []
+    lines: list[GroupLine] = []
     last, more = event.after, False
-    for looked, group_id in enumerate(_candidates(turn, event)):
-        if len(found) == event.limit or looked == config.list_look_max:
+    for examined, group_id in enumerate(_list_candidate_ids(ctx, event)):
+        if len(lines) == event.limit or examined == config.list_look_max:
             more = True
             break
         last = group_id
-        if _passes(turn, state.groups[group_id], event):
-            found.append(_group_line(turn, state.groups[group_id]))
-    return Listed(tuple(found), more, last)
+        if _matches_filters(ctx, state.groups[group_id], event):
+            lines.append(_make_group_line(ctx, state.groups[group_id]))
+    return Listed(tuple(lines), more, last)
 
 
-def _candidates(turn: Turn, event: ListGroups) -> Iterator[GroupId]:
+def _list_candidate_ids(ctx: StepContext, event: ListGroups) -> Iterator[GroupId]:
     """Return the group IDs after `event.after` that may match the filters, in order.
 
     Use the index for a filter if it lists few groups, and otherwise all group IDs.
     """
-    state = turn.state
-    for wanted, there in (
+    state = ctx.state
+    for filter_value, indexed in (
         (event.request, state.by_request.get(event.request, ())),
         (event.block, state.by_block.get(event.block, ())),
         (event.node, state.copies_at.get(event.node, {}).values()),
     ):
-        if wanted and len(there) <= turn.config.list_look_max:
-            return iter(sorted({group_id for group_id in there if group_id > event.after}))
-    return ids_after(state.in_order, event.after)
+        if filter_value and len(indexed) <= ctx.config.list_look_max:
+            return iter(sorted({group_id for group_id in indexed if group_id > event.after}))
+    return ids_after(state.sorted_groups, event.after)
 
 
-def _passes(turn: Turn, group: Group, event: ListGroups) -> bool:
+def _matches_filters(ctx: StepContext, group: Group, event: ListGroups) -> bool:
     key = group.spec.key
-    if turn.tenant not in ("", key.tenant):
+    if ctx.tenant not in ("", key.tenant):
         return False
-    if event.tenant not in ("", key.tenant) or not matches(group.spec, event.model, event.revision):
+    if event.tenant not in ("", key.tenant) or not matches_filters(
+        group.spec, event.model, event.revision
+    ):
         return False
     if event.request not in ("", group.spec.request) or (
         event.block and event.block not in group.spec.block_ids
     ):
         return False
     return not event.node or any(
-        copy.node == event.node for copy in turn.state.copies.get(group.id, NO_COPIES)
+        copy.node == event.node for copy in ctx.state.copies.get(group.id, NO_COPIES)
     )
 
 
-def _group_line(turn: Turn, group: Group) -> GroupLine:
-    state = turn.state
+def _make_group_line(ctx: StepContext, group: Group) -> GroupLine:
+    state = ctx.state
     copies = state.copies.get(group.id, NO_COPIES)
     authority = authority_of(copies)
     node, tier = NodeName(""), Tier.DRAM
@@ -203,35 +207,35 @@ def _group_line(turn: Turn, group: Group) -> GroupLine:
     )
 
 
-def status(turn: Turn, event: Status) -> QueryAnswer:
-    state = turn.state
-    lines = [_node_line(turn, name) for name in sorted(state.nodes)]
-    lines += [_store_line(turn, store.name) for store in turn.config.stores]
+def handle_status(ctx: StepContext, event: Status) -> QueryAnswer:
+    state = ctx.state
+    lines = [_make_node_line(ctx, name) for name in sorted(state.nodes)]
+    lines += [_make_store_line(ctx, store.name) for store in ctx.config.stores]
     counters = tuple(sorted(state.counters.items()))
     return StatusReport(
         tuple(lines),
         len(state.sessions),
         len(state.groups),
         sum(state.holding.values()) - sum(map(len, state.lost.values())),
-        turn.now,
+        ctx.now,
         state.meta.store_id,
         counters,
-        hottest=read_rates.hottest(turn),
+        hottest=read_rates.list_hottest_chains(ctx),
         limits=tuple(
             [
                 state.tenants[name]
                 for name in sorted(state.tenants)
-                if turn.tenant in ("", name) or name == "*"
+                if ctx.tenant in ("", name) or name == "*"
             ]
         ),
     )
 
 
-def _node_line(turn: Turn, name: NodeName) -> NodeLine:
-    state = turn.state
+def _make_node_line(ctx: StepContext, name: NodeName) -> NodeLine:
+    state = ctx.state
     node = state.nodes[name]
     link = state.links.get(name)
-    ready = link is not None and link.ready and not health.has(state, name, Part.INBOUND)
+    ready = link is not None and link.ready and not health.has_symptom(state, name, Part.INBOUND)
     return NodeLine(
         name,
         node.address,
@@ -242,16 +246,16 @@ def _node_line(turn: Turn, name: NodeName) -> NodeLine:
         False,
         node.capacity,
         state.used.get(name, 0),
-        capacity.withheld(state, name),
+        capacity.withheld_slots(state, name),
         len(state.copies_at.get(name, ())),
         link.tiers if link is not None else (),
-        link.stuck if link is not None and not turn.tenant else (),
-        health.of_node(state, name),
+        link.stuck if link is not None and not ctx.tenant else (),
+        health.list_symptoms(state, name),
     )
 
 
-def _store_line(turn: Turn, name: NodeName) -> NodeLine:
-    state = turn.state
+def _make_store_line(ctx: StepContext, name: NodeName) -> NodeLine:
+    state = ctx.state
     return NodeLine(
         name,
         Peer(""),
@@ -260,7 +264,7 @@ def _store_line(turn: Turn, name: NodeName) -> NodeLine:
         True,
         False,
         True,
-        capacity.capacity_of(turn, name),
+        capacity.capacity_of(ctx, name),
         state.used.get(name, 0),
         0,
         len(state.copies_at.get(name, ())),
@@ -269,17 +273,19 @@ def _store_line(turn: Turn, name: NodeName) -> NodeLine:
     )
 
 
-WANTS = ("readable", "settled", "gone", "drained", "purged")
-OF_PLACES = ("drained", "purged")  # conditions whose subject is in the `node` field
+AWAIT_CONDITIONS = ("readable", "settled", "gone", "drained", "purged")
+NODE_FIELD_CONDITIONS = ("drained", "purged")  # conditions whose subject is in the `node` field
 
 
-def await_(turn: Turn, event: Await) -> None:
+def handle_await(ctx: StepContext, event: Await) -> None:
     """Respond now if the condition holds, or else wait up to `timeout_ms` and `wait_ms_max`."""
-    state, config = turn.state, turn.config
-    refusal = validation.too_long(config, event)
-    if event.want not in WANTS:
+    state, config = ctx.state, ctx.config
+    refusal = validation.check_text_lengths(config, event)
+    if event.want not in AWAIT_CONDITIONS:
         refusal = Refusal(
-            "BadRequest", f"{event.want[:80]!r} is not one of {', '.join(WANTS)}", check="want"
+            "BadRequest",
+            f"{event.want[:80]!r} is not one of {', '.join(AWAIT_CONDITIONS)}",
+            check="want",
         )
     elif event.want == "drained" and event.node not in state.nodes:
         refusal = Refusal("UnknownNode", f"{event.node!r}", check="known_node")
@@ -297,53 +303,61 @@ def await_(turn: Turn, event: Await) -> None:
             retry_after_ms=config.retry_after_ms,
         )
     if refusal is not None:
-        told(turn, event.client, event.token, Refused(refusal, turn.revision))
+        send_response(ctx, event.client, event.token, Refused(refusal, ctx.revision))
         return
-    if event.want not in OF_PLACES and turn.group(event.group) is None:
-        told(turn, event.client, event.token, Awaited(event.group, "gone", -1, 0, Reason.NONE))
+    if event.want not in NODE_FIELD_CONDITIONS and ctx.visible_group(event.group) is None:
+        send_response(
+            ctx, event.client, event.token, Awaited(event.group, "gone", -1, 0, Reason.NONE)
+        )
         return
-    due = turn.now + min(max(0, event.timeout_ms), config.wait_ms_max)
+    due = ctx.now + min(max(0, event.timeout_ms), config.wait_ms_max)
     waiter = Waiter(event.client, event.token, event.want, event.group, event.copy, event.node, due)
-    outcome = _outcome(turn, waiter)
+    outcome = _wait_outcome(ctx, waiter)
     if outcome or event.timeout_ms <= 0:
-        _tell(turn, waiter, outcome or "timeout")
+        _respond_to_waiter(ctx, waiter, outcome or "timeout")
         return
-    _wait(turn, waiter)
+    _add_waiter(ctx, waiter)
 
 
-def promise(turn: Turn, client: Peer, token: str, group: GroupId, copy: CopyId, due: int) -> None:
+def notify_when_readable(
+    ctx: StepContext, client: Peer, token: str, group: GroupId, copy: CopyId, due: int
+) -> None:
     """Register a waiter that notifies the sender of a `Create` when the copy is readable.
 
     The notification is best effort. A client that receives none sends an `Await`.
     """
-    if len(turn.state.waiters) < turn.config.waiters_max:
-        _wait(turn, Waiter(client, token, "readable", group, copy, NodeName(""), due))
+    if len(ctx.state.waiters) < ctx.config.waiters_max:
+        _add_waiter(ctx, Waiter(client, token, "readable", group, copy, NodeName(""), due))
 
 
-def _wait(turn: Turn, waiter: Waiter) -> None:
-    state, key = turn.state, (waiter.client, waiter.token)
-    _leave(state, key)
+def _add_waiter(ctx: StepContext, waiter: Waiter) -> None:
+    state, key = ctx.state, (waiter.client, waiter.token)
+    _remove_waiter(state, key)
     state.waiters[key] = waiter
-    state.awaited.setdefault(waiter.node if waiter.want in OF_PLACES else waiter.group, {})[key] = (
-        None
-    )
-    turn.wake(waiter.due)
+    state.waiters_on.setdefault(
+        waiter.node if waiter.want in NODE_FIELD_CONDITIONS else waiter.group, {}
+    )[key] = None
+    ctx.request_tick(waiter.due)
 
 
-def _leave(state: DirectoryState, key: tuple[str, str]) -> None:
+def _remove_waiter(state: DirectoryState, key: tuple[str, str]) -> None:
     """Remove the waiter with this client and token, if there is one."""
     waiter = state.waiters.pop(key, None)
     if waiter is not None:
-        drop_from(state.awaited, waiter.node if waiter.want in OF_PLACES else waiter.group, key)
+        remove_nested(
+            state.waiters_on,
+            waiter.node if waiter.want in NODE_FIELD_CONDITIONS else waiter.group,
+            key,
+        )
 
 
-def _outcome(turn: Turn, waiter: Waiter) -> str:
+def _wait_outcome(ctx: StepContext, waiter: Waiter) -> str:
     """Return the outcome of a wait, or "" while it must continue."""
-    state = turn.state
+    state = ctx.state
     if waiter.want == "drained":
         return "" if waiter.node in state.nodes and state.copies_at.get(waiter.node) else "drained"
     if waiter.want == "purged":
-        return "" if waiter.node in state.passes else "purged"
+        return "" if waiter.node in state.purge_passes else "purged"
     group = state.groups.get(waiter.group)
     if group is None:
         return "gone"
@@ -357,11 +371,11 @@ def _outcome(turn: Turn, waiter: Waiter) -> str:
     if waiter.want == "gone":
         return "gone" if group.state is State.EVICTED else ""
     if waiter.copy != NO_COPY:
-        return _of_copy(copy_in(state.copies[group.id], waiter.copy))
+        return _copy_wait_outcome(find_copy(state.copies[group.id], waiter.copy))
     return "readable" if any(is_readable(copy) for copy in state.copies[group.id]) else ""
 
 
-def _of_copy(copy: Copy | None) -> str:
+def _copy_wait_outcome(copy: Copy | None) -> str:
     """Return the outcome of a wait for one specific copy, or "" while it must continue.
 
     The group's state is not enough, because the group may be readable through another client's
@@ -372,34 +386,36 @@ def _of_copy(copy: Copy | None) -> str:
     return "readable" if is_readable(copy) else ""
 
 
-def _tell(turn: Turn, waiter: Waiter, outcome: str) -> None:
-    group = turn.state.groups.get(waiter.group)
+def _respond_to_waiter(ctx: StepContext, waiter: Waiter, outcome: str) -> None:
+    group = ctx.state.groups.get(waiter.group)
     if group is None:
-        obstacle = (
-            purging.obstacle(turn.state) if (waiter.want, outcome) == ("purged", "timeout") else ""
+        blocker = (
+            purging.describe_purge_blocker(ctx.state)
+            if (waiter.want, outcome) == ("purged", "timeout")
+            else ""
         )
-        answer = Awaited(waiter.group, outcome, -1, 0, Reason.NONE, obstacle)
+        response = Awaited(waiter.group, outcome, -1, 0, Reason.NONE, blocker)
     else:
-        answer = Awaited(group.id, outcome, int(group.state), group.epoch, group.reason)
-    told(turn, waiter.client, waiter.token, answer)
+        response = Awaited(group.id, outcome, int(group.state), group.epoch, group.reason)
+    send_response(ctx, waiter.client, waiter.token, response)
 
 
-def look(turn: Turn) -> None:
+def notify_waiters(ctx: StepContext) -> None:
     """Respond to the waiters whose group, drain or purge reached its outcome in this step."""
-    state = turn.state
-    places: list[GroupId | NodeName] = [*turn.touched, *turn.emptied]
-    for key in [key for place in places for key in state.awaited.get(place, ())]:
+    state = ctx.state
+    subjects: list[GroupId | NodeName] = [*ctx.touched, *ctx.emptied]
+    for key in [key for subject in subjects for key in state.waiters_on.get(subject, ())]:
         waiter = state.waiters[key]
-        outcome = _outcome(turn, waiter)
+        outcome = _wait_outcome(ctx, waiter)
         if outcome:
-            _leave(state, key)
-            _tell(turn, waiter, outcome)
+            _remove_waiter(state, key)
+            _respond_to_waiter(ctx, waiter, outcome)
 
 
-def expire(turn: Turn) -> None:
-    state = turn.state
+def expire_waiters(ctx: StepContext) -> None:
+    state = ctx.state
     for key, waiter in [
-        (key, waiter) for key, waiter in state.waiters.items() if waiter.due <= turn.now
+        (key, waiter) for key, waiter in state.waiters.items() if waiter.due <= ctx.now
     ]:
-        _leave(state, key)
-        _tell(turn, waiter, _outcome(turn, waiter) or "timeout")
+        _remove_waiter(state, key)
+        _respond_to_waiter(ctx, waiter, _wait_outcome(ctx, waiter) or "timeout")

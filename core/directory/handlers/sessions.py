@@ -19,69 +19,77 @@ from pinfold.core.answers import (
     Told,
 )
 from pinfold.core.commands import CloseSession, Command, KeepAlive, OpenSession
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import holds, leases, migration
-from pinfold.core.directory.records.indexes import drop_from
+from pinfold.core.directory.records.indexes import remove_nested
 from pinfold.core.directory.state import DirectoryState, Session
 from pinfold.core.effects import Reply
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import Peer, Reason, SessionId, session_id, shard_of_session
 
 
-def told(turn: Turn, client: Peer, token: str, answer: QueryAnswer) -> None:
+def send_response(ctx: StepContext, client: Peer, token: str, response: QueryAnswer) -> None:
     """Send the response to a query or a session request."""
-    meta = turn.state.meta
-    turn.reply.append(Reply(client, Told(meta.shard, meta.term, turn.revision, token, answer)))
+    meta = ctx.state.meta
+    ctx.reply.append(Reply(client, Told(meta.shard, meta.term, ctx.revision, token, response)))
 
 
-def open_session(turn: Turn, event: OpenSession) -> None:
+def on_open_session(ctx: StepContext, event: OpenSession) -> None:
     """Open a session for a new token, or renew the session that the token already opened.
 
     A named session ends the older sessions of that name, unless it joins them.
     """
-    state = turn.state
-    known = state.tokens.get(event.client, {}).get(event.token)
-    if known is not None:
-        leases.renew_session(turn, known)
-        _opened(turn, state.sessions[known])
+    state = ctx.state
+    existing_id = state.tokens.get(event.client, {}).get(event.token)
+    if existing_id is not None:
+        leases.renew_session_lease(ctx, existing_id)
+        _send_session_opened(ctx, state.sessions[existing_id])
         return
     others = tuple(state.named.get(event.name, ()))
-    refusal = _refuse_open(turn, event, len(others))
+    refusal = _check_open_session(ctx, event, len(others))
     if refusal is not None:
-        told(turn, event.client, event.token, Refused(refusal, turn.revision))
+        send_response(ctx, event.client, event.token, Refused(refusal, ctx.revision))
         return
     if others and not event.join and max(others) > event.over:
-        told(turn, event.client, event.token, SessionTaken(max(others)))
+        send_response(ctx, event.client, event.token, SessionTaken(max(others)))
         return
-    if event.name in state.released:
+    if event.name in state.orphaned_owners:
         # A new session does not inherit the holds of ended ones.
-        holds.release_some(turn, event.name)
-    number = session_id(state.meta.shard, turn.next_revision())
-    session = Session(number, event.name, event.client, event.token, event.lease_ms)
-    enter(state, session, 0, 1)
-    leases.renew_session(turn, number)
-    turn.persist.append((effects.SESSIONS, number, session))
+        holds.release_orphaned_holds(ctx, event.name)
+    new_id = session_id(state.meta.shard, ctx.next_revision())
+    session = Session(new_id, event.name, event.client, event.token, event.lease_ms)
+    index_session(state, session, 0, 1)
+    leases.renew_session_lease(ctx, new_id)
+    ctx.persist.append((effects.SESSIONS, new_id, session))
     for other in () if event.join else others:
-        end_session(turn, other)
-    _opened(turn, session)
+        end_session(ctx, other)
+    _send_session_opened(ctx, session)
 
 
-def _opened(turn: Turn, session: Session) -> None:
+def _send_session_opened(ctx: StepContext, session: Session) -> None:
     """Send `SessionOpened` with the holds that the session must release.
 
     Holds that another live session took are omitted, because that session releases them itself.
     """
-    turn.wake(turn.now + session.lease_ms)
-    state = turn.state
-    others = [number for number in state.named.get(session.name, ()) if number != session.id]
-    held = (hold for hold in holds.each(state, session.owner) if hold.id.session not in others)
-    lines = tuple(
-        [holds.line_of(hold) for hold in islice(held, turn.config.holds_told_max) if not hold.lost]
+    ctx.request_tick(ctx.now + session.lease_ms)
+    state = ctx.state
+    others = [other_id for other_id in state.named.get(session.name, ()) if other_id != session.id]
+    held = (
+        hold for hold in holds.iter_holds(state, session.owner) if hold.id.session not in others
     )
-    told(turn, session.client, session.token, SessionOpened(session.id, session.lease_ms, lines))
+    lines = tuple(
+        [
+            holds.make_hold_line(hold)
+            for hold in islice(held, ctx.config.holds_told_max)
+            if not hold.lost
+        ]
+    )
+    send_response(
+        ctx, session.client, session.token, SessionOpened(session.id, session.lease_ms, lines)
+    )
 
 
-def enter(state: DirectoryState, session: Session, applied: int, low: int) -> None:
+def index_session(state: DirectoryState, session: Session, applied: int, low: int) -> None:
     """Add a new or loaded session to the tables."""
     state.sessions[session.id] = session
     state.tokens.setdefault(session.client, {})[session.token] = session.id
@@ -90,8 +98,8 @@ def enter(state: DirectoryState, session: Session, applied: int, low: int) -> No
     state.progress[session.id] = (applied, low)
 
 
-def _refuse_open(turn: Turn, event: OpenSession, others: int) -> Refusal | None:
-    config = turn.config
+def _check_open_session(ctx: StepContext, event: OpenSession, others: int) -> Refusal | None:
+    config = ctx.config
     if not config.session_lease_ms_min <= event.lease_ms <= config.session_lease_ms_max:
         return Refusal(
             "BadRequest",
@@ -110,121 +118,131 @@ def _refuse_open(turn: Turn, event: OpenSession, others: int) -> Refusal | None:
             "characters",
             check="name_chars_max",
         )
-    if len(turn.state.tokens.get(event.client, ())) >= config.client_sessions_max:
+    if len(ctx.state.tokens.get(event.client, ())) >= config.client_sessions_max:
         return Refusal(
             "Overloaded",
             f"{config.client_sessions_max} sessions of one client",
             check="client_sessions_max",
         )
-    if len(turn.state.sessions) >= config.sessions_max and (event.join or not others):
+    if len(ctx.state.sessions) >= config.sessions_max and (event.join or not others):
         return Refusal("Overloaded", f"{config.sessions_max} sessions", check="sessions_max")
     return None
 
 
-def speaks(turn: Turn, client: Peer, number: SessionId) -> Session | None:
+def find_client_session(ctx: StepContext, client: Peer, sid: SessionId) -> Session | None:
     """Return the session if it exists and belongs to `client`, and otherwise None."""
-    session = turn.state.sessions.get(number)
+    session = ctx.state.sessions.get(sid)
     return session if session is not None and session.client == client else None
 
 
-def _silence(turn: Turn, number: SessionId) -> Refusal:
+def _refuse_unknown_session(ctx: StepContext, sid: SessionId) -> Refusal:
     """Return the refusal for a request in a session that the client does not have on this shard.
 
     Only the shard that opened a session knows whether it has ended.
     """
-    if shard_of_session(number) != turn.state.meta.shard:
+    if shard_of_session(sid) != ctx.state.meta.shard:
         return Refusal(
             "WrongShard",
-            f"session {number} belongs to shard {shard_of_session(number)}",
+            f"session {sid} belongs to shard {shard_of_session(sid)}",
             check="own_shard",
         )
     return Refusal("SessionEnded", "", check="session_live")
 
 
-def keep_alive(turn: Turn, event: KeepAlive) -> None:
-    session = speaks(turn, event.client, event.session)
+def on_keep_alive(ctx: StepContext, event: KeepAlive) -> None:
+    session = find_client_session(ctx, event.client, event.session)
     if session is None:
-        told(turn, event.client, event.token, Refused(_silence(turn, event.session), turn.revision))
+        send_response(
+            ctx,
+            event.client,
+            event.token,
+            Refused(_refuse_unknown_session(ctx, event.session), ctx.revision),
+        )
         return
-    leases.renew_session(turn, session.id)
-    told(
-        turn,
+    leases.renew_session_lease(ctx, session.id)
+    send_response(
+        ctx,
         event.client,
         event.token,
-        KeptAlive(session.id, session.lease_ms, holds.heard_of_losses(turn, session.id)),
+        KeptAlive(session.id, session.lease_ms, holds.list_lost_holds(ctx, session.id)),
     )
 
 
-def close_session(turn: Turn, event: CloseSession) -> None:
+def on_close_session(ctx: StepContext, event: CloseSession) -> None:
     """Close a session. Closing an unknown session succeeds, so the request is idempotent.
 
     Other sessions of the same name continue. They keep the holds that they took, unless
     `everything` is set.
     """
-    session = speaks(turn, event.client, event.session)
-    if session is None and _silence(turn, event.session).reason == "WrongShard":
-        told(turn, event.client, event.token, Refused(_silence(turn, event.session), turn.revision))
+    session = find_client_session(ctx, event.client, event.session)
+    if session is None and _refuse_unknown_session(ctx, event.session).reason == "WrongShard":
+        send_response(
+            ctx,
+            event.client,
+            event.token,
+            Refused(_refuse_unknown_session(ctx, event.session), ctx.revision),
+        )
         return
     released = 0
     if session is not None:
-        if len(turn.state.named.get(session.name, ())) > 1:
-            released = holds.release_taken(
-                turn, session.owner, holds.ANY if event.everything else session.id
+        if len(ctx.state.named.get(session.name, ())) > 1:
+            released = holds.release_session_holds(
+                ctx, session.owner, holds.ANY_SESSION if event.everything else session.id
             )
-        released += end_session(turn, session.id)
-    told(turn, event.client, event.token, SessionClosed(event.session, released))
+        released += end_session(ctx, session.id)
+    send_response(ctx, event.client, event.token, SessionClosed(event.session, released))
 
 
-def end_session(turn: Turn, number: SessionId) -> int:
+def end_session(ctx: StepContext, sid: SessionId) -> int:
     """End a closed, replaced or expired session, and return the number of holds released.
 
     The stored responses are deleted and the writes abort. The holds are released unless the name
     has other sessions.
     """
-    state = turn.state
-    turn.next_revision()
-    session = state.sessions.pop(number)
-    drop_from(state.tokens, session.client, session.token)
-    drop_from(state.named, session.name, number)
-    applied, low = state.progress.pop(number)
+    state = ctx.state
+    ctx.next_revision()
+    session = state.sessions.pop(sid)
+    remove_nested(state.tokens, session.client, session.token)
+    remove_nested(state.named, session.name, sid)
+    applied, low = state.progress.pop(sid)
     for sequence in range(low, applied + 1):
-        if state.answers.pop((number, sequence), None) is not None:
-            turn.persist.append((effects.ANSWERS, (number, sequence), None))
-    state.session_due.pop(number, None)
-    leases.lift_session(turn, number)
-    turn.persist.append((effects.SESSIONS, number, None))
+        if state.answers.pop((sid, sequence), None) is not None:
+            ctx.persist.append((effects.ANSWERS, (sid, sequence), None))
+    state.session_due.pop(sid, None)
+    leases.clear_session_expiry(ctx, sid)
+    ctx.persist.append((effects.SESSIONS, sid, None))
     if session.name in state.named:
         released = 0
         for hold in [
             state.holds[hold]
             for hold in state.lost.get(session.owner, ())
-            if number in state.holds[hold].deaf
+            if sid in state.holds[hold].deaf
         ]:
-            holds.hear(turn, hold, number)
+            holds.acknowledge_lost_hold(ctx, hold, sid)
     else:
-        released = holds.release_all(turn, session.owner)
-    for group_id in tuple(state.writes.get(number, ())):
+        released = holds.release_owner_holds(ctx, session.owner)
+    for group_id in tuple(state.writes.get(sid, ())):
         group = state.groups[group_id]
-        migration.end_incoming(turn, group, group.target, Reason.SESSION_ENDED)
-    turn.count("sessions_ended")
+        migration.abort_incoming_copy(ctx, group, group.target, Reason.SESSION_ENDED)
+    ctx.increment_counter("sessions_ended")
     return released
 
 
-def admit(turn: Turn, command: Command) -> Refusal | Answered | None:
+def check_sequence(ctx: StepContext, command: Command) -> Refusal | Answered | None:
     """Check a command's session and sequence number, and return None if the body should be applied.
 
     A duplicate gets its stored response. A refusal does not consume the sequence number. A live
     session is renewed in every case.
     """
-    state = turn.state
-    number = command.session
-    if speaks(turn, command.client, number) is None:
-        return _silence(turn, number)
-    leases.renew_session(turn, number)
-    applied, _ = state.progress[number]
+    state = ctx.state
+    sid = command.session
+    if find_client_session(ctx, command.client, sid) is None:
+        return _refuse_unknown_session(ctx, sid)
+    leases.renew_session_lease(ctx, sid)
+    applied, _ = state.progress[sid]
     sequence = command.sequence
     if sequence <= applied:
-        stored = state.answers.get((number, sequence))
+        stored = state.answers.get((sid, sequence))
         if stored is None:
             return Refusal(
                 "AlreadyDone",
@@ -238,32 +256,32 @@ def admit(turn: Turn, command: Command) -> Refusal | Answered | None:
         return Refusal(
             "BadRequest", f"low is {command.low}: not between 1 and number {sequence}", check="low"
         )
-    if sequence >= command.low + turn.config.window:
+    if sequence >= command.low + ctx.config.window:
         return Refusal(
             "WindowFull",
-            f"{turn.config.window} commands in flight",
+            f"{ctx.config.window} commands in flight",
             check="window",
-            retry_after_ms=turn.config.retry_after_ms,
+            retry_after_ms=ctx.config.retry_after_ms,
         )
     if sequence != applied + 1:
         return Refusal(
             "Early",
             f"expected command {applied + 1}",
             check="in_order",
-            retry_after_ms=turn.config.retry_after_ms,
+            retry_after_ms=ctx.config.retry_after_ms,
         )
     return None
 
 
-def record(turn: Turn, command: Command, answered: Answered) -> None:
+def store_response(ctx: StepContext, command: Command, answered: Answered) -> None:
     """Store a response in the commit of its effect, and drop those that the client acknowledged."""
-    state, persist = turn.state, turn.persist
-    number, sequence = key = (command.session, command.sequence)
-    _, low = state.progress[number]
+    state, persist = ctx.state, ctx.persist
+    sid, sequence = key = (command.session, command.sequence)
+    _, low = state.progress[sid]
     while low < command.low:
-        if state.answers.pop((number, low), None) is not None:
-            persist.append((effects.ANSWERS, (number, low), None))
+        if state.answers.pop((sid, low), None) is not None:
+            persist.append((effects.ANSWERS, (sid, low), None))
         low += 1
     state.answers[key] = answered
-    state.progress[number] = (sequence, low)
+    state.progress[sid] = (sequence, low)
     persist.append((effects.ANSWERS, key, answered))

@@ -17,25 +17,29 @@ from pinfold.core.ids import NodeName
 
 
 @cache
-def _text_fields(kind: Any) -> tuple[str, ...]:
+def _text_fields_of(kind: Any) -> tuple[str, ...]:
     return (
         ()
         if kind is Purge
         else tuple(
-            [one.name for one in fields(kind) if one.type in ("str", "NodeName", str, NodeName)]
+            [
+                attribute.name
+                for attribute in fields(kind)
+                if attribute.type in ("str", "NodeName", str, NodeName)
+            ]
         )
     )
 
 
-def too_long(config: DirectoryConfig, message: Any) -> Refusal | None:
+def check_text_lengths(config: DirectoryConfig, message: Any) -> Refusal | None:
     """Refuse a command or query with an overlong text field, or return None.
 
     `creation.check_spec` and `purging.handle_purge` check the names in a cache key.
     """
     limit = config.key_chars_max
-    for name in _text_fields(message.__class__):
+    for name in _text_fields_of(message.__class__):
         if len(getattr(message, name)) > limit:
-            return _refusal(name, limit)
+            return _refuse_too_long(name, limit)
     if isinstance(message, Create):
         spec, layout = message.spec, message.spec.key.layout
         if (
@@ -43,13 +47,15 @@ def too_long(config: DirectoryConfig, message: Any) -> Refusal | None:
             + len(layout.shape)
             > limit
         ):
-            return _refusal("root, sequence, checksum name and layout", limit)
+            return _refuse_too_long("root, sequence, checksum name and layout", limit)
         if spec.block_ids and sum(map(len, spec.block_ids)) > (
-            most := max(limit, config.name_chars_max * len(spec.sizes))
+            block_ids_limit := max(limit, config.name_chars_max * len(spec.sizes))
         ):
-            return _refusal("block_ids", most)
+            return _refuse_too_long("block_ids", block_ids_limit)
     return None
 
 
-def _refusal(what: str, limit: int) -> Refusal:
-    return Refusal("TooLarge", f"{what} may have at most {limit} characters", check="key_chars_max")
+def _refuse_too_long(field_name: str, limit: int) -> Refusal:
+    return Refusal(
+        "TooLarge", f"{field_name} may have at most {limit} characters", check="key_chars_max"
+    )

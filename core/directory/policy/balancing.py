@@ -10,13 +10,13 @@ from itertools import islice
 from typing import Final
 
 from pinfold.core.commands import DropReplica, Replicate
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement, read_rates
 from pinfold.core.directory.policy.read_rates import SERVED
 from pinfold.core.directory.records import capacity, health, migration, quotas
-from pinfold.core.directory.records.indexes import add
+from pinfold.core.directory.records.indexes import add_count
 from pinfold.core.directory.records.transitions import is_readable
-from pinfold.core.directory.state import Copy, DirectoryState, Hot
+from pinfold.core.directory.state import Copy, DirectoryState, HotGroup
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import (
     AUTHORITATIVE,
@@ -30,17 +30,17 @@ from pinfold.core.ids import (
     Tier,
 )
 
-AUTOMATIC: Final = 1
+AUTOMATIC_ORDINAL: Final = 1
 """The ordinal in the copy ID of an automatic replica.
 
 It distinguishes such replicas from requested ones, even after a restart.
 """
 GROUPS_MAX: Final = 4_096
 """Maximum number of groups with automatic replicas."""
-BUDGET_SHARE: Final = 10
+BUDGET_DIVISOR: Final = 10
 """Automatic replicas use at most one part in this many of node capacity and of a tenant's quota."""
-PARALLEL: Final = 8
-ROUND, COOLING = 2, 15
+TRANSFERS_MAX: Final = 8
+ROUND_INTERVALS, COOLING_INTERVALS = 2, 15
 """The time between rounds, and how long a group must be cool before it loses its replicas.
 
 Both are in repair intervals.
@@ -48,60 +48,69 @@ Both are in repair intervals.
 REPLICATE, MOVE, DROP, RUNNING = range(4)
 
 
-def recover(state: DirectoryState) -> None:
+def rebuild_hot_groups(state: DirectoryState) -> None:
     """Rebuild the table of groups with automatic replicas at the start of a term."""
-    groups = [group for copy, group in state.group_of.items() if copy.ordinal == AUTOMATIC]
+    groups = [
+        group_id for copy, group_id in state.group_of.items() if copy.ordinal == AUTOMATIC_ORDINAL
+    ]
     state.hot = {
-        group: Hot(0, state.meta.clock_ms, sum([one.slots for one in replicas_of(state, group)]))
-        for group in groups
+        group_id: HotGroup(
+            0,
+            state.meta.clock_ms,
+            sum([replica.slots for replica in automatic_replicas_of(state, group_id)]),
+        )
+        for group_id in groups
     }
 
 
-def replicas_of(state: DirectoryState, group: GroupId) -> list[Copy]:
+def automatic_replicas_of(state: DirectoryState, group_id: GroupId) -> list[Copy]:
     """Return a group's automatic replicas, including unfinished ones."""
     return [
         copy
-        for copy in state.copies.get(group, ())
-        if copy.id.ordinal == AUTOMATIC and copy.role in (INCOMING, REPLICA)
+        for copy in state.copies.get(group_id, ())
+        if copy.id.ordinal == AUTOMATIC_ORDINAL and copy.role in (INCOMING, REPLICA)
     ]
 
 
-def advance(turn: Turn) -> None:
+def advance_balancing(ctx: StepContext) -> None:
     """Start planned balancing tasks or, if none remain, plan the next round when it is due."""
-    state = turn.state
+    state = ctx.state
     if state.balancing:
-        _run(turn)
-    elif (state.heat or state.hot) and turn.now >= state.balance_at:
-        state.balance_at = turn.now + ROUND * turn.config.repair_ms
-        _cool(turn)
-        _plan(turn)
+        _run_planned_tasks(ctx)
+    elif (state.read_rates or state.hot) and ctx.now >= state.balance_at:
+        state.balance_at = ctx.now + ROUND_INTERVALS * ctx.config.repair_ms
+        _plan_replica_drops(ctx)
+        _plan_rebalancing(ctx)
 
 
-def _cool(turn: Turn) -> None:
+def _plan_replica_drops(ctx: StepContext) -> None:
     """Visit a batch of hot groups, and plan to drop the replicas of those that have stayed cool.
 
     A group is cool below an eighth of the read rate that triggered its last replica.
     """
-    state = turn.state
-    for group in list(islice(state.hot, read_rates.TRACKED)):
-        old, replicas = state.hot.pop(group), replicas_of(state, group)
-        is_warm = 8 * read_rates.rate(state, group) >= (old.rate or read_rates.ONCE_A_SECOND)
+    state = ctx.state
+    for group_id in list(islice(state.hot, read_rates.TRACKED_GROUPS_MAX)):
+        old, replicas = state.hot.pop(group_id), automatic_replicas_of(state, group_id)
+        is_warm = 8 * read_rates.read_rate_of(state, group_id) >= (
+            old.rate or read_rates.ONCE_A_SECOND
+        )
         if replicas:
-            state.hot[group] = Hot(
+            state.hot[group_id] = HotGroup(
                 old.rate,
-                turn.now if is_warm else old.warm_at,
+                ctx.now if is_warm else old.warm_at,
                 sum([copy.slots for copy in replicas]),
             )
-        if not is_warm and turn.now - old.warm_at >= COOLING * turn.config.repair_ms:
-            state.balancing.update({(group, copy.node): DROP for copy in replicas})
+        if not is_warm and ctx.now - old.warm_at >= COOLING_INTERVALS * ctx.config.repair_ms:
+            state.balancing.update({(group_id, copy.node): DROP for copy in replicas})
 
 
-def _plan(turn: Turn) -> None:
+def _plan_rebalancing(ctx: StepContext) -> None:
     """Plan replicas and moves until an overloaded node is expected within 25% of the mean load."""
-    state, busy = turn.state, read_rates.busy_load(turn)
+    state, busy = ctx.state, read_rates.busy_load_threshold(ctx)
     nodes = [node for node in state.nodes.values() if node.alive and not node.draining]
     loads = {
-        node.name: state.heat[node.name].load if node.name in state.heat else 0 for node in nodes
+        node.name: state.read_rates[node.name].load if node.name in state.read_rates else 0
+        for node in nodes
     }
     mean = sum(loads.values()) // max(1, len(loads))
     overloaded = [name for name, load in loads.items() if 0 < busy <= load and 4 * load > 5 * mean]
@@ -110,57 +119,62 @@ def _plan(turn: Turn) -> None:
     # Take the least recently balanced node, so that one that stays overloaded cannot starve the
     # others.
     source = max(overloaded, key=lambda name: (-state.balanced_at.get(name, 0), loads[name]))
-    state.balanced_at[source] = turn.now
-    cut_off, share = health.cut_off_from(state, source), max(mean // 2, busy // 4)
-    others = [
+    state.balanced_at[source] = ctx.now
+    cut_off, share = health.nodes_cut_off_from(state, source), max(mean // 2, busy // 4)
+    candidates = [
         name
         for name in loads
-        if name != source and name not in cut_off and capacity.usable(turn, name)
+        if name != source and name not in cut_off and capacity.can_accept_copies(ctx, name)
     ]
     spent: dict[str, int] = {}
-    for group in [group for group in state.hot if group in state.groups]:
-        add(spent, state.groups[group].spec.key.tenant, state.hot[group].slots)
+    for group_id in [group_id for group_id in state.hot if group_id in state.groups]:
+        add_count(spent, state.groups[group_id].spec.key.tenant, state.hot[group_id].slots)
     total = sum([node.capacity for node in nodes])
-    for chain in read_rates.chains(state, state.heat[source].rates, SERVED)[
-        : turn.config.housekeeping_items
+    for chain in read_rates.find_hot_chains(state, state.read_rates[source].rates, SERVED)[
+        : ctx.config.housekeeping_items
     ]:
         if 4 * loads[source] <= 5 * mean:
             return
-        load, targets = read_rates.load_of(state, chain), sorted(others, key=loads.__getitem__)
-        if load > share or not all(_is_movable(state, group, source) for group in chain):
+        load, targets = (
+            read_rates.chain_load(state, chain),
+            sorted(candidates, key=loads.__getitem__),
+        )
+        if load > share or not all(_is_movable(state, group_id, source) for group_id in chain):
             tenant = state.groups[next(iter(chain))].spec.key.tenant
-            quota = quotas.quota_of(turn.config, tenant, state.tenants) or total
+            quota = quotas.quota_of(ctx.config, tenant, state.tenants) or total
             budget = min(
-                total // BUDGET_SHARE - sum(spent.values()),
-                quota // BUDGET_SHARE - spent.get(tenant, 0),
+                total // BUDGET_DIVISOR - sum(spent.values()),
+                quota // BUDGET_DIVISOR - spent.get(tenant, 0),
             )
-            left = _plan_replicas(
-                turn, chain, min(COPIES_MAX, -(-load // share)), targets, loads, budget
+            budget_left = _plan_replicas(
+                ctx, chain, min(COPIES_MAX, -(-load // share)), targets, loads, budget
             )
-            add(spent, tenant, budget - left)
+            add_count(spent, tenant, budget - budget_left)
         elif targets and loads[targets[0]] + 2 * load <= loads[source]:
-            state.balancing.update({(group, targets[0]): MOVE for group in chain})
+            state.balancing.update({(group_id, targets[0]): MOVE for group_id in chain})
             loads[source], loads[targets[0]] = loads[source] - load, loads[targets[0]] + load
 
 
-def _is_movable(state: DirectoryState, group: GroupId, source: NodeName) -> bool:
+def _is_movable(state: DirectoryState, group_id: GroupId, source: NodeName) -> bool:
     """Return whether balancing may move a group off the node `source`.
 
     A group stays if it is pinned, replicated, in device memory, or mostly read through shared
     memory.
     """
-    copy, *others = state.copies[group]
+    copy, *others = state.copies[group_id]
     is_free = (
         not others
         and copy.node == source
         and copy.id not in state.pinned
         and copy.tier is not Tier.HBM
     )
-    return is_free and 2 * read_rates.rate(state, group, SERVED) > read_rates.rate(state, group)
+    return is_free and 2 * read_rates.read_rate_of(
+        state, group_id, SERVED
+    ) > read_rates.read_rate_of(state, group_id)
 
 
 def _plan_replicas(
-    turn: Turn,
+    ctx: StepContext,
     chain: dict[GroupId, int],
     copies: int,
     targets: list[NodeName],
@@ -171,92 +185,107 @@ def _plan_replicas(
 
     Replicas are planned one node at a time, and the expected `loads` are updated.
     """
-    state = turn.state
+    state = ctx.state
     holders = {
-        group: [copy.node for copy in state.copies[group] if copy.node in loads] for group in chain
+        group_id: [copy.node for copy in state.copies[group_id] if copy.node in loads]
+        for group_id in chain
     }
     for target in targets[:COPIES_MAX]:
-        for group, nodes in holders.items():
-            slots = state.copies[group][0].slots
+        for group_id, nodes in holders.items():
+            slots = state.copies[group_id][0].slots
             if slots <= budget and 0 < len(nodes) < copies and target not in nodes:
                 budget -= slots
-                state.balancing[group, target] = REPLICATE
-                part = chain[group] * read_rates.cost(state, group) // (len(nodes) + 1)
+                state.balancing[group_id, target] = REPLICATE
+                load_share = (
+                    chain[group_id] * read_rates.read_cost(state, group_id) // (len(nodes) + 1)
+                )
                 for node in nodes:
-                    loads[node] -= part // len(nodes)
-                loads[target] += part
+                    loads[node] -= load_share // len(nodes)
+                loads[target] += load_share
                 nodes.append(target)
     return budget
 
 
-def _run(turn: Turn) -> None:
+def _run_planned_tasks(ctx: StepContext) -> None:
     """Start a batch of tasks in order, with at most `TRANSFERS_MAX` transfers in flight."""
-    state, running = turn.state, 0
-    for (group, node), task in list(
-        islice(state.balancing.items(), turn.config.housekeeping_items)
+    state, running = ctx.state, 0
+    for (group_id, node), task in list(
+        islice(state.balancing.items(), ctx.config.housekeeping_items)
     ):
         if task == DROP:
-            _drop(turn, group, node)
-        elif task != RUNNING and (running >= PARALLEL or not _start(turn, group, node, task)):
+            _drop_cool_replica(ctx, group_id, node)
+        elif task != RUNNING and (
+            running >= TRANSFERS_MAX or not _start_transfer(ctx, group_id, node, task)
+        ):
             break
-        if any(copy.node == node and copy.role is INCOMING for copy in state.copies.get(group, ())):
-            state.balancing[group, node] = RUNNING
+        if any(
+            copy.node == node and copy.role is INCOMING for copy in state.copies.get(group_id, ())
+        ):
+            state.balancing[group_id, node] = RUNNING
             running += 1
         else:
-            del state.balancing[group, node]
+            del state.balancing[group_id, node]
             # Delay the next round until the read rates reflect this change.
-            state.balance_at = turn.now + 2 * ROUND * turn.config.repair_ms
+            state.balance_at = ctx.now + 2 * ROUND_INTERVALS * ctx.config.repair_ms
     # The first task has waited too long, so discard the plan.
-    if turn.now > state.balance_at + turn.config.move_ms:
+    if ctx.now > state.balance_at + ctx.config.move_ms:
         state.balancing.clear()
 
 
-def _start(turn: Turn, group: GroupId, target: NodeName, task: int) -> bool:
+def _start_transfer(ctx: StepContext, group_id: GroupId, target: NodeName, task: int) -> bool:
     """Start a planned move or replica, if it is still possible.
 
     Return False if the task must wait for space or for a pin to end.
     """
-    state = turn.state
-    if not any(map(is_readable, state.copies.get(group, ()))) or migration.already_there(
-        turn, state.groups[group], target
+    state = ctx.state
+    if not any(map(is_readable, state.copies.get(group_id, ()))) or migration.current_copies_at(
+        ctx, state.groups[group_id], target
     ):
         return True
     slots, is_full = (
-        state.copies[group][0].slots,
-        task == REPLICATE and group not in state.hot and len(state.hot) >= GROUPS_MAX,
+        state.copies[group_id][0].slots,
+        task == REPLICATE and group_id not in state.hot and len(state.hot) >= GROUPS_MAX,
     )
-    if is_full or placement.choose(turn, slots, wish=target, evicting=True) != target:
+    if is_full or placement.choose_node(ctx, slots, preferred=target, evicting=True) != target:
         return True
-    eviction.free_for(turn, target, slots)
-    if not capacity.has_room(turn, target, slots) or (
-        task == MOVE and state.copies[group][0].id in state.pinned
+    eviction.evict_to_fit(ctx, target, slots)
+    if not capacity.has_capacity(ctx, target, slots) or (
+        task == MOVE and state.copies[group_id][0].id in state.pinned
     ):
         return False
-    tenant = state.groups[group].spec.key.tenant
-    if task == REPLICATE and quotas.exceeds(state, turn.config, tenant, slots, 1):
-        eviction.free_quota(turn, tenant, slots)
-    record = state.groups[group]
+    tenant = state.groups[group_id].spec.key.tenant
+    if task == REPLICATE and quotas.exceeds_quota(state, ctx.config, tenant, slots, 1):
+        eviction.evict_for_quota(ctx, tenant, slots)
+    record = state.groups[group_id]
     if task == MOVE:
         if (
             record.state is LOCAL
-            and migration.begin(turn, record, target, cause=Cause.BALANCE) is None
+            and migration.begin_move(ctx, record, target, cause=Cause.BALANCE) is None
         ):
-            turn.count("balance_moves")
-    elif not isinstance(migration.replicate(turn, Replicate(group, target), AUTOMATIC), Refusal):
-        state.hot[group] = Hot(
-            read_rates.rate(state, group), turn.now, slots * len(replicas_of(state, group))
+            ctx.increment_counter("balance_moves")
+    elif not isinstance(
+        migration.begin_replication(ctx, Replicate(group_id, target), AUTOMATIC_ORDINAL), Refusal
+    ):
+        state.hot[group_id] = HotGroup(
+            read_rates.read_rate_of(state, group_id),
+            ctx.now,
+            slots * len(automatic_replicas_of(state, group_id)),
         )
-        turn.count("hot_replicas")
+        ctx.increment_counter("hot_replicas")
     return True
 
 
-def _drop(turn: Turn, group: GroupId, node: NodeName) -> None:
+def _drop_cool_replica(ctx: StepContext, group_id: GroupId, node: NodeName) -> None:
     """Drop a cool replica, unless it is pinned or the group's owner is unreachable."""
-    state = turn.state
+    state = ctx.state
     has_owner = any(
-        copy.role is AUTHORITATIVE and not copy.absent for copy in state.copies.get(group, ())
+        copy.role is AUTHORITATIVE and not copy.absent for copy in state.copies.get(group_id, ())
     )
-    for copy in replicas_of(state, group) if has_owner and group in state.hot else ():
+    for copy in (
+        automatic_replicas_of(state, group_id) if has_owner and group_id in state.hot else ()
+    ):
         if copy.node == node and copy.id not in state.pinned:
-            if not isinstance(migration.drop_replica(turn, DropReplica(group, copy.id)), Refusal):
-                turn.count("hot_replicas_dropped")
+            if not isinstance(
+                migration.handle_drop_replica(ctx, DropReplica(group_id, copy.id)), Refusal
+            ):
+                ctx.increment_counter("hot_replicas_dropped")

@@ -10,21 +10,21 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import policies, ranking
 from pinfold.core.directory.policy.policies import AFFINITY, END_OF_TIME, PLACEMENTS, PlaceView
 from pinfold.core.directory.records import capacity
-from pinfold.core.directory.state import UNUSED, DirectoryState
+from pinfold.core.directory.state import NEVER_USED, DirectoryState
 from pinfold.core.ids import AUTHORITATIVE, GroupId, NodeName
 from pinfold.core.prng import splitmix64
 
-NONE: Final = NodeName("")
-SAMPLE: Final = 8
+NO_NODE: Final = NodeName("")
+SAMPLE_SIZE: Final = 8
 """The number of nodes compared per placement, in addition to the previous choice.
 
 All nodes are compared only if none of these can accept the copy.
 """
-SHARED_HEAD: Final = 4
+SHARED_PREFIX_CHILDREN: Final = 4
 """The number of children at which a group counts as the end of a shared prefix.
 
 Further children start new conversations.
@@ -37,32 +37,32 @@ for the writer's host.
 """
 
 
-def home_of(turn: Turn, predecessor: GroupId | None) -> NodeName:
+def find_home_node(ctx: StepContext, predecessor: GroupId | None) -> NodeName:
     """Return the node that owns, or is about to own, a new group's predecessor.
 
     Return "" if there is none, or if the affinity policy sees a shared prefix.
     """
-    state = turn.state
+    state = ctx.state
     group = None if predecessor is None else state.groups.get(predecessor)
-    if group is None or (turn.config.placement == AFFINITY and is_common_head(state, group.id)):
-        return NONE
+    if group is None or (ctx.config.placement == AFFINITY and is_shared_prefix(state, group.id)):
+        return NO_NODE
     copies = state.copies[group.id]
     owners = [copy for copy in copies if copy.id == group.target] or [
         copy for copy in copies if copy.role is AUTHORITATIVE
     ]
-    return owners[0].node if owners else NONE
+    return owners[0].node if owners else NO_NODE
 
 
-def is_common_head(state: DirectoryState, group: GroupId) -> bool:
-    return state.children.get(group, 0) >= SHARED_HEAD
+def is_shared_prefix(state: DirectoryState, group: GroupId) -> bool:
+    return state.children.get(group, 0) >= SHARED_PREFIX_CHILDREN
 
 
-def choose(
-    turn: Turn,
+def choose_node(
+    ctx: StepContext,
     slots: int,
     *,
-    wish: NodeName = NONE,
-    home: NodeName = NONE,
+    preferred: NodeName = NO_NODE,
+    home: NodeName = NO_NODE,
     host: str = "",
     avoid: tuple[NodeName, ...] = (),
     evicting: bool = False,
@@ -73,51 +73,60 @@ def choose(
     With `evicting`, a node that can free the space is also a candidate. `planned` counts the
     placements that were chosen but not yet made.
     """
-    state, config = turn.state, turn.config
-    if wish and wish not in avoid and _accepts(turn, wish, slots, evicting):
-        return wish
+    state, config = ctx.state, ctx.config
+    if preferred and preferred not in avoid and _can_place_on(ctx, preferred, slots, evicting):
+        return preferred
 
-    def accepting(names: Iterable[NodeName]) -> list[NodeName]:
+    def filter_accepting(names: Iterable[NodeName]) -> list[NodeName]:
         return [
-            name for name in names if name not in avoid and _accepts(turn, name, slots, evicting)
+            name
+            for name in names
+            if name not in avoid and _can_place_on(ctx, name, slots, evicting)
         ]
 
     number, names = state.placed + planned, list(state.nodes)
-    if len(names) > SAMPLE and config.placement == AFFINITY:
-        near = (
+    if len(names) > SAMPLE_SIZE and config.placement == AFFINITY:
+        on_host = (
             [name for name, node in state.nodes.items() if node.host == host]
             if host and not home
             else []
         )
         names = list(
             dict.fromkeys(
-                [home, state.last_placed, *_sample(names, number), *_sample(near, number)]
+                [
+                    home,
+                    state.last_placed,
+                    *_sample_nodes(names, number),
+                    *_sample_nodes(on_host, number),
+                ]
             )
         )
-    names = accepting(names) or accepting(state.nodes)
+    names = filter_accepting(names) or filter_accepting(state.nodes)
     if len(names) <= 1:
-        return names[0] if names else NONE
-    views = [_view(turn, name, slots, home) for name in sorted(names)]
+        return names[0] if names else NO_NODE
+    views = [_make_node_view(ctx, name, slots, home) for name in sorted(names)]
     best = PLACEMENTS[config.placement](views, number, (home,) if home else ())
     if config.placement != AFFINITY:
         return best.node
     for view in views:
-        if view.node == home and _is_near(state, view, best, CHAIN_SLACK):
+        if view.node == home and _is_nearly_as_good(state, view, best, CHAIN_SLACK):
             return home
     local = [
         view
         for view in views
-        if host and state.nodes[view.node].host == host and _is_near(state, view, best, HOST_SLACK)
+        if host
+        and state.nodes[view.node].host == host
+        and _is_nearly_as_good(state, view, best, HOST_SLACK)
     ]
     return (policies.affinity(local, number, ()) if local else best).node
 
 
-def _sample(names: list[NodeName], number: int) -> list[NodeName]:
+def _sample_nodes(names: list[NodeName], number: int) -> list[NodeName]:
     first = splitmix64(number) % max(1, len(names))
-    return (names[first : first + SAMPLE] + names[:SAMPLE])[:SAMPLE]
+    return (names[first : first + SAMPLE_SIZE] + names[:SAMPLE_SIZE])[:SAMPLE_SIZE]
 
 
-def _is_near(state: DirectoryState, view: PlaceView, best: PlaceView, slack: int) -> bool:
+def _is_nearly_as_good(state: DirectoryState, view: PlaceView, best: PlaceView, slack: int) -> bool:
     """Return whether placing a copy on `view` costs about as little as placing it on `best`."""
     if not view.full or not best.full:
         return not view.full
@@ -128,28 +137,30 @@ def _is_near(state: DirectoryState, view: PlaceView, best: PlaceView, slack: int
     )
 
 
-def _accepts(turn: Turn, name: NodeName, slots: int, evicting: bool) -> bool:
+def _can_place_on(ctx: StepContext, name: NodeName, slots: int, evicting: bool) -> bool:
     """Return whether a node has space for a copy or, with `evicting`, can free that space."""
-    state = turn.state
-    if not capacity.usable(turn, name) or not capacity.takes(state.nodes[name], slots):
+    state = ctx.state
+    if not capacity.can_accept_copies(ctx, name) or not capacity.can_ever_fit(
+        state.nodes[name], slots
+    ):
         return False
     if not evicting or name in state.slow_to_free:
-        return capacity.has_room(
-            turn, name, slots + (state.claimed.get(name, 0) if evicting else 0)
+        return capacity.has_capacity(
+            ctx, name, slots + (state.claimed.get(name, 0) if evicting else 0)
         )
-    missing = capacity.shortage(turn, name, slots)
-    return missing <= 0 or missing <= ranking.evictable(turn, name)
+    missing = capacity.missing_slots(ctx, name, slots)
+    return missing <= 0 or missing <= ranking.evictable_slots(ctx, name)
 
 
-def _view(turn: Turn, name: NodeName, slots: int, home: NodeName) -> PlaceView:
-    state = turn.state
-    limit = capacity.limit_of(turn, name, slots)
+def _make_node_view(ctx: StepContext, name: NodeName, slots: int, home: NodeName) -> PlaceView:
+    state = ctx.state
+    limit = capacity.effective_capacity(ctx, name, slots)
     used = state.used.get(name, 0) + state.claimed.get(name, 0)
-    high, low = capacity.watermarks(turn, name)
+    high, low = capacity.watermarks_of(ctx, name)
     full = (used + slots) * 1000 > (high if name == home else low) * limit
-    rank = ranking.lowest(turn, name) if full else None
+    rank = ranking.lowest_rank(ctx, name) if full else None
     victim = (
-        state.access.get(rank[-1], UNUSED)[3]
+        state.access.get(rank[-1], NEVER_USED)[3]
         if rank is not None and rank[0] == ranking.TAIL
         else END_OF_TIME
     )

@@ -154,17 +154,17 @@ def pick_victims(
     """
     if need_slots <= 0:
         return []
-    waiting = {candidate.group: candidate for candidate in candidates}
-    children = {group: candidate.children for group, candidate in waiting.items()}
+    remaining = {candidate.group: candidate for candidate in candidates}
+    children = {group: candidate.children for group, candidate in remaining.items()}
     leaves = [
         (policy(candidate, now_ms, weights), group)
-        for group, candidate in waiting.items()
+        for group, candidate in remaining.items()
         if candidate.children <= 0
     ]
     heapify(leaves)
     inner: list[tuple[Score, GroupId]] | None = None
     victims: list[GroupId] = []
-    while need_slots > 0 and waiting:
+    while need_slots > 0 and remaining:
         if leaves:
             group = heappop(leaves)[1]
         else:
@@ -174,20 +174,20 @@ def pick_victims(
             if inner is None:
                 inner = [
                     (policy(candidate, now_ms, weights), group)
-                    for group, candidate in waiting.items()
+                    for group, candidate in remaining.items()
                 ]
                 heapify(inner)
             group = heappop(inner)[1]
-            if group not in waiting:
+            if group not in remaining:
                 continue
-        victim = waiting.pop(group)
+        victim = remaining.pop(group)
         victims.append(group)
         need_slots -= victim.size
         parent = victim.parent
-        if parent is not None and parent in waiting:
+        if parent is not None and parent in remaining:
             children[parent] -= 1
             if children[parent] == 0:
-                heappush(leaves, (policy(waiting[parent], now_ms, weights), parent))
+                heappush(leaves, (policy(remaining[parent], now_ms, weights), parent))
     return victims
 
 
@@ -209,7 +209,7 @@ class Watermarks:
             )
 
 
-def to_free(used: int, capacity: int, needed: int, marks: Watermarks) -> int:
+def slots_to_free(used: int, capacity: int, needed: int, watermarks: Watermarks) -> int:
     """Return the slots to evict so that `needed` more fit, or 0 if no eviction is necessary.
 
     Nothing is evicted while `used` is at or below the high watermark and `needed` fits. Otherwise
@@ -217,9 +217,9 @@ def to_free(used: int, capacity: int, needed: int, marks: Watermarks) -> int:
     than the whole capacity never fits, so nothing is evicted for it.
     """
     fits = used + needed <= capacity or needed > capacity
-    if fits and used * 1000 <= marks.high * capacity:
+    if fits and used * 1000 <= watermarks.high * capacity:
         return 0
-    above_low = used - marks.low * capacity // 1000
+    above_low = used - watermarks.low * capacity // 1000
     missing = 0 if fits else used + needed - capacity
     return max(0, above_low, missing)
 
@@ -271,7 +271,7 @@ Placement = Callable[[list[PlaceView], int, Sequence[NodeName]], PlaceView]
 """
 
 
-AT_ONCE: Final = 16
+BUSY_INCOMING_COPIES: Final = 16
 """The number of incoming copies at which a less busy node is preferred, however full it is.
 
 Otherwise a node that has come back empty would get all new groups, and all writers would wait for
@@ -279,7 +279,7 @@ it.
 """
 
 
-def _load(view: PlaceView) -> tuple[int, bool, int, str]:
+def _load_sort_key(view: PlaceView) -> tuple[int, bool, int, str]:
     """Return a sort key that puts the least loaded node first.
 
     Nodes are ordered by incoming copies, then by the share in use (since they differ in size), then
@@ -287,17 +287,17 @@ def _load(view: PlaceView) -> tuple[int, bool, int, str]:
     the others would keep data that is no longer read.
     """
     return (
-        view.coming // AT_ONCE,
+        view.coming // BUSY_INCOMING_COPIES,
         view.full,
         0 if view.full else view.fill,
         "" if view.full else view.node,
     )
 
 
-def _in_turn(views: list[PlaceView], number: int) -> list[PlaceView]:
+def _rotate_views(views: list[PlaceView], number: int) -> list[PlaceView]:
     """Rotate the nodes by `number`, so that ties, which go to the first node, are spread evenly."""
-    at = number % len(views)
-    return [*views[at:], *views[:at]]
+    start = number % len(views)
+    return [*views[start:], *views[:start]]
 
 
 def round_robin(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
@@ -306,7 +306,7 @@ def round_robin(views: list[PlaceView], number: int, prefer: Sequence[NodeName])
 
 
 def least_loaded(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
-    return min(_in_turn(views, number), key=_load)
+    return min(_rotate_views(views, number), key=_load_sort_key)
 
 
 def power_of_two(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
@@ -321,7 +321,7 @@ def power_of_two(views: list[PlaceView], number: int, prefer: Sequence[NodeName]
     second = (bits & 0xFFFF_FFFF) % (len(views) - 1)
     if second >= first:
         second += 1
-    return min(views[first], views[second], key=_load)
+    return min(views[first], views[second], key=_load_sort_key)
 
 
 def locality(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
@@ -333,7 +333,9 @@ def locality(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) ->
         for view in views:
             if view.node == node:
                 return view
-    return min(_in_turn(views, number), key=lambda view: (-view.locality, *_load(view)))
+    return min(
+        _rotate_views(views, number), key=lambda view: (-view.locality, *_load_sort_key(view))
+    )
 
 
 def affinity(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
@@ -342,8 +344,8 @@ def affinity(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) ->
     `placement.py` adds the preferences for a chain's node and the writer's host.
     """
     return min(
-        _in_turn(views, number),
-        key=lambda view: (view.full, view.victim if view.full else 0, _load(view)),
+        _rotate_views(views, number),
+        key=lambda view: (view.full, view.victim if view.full else 0, _load_sort_key(view)),
     )
 
 
@@ -359,11 +361,11 @@ PLACEMENTS: Final[dict[str, Placement]] = {
 """The placement policies, by their names in the configuration."""
 
 
-def place(
+def place_copy(
     views: Iterable[PlaceView],
     need_slots: int,
     policy: Placement,
-    wish: NodeName | None = None,
+    preferred: NodeName | None = None,
     number: int = 0,
     prefer: Sequence[NodeName] = (),
 ) -> NodeName | None:
@@ -373,13 +375,13 @@ def place(
     as a counter or a revision, varies the policy's choice. `prefer` lists nodes to be close to,
     nearest first.
     """
-    fit = [view for view in views if view.can_take(need_slots)]
-    if not fit:
+    fitting = [view for view in views if view.can_take(need_slots)]
+    if not fitting:
         return None
-    if wish:
-        for view in fit:
-            if view.node == wish:
-                return wish
-    if len(fit) > 1:
-        fit.sort(key=lambda view: view.node)
-    return policy(fit, number, prefer).node
+    if preferred:
+        for view in fitting:
+            if view.node == preferred:
+                return preferred
+    if len(fitting) > 1:
+        fitting.sort(key=lambda view: view.node)
+    return policy(fitting, number, prefer).node

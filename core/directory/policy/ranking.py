@@ -14,14 +14,19 @@ from itertools import chain, islice
 from operator import itemgetter
 from typing import Final
 
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import policies
 from pinfold.core.directory.policy.policies import ADAPTIVE, END_OF_TIME, POLICIES, Candidate
 from pinfold.core.directory.records import quotas
-from pinfold.core.directory.records.indexes import add, enter_order, in_parts, leave_order
+from pinfold.core.directory.records.indexes import (
+    add_count,
+    insert_sorted,
+    remove_sorted,
+    split_into_sublists,
+)
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import (
-    UNUSED,
+    NEVER_USED,
     Copy,
     DirectoryConfig,
     DirectoryState,
@@ -37,12 +42,12 @@ EXPIRY: Final[Scope] = ()
 """The scope of all groups with a TTL, ranked by the time at which they expire."""
 UNRANKED_BATCHES: Final = 4
 """Maximum backlog of unranked groups before a refresh, in multiples of `housekeeping_items`."""
-WINDOW: Final = 256
+CUSTOM_POLICY_WINDOW: Final = 256
 """The number of least recently used tails among which a custom policy chooses.
 
 A custom policy may depend on the time, so its scores cannot be indexed.
 """
-INDEXED: Final = (
+INDEXED_POLICIES: Final = (
     policies.adaptive,
     policies.lru,
     policies.lfu,
@@ -60,9 +65,9 @@ def is_evictable(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) 
     return not any(is_readable(copy) and copy.id in state.pinned for copy in copies)
 
 
-def candidate(state: DirectoryState, group: Group) -> Candidate:
+def make_candidate(state: DirectoryState, group: Group) -> Candidate:
     spec = group.spec
-    touch, last_ms, count, value, _, _ = state.access.get(group.id, UNUSED)
+    touch, last_ms, count, value, _, _ = state.access.get(group.id, NEVER_USED)
     return Candidate(
         group.id,
         spec.slots,
@@ -81,30 +86,35 @@ def candidate(state: DirectoryState, group: Group) -> Candidate:
     )
 
 
-def _as_tail(state: DirectoryState, config: DirectoryConfig, group: Group, slots: int) -> Rank:
-    policy, access = POLICIES[config.eviction], state.access.get(group.id, UNUSED)
+def _rank_as_tail(state: DirectoryState, config: DirectoryConfig, group: Group, slots: int) -> Rank:
+    policy, access = POLICIES[config.eviction], state.access.get(group.id, NEVER_USED)
     if policy is policies.adaptive:  # the same score as `adaptive`, without building a candidate
         return (TAIL, access[3], access[0], slots, group.id)
-    if policy is policies.ttl or policy not in INDEXED:
+    if policy is policies.ttl or policy not in INDEXED_POLICIES:
         return (TAIL, access[0], slots, group.id)
-    return (TAIL, *policy(candidate(state, group), END_OF_TIME, config.weights), slots, group.id)
+    return (
+        TAIL,
+        *policy(make_candidate(state, group), END_OF_TIME, config.weights),
+        slots,
+        group.id,
+    )
 
 
-def ranks_of(
+def compute_ranks(
     state: DirectoryState, config: DirectoryConfig, group: Group
 ) -> tuple[tuple[Scope, Rank], ...]:
     """Return the entries that a group should have in the eviction indexes."""
     group_id, spec = group.id, group.spec
     copies = state.copies[group_id]
-    found: tuple[tuple[Scope, Rank], ...] = ()
+    entries: tuple[tuple[Scope, Rank], ...] = ()
     tenant, priority = spec.key.tenant, spec.priority if config.eviction == ADAPTIVE else 0
     has_quota = (config.quotas or state.tenants) and quotas.quota_of(config, tenant, state.tenants)
     for copy in copies:
         if copy.role is REPLICA and not copy.absent and copy.id not in state.pinned:
             if any(is_readable(other) for other in copies if other is not copy):
-                found += ((copy.node, _as_tail(state, config, group, copy.slots)),)
+                entries += ((copy.node, _rank_as_tail(state, config, group, copy.slots)),)
                 if has_quota:
-                    found += (((copy.node, tenant), (TAIL, priority, *found[-1][1][1:])),)
+                    entries += (((copy.node, tenant), (TAIL, priority, *entries[-1][1][1:])),)
         if copy.role is not AUTHORITATIVE or not is_evictable(state, group, copies):
             continue
         extended = state.children.get(group_id, 0) > (
@@ -114,42 +124,42 @@ def ranks_of(
         rank = (
             (EXTENDED, -group.created, copy.slots, group_id)
             if extended
-            else _as_tail(state, config, group, copy.slots)
+            else _rank_as_tail(state, config, group, copy.slots)
         )
         if not copy.absent:
-            found += ((copy.node, rank),)
+            entries += ((copy.node, rank),)
         if has_quota or tenant in state.prioritized:
-            found += (((copy.node, tenant), (rank[0], priority, *rank[1:])),)
+            entries += (((copy.node, tenant), (rank[0], priority, *rank[1:])),)
         if spec.ttl_ms > 0 and config.eviction in (ADAPTIVE, "ttl"):
-            found += (
+            entries += (
                 (
                     EXPIRY,
-                    (state.access.get(group_id, UNUSED)[1] + spec.ttl_ms, copy.slots, group_id),
+                    (state.access.get(group_id, NEVER_USED)[1] + spec.ttl_ms, copy.slots, group_id),
                 ),
             )
-    return found
+    return entries
 
 
-def refresh(turn: Turn) -> None:
+def refresh_ranks(ctx: StepContext) -> None:
     """Update the eviction indexes for all groups that are marked as unranked."""
-    state = turn.state
-    order, ranks, evictable = state.order, state.ranks, state.evictable
+    state = ctx.state
+    order, ranks, evictable = state.eviction_order, state.ranks, state.evictable
     for group_id in state.unranked:
         group = state.groups.get(group_id)
         old, new = (
             ranks.get(group_id, ()),
-            () if group is None else ranks_of(state, turn.config, group),
+            () if group is None else compute_ranks(state, ctx.config, group),
         )
         if old == new:
             continue
         for scope, rank in old:
-            leave_order(order[scope], rank)
-            add(evictable, scope, -rank[-2])
+            remove_sorted(order[scope], rank)
+            add_count(evictable, scope, -rank[-2])
             if not order[scope]:
                 del order[scope]
         for scope, rank in new:
-            enter_order(order.setdefault(scope, []), rank)
-            add(evictable, scope, rank[-2])
+            insert_sorted(order.setdefault(scope, []), rank)
+            add_count(evictable, scope, rank[-2])
         if new:
             ranks[group_id] = new
         else:
@@ -157,77 +167,89 @@ def refresh(turn: Turn) -> None:
     state.unranked.clear()
 
 
-def rebuild(state: DirectoryState, config: DirectoryConfig) -> None:
+def rebuild_ranks(state: DirectoryState, config: DirectoryConfig) -> None:
     """Build the eviction indexes for all groups at the start of a term."""
     entries: dict[Scope, list[Rank]] = {}
     state.ranks, state.unranked = {}, {}
     for group in state.groups.values():
-        if found := ranks_of(state, config, group):
-            state.ranks[group.id] = found
-            for scope, rank in found:
+        if group_entries := compute_ranks(state, config, group):
+            state.ranks[group.id] = group_entries
+            for scope, rank in group_entries:
                 entries.setdefault(scope, []).append(rank)
     state.evictable = {scope: sum([rank[-2] for rank in ranks]) for scope, ranks in entries.items()}
     # Presort by one integer, which leaves few of the slow tuple comparisons.
-    state.order = {
-        scope: in_parts(sorted(sorted(ranks, key=itemgetter(1))))
+    state.eviction_order = {
+        scope: split_into_sublists(sorted(sorted(ranks, key=itemgetter(1))))
         for scope, ranks in entries.items()
     }
 
 
-def lowest(turn: Turn, scope: Scope) -> Rank | None:
+def lowest_rank(ctx: StepContext, scope: Scope) -> Rank | None:
     """Return the rank of the next victim in a scope, or None if nothing is evictable."""
-    if turn.state.unranked:
-        refresh(turn)
-    parts = turn.state.order.get(scope)
+    if ctx.state.unranked:
+        refresh_ranks(ctx)
+    parts = ctx.state.eviction_order.get(scope)
     return parts[0][0] if parts else None
 
 
-def evictable(turn: Turn, scope: Scope) -> int:
+def evictable_slots(ctx: StepContext, scope: Scope) -> int:
     """Return the slots that eviction could free in a scope."""
-    refresh(turn)
-    return turn.state.evictable.get(scope, 0)
+    refresh_ranks(ctx)
+    return ctx.state.evictable.get(scope, 0)
 
 
-def victims(turn: Turn, place: NodeName) -> Iterator[Rank]:
+def iter_victims(ctx: StepContext, location: NodeName) -> Iterator[Rank]:
     """Yield the ranks of a node's or store's copies in eviction order.
 
     The caller must evict each victim before it takes the next.
     """
-    state, config = turn.state, turn.config
+    state, config = ctx.state, ctx.config
     policy = POLICIES[config.eviction]
-    while (rank := lowest(turn, place)) is not None:
-        if rank[0] == TAIL and policy not in INDEXED:
+    while (rank := lowest_rank(ctx, location)) is not None:
+        if rank[0] == TAIL and policy not in INDEXED_POLICIES:
             tails = {
-                one[-1]: one
-                for one in islice(chain.from_iterable(state.order[place]), WINDOW)
-                if one[0] == TAIL
+                entry[-1]: entry
+                for entry in islice(
+                    chain.from_iterable(state.eviction_order[location]), CUSTOM_POLICY_WINDOW
+                )
+                if entry[0] == TAIL
             }
-            candidates = [candidate(state, state.groups[group]) for group in tails]
+            candidates = [make_candidate(state, state.groups[group]) for group in tails]
             slots = rank[-2] * (1 + len(tails) // 16)
             yield from map(
                 tails.__getitem__,
-                policies.pick_victims(candidates, slots, policy, config.weights, turn.now),
+                policies.pick_victims(candidates, slots, policy, config.weights, ctx.now),
             )
             continue
         yield (
-            _by_priority(turn, place, rank)
+            _substitute_by_priority(ctx, location, rank)
             if state.prioritized and config.eviction == ADAPTIVE
             else rank
         )
 
 
-def _by_priority(turn: Turn, place: NodeName, rank: Rank) -> Rank:
+def _substitute_by_priority(ctx: StepContext, location: NodeName, rank: Rank) -> Rank:
     """Return the rank of a lower-priority group of the victim's tenant, or else the victim's own.
 
     The spared victim takes the substitute's position in the order, so a tenant's priorities do not
     change its share of the cache.
     """
-    state = turn.state
+    state = ctx.state
     spec = state.groups[rank[-1]].spec
-    other = lowest(turn, (place, spec.key.tenant))
-    if other is None or other[0] != rank[0] or other[1] >= spec.priority:
+    substitute = lowest_rank(ctx, (location, spec.key.tenant))
+    if substitute is None or substitute[0] != rank[0] or substitute[1] >= spec.priority:
         return rank
-    own, given = state.access.get(spec.group, UNUSED), state.access.get(other[-1], UNUSED)
-    state.access[spec.group] = (given[0], own[1], own[2], given[3], own[4], own[5])
+    victim_stats, substitute_stats = (
+        state.access.get(spec.group, NEVER_USED),
+        state.access.get(substitute[-1], NEVER_USED),
+    )
+    state.access[spec.group] = (
+        substitute_stats[0],
+        victim_stats[1],
+        victim_stats[2],
+        substitute_stats[3],
+        victim_stats[4],
+        victim_stats[5],
+    )
     state.unranked[spec.group] = None
-    return (other[0], *other[2:])
+    return (substitute[0], *substitute[2:])

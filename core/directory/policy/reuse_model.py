@@ -41,7 +41,7 @@ With this many, a class's own hit rate weighs as much as the rate of all classes
 TRUST_MIN: Final = 0.1
 TRUST_STEP: Final = 0.3
 
-Kind = tuple[bool, int, int]
+ChunkClass = tuple[bool, int, int]
 """The class of a chunk, as a tuple of three features.
 
 They are whether the chunk is new and, on logarithmic scales, the number of earlier requests for its
@@ -50,7 +50,7 @@ prefix and the number of new chunks in the request.
 
 
 @define
-class Observations:
+class ClassObservations:
     """The counts of one chunk class, by age in epochs.
 
     `open` counts the chunks that have not been requested again.
@@ -69,9 +69,9 @@ class ReuseModel:
     first.
     """
 
-    history: OrderedDict[GroupId, tuple[int, Kind, int]] = field(factory=OrderedDict)
-    classes: dict[Kind, Observations] = field(factory=dict)
-    bonus: dict[Kind, int] = field(factory=dict)
+    history: OrderedDict[GroupId, tuple[int, ChunkClass, int]] = field(factory=OrderedDict)
+    classes: dict[ChunkClass, ClassObservations] = field(factory=dict)
+    bonus: dict[ChunkClass, int] = field(factory=dict)
     epoch: int = 0
     epoch_began: int = 0
     epochs_weight: float = 0.0
@@ -95,45 +95,49 @@ class ReuseModel:
 
     def copy(self) -> ReuseModel:
         classes = {
-            kind: Observations(o.open.copy(), o.hits.copy(), o.survived.copy())
-            for kind, o in self.classes.items()
+            kind: ClassObservations(
+                observed.open.copy(), observed.hits.copy(), observed.survived.copy()
+            )
+            for kind, observed in self.classes.items()
         }
         return evolve(self, history=self.history.copy(), classes=classes, shadow=self.shadow.copy())
 
-    def observe(self, chain: Sequence[GroupId], cached: Sequence[int]) -> list[tuple[int, int]]:
+    def observe_request(
+        self, chain: Sequence[GroupId], cached: Sequence[int]
+    ) -> list[tuple[int, int]]:
         """Record one request, and return each chunk's bonus and new request count.
 
         `cached` holds each chunk's request count as the cache knows it, or 0 if it is not cached.
         """
-        history, counts, most = self.history, list(cached), 0
+        history, counts, max_count = self.history, list(cached), 0
         hits = len(history)
-        for at in reversed(range(len(chain))):
-            before = history.pop(chain[at], None)
+        for index in reversed(range(len(chain))):
+            before = history.pop(chain[index], None)
             if before is not None:
-                self._close(before, hit=True)
-                most = max(most, before[2])
+                self._end_observation(before, hit=True)
+                max_count = max(max_count, before[2])
             # A prefix was requested at least as often as its extension.
-            most = counts[at] = max(most, counts[at])
+            max_count = counts[index] = max(max_count, counts[index])
         hits -= len(history)
         self.hits, self.squares = self.hits + hits, self.squares + hits * hits
         new = counts.count(0)
-        turn = counts[-new - 1] if new < len(chain) else 0
+        prefix_requests = counts[-new - 1] if new < len(chain) else 0
         growth = min(3, new.bit_length() // 2)
         results = []
         for group, count in zip(chain, counts, strict=True):
-            kind = (not count, min(6, (count or turn).bit_length()), growth)
+            kind = (not count, min(6, (count or prefix_requests).bit_length()), growth)
             results.append((self.bonus.get(kind, 0), count + 1))
             if group not in history and (
                 self.sampling == 1 or int.from_bytes(group[-4:]) % self.sampling == 0
             ):
                 history[group] = (self.epoch, kind, count + 1)
                 if kind not in self.classes:
-                    self.classes[kind] = Observations()
+                    self.classes[kind] = ClassObservations()
                 self.classes[kind].open[0] += 1
         for _ in range(min(len(history), 2 * len(chain))):
             if len(history) <= HISTORY_MAX and self.epoch - next(iter(history.values()))[0] < AGES:
                 break
-            self._close(history.popitem(last=False)[1], hit=False)
+            self._end_observation(history.popitem(last=False)[1], hit=False)
         self._compare_with_lru(chain, cached)
         return results
 
@@ -147,13 +151,13 @@ class ReuseModel:
         for _ in range(min(len(shadow) - self.shadow_max, 2 * len(chain))):
             shadow.popitem(last=False)
 
-    def _close(self, entry: tuple[int, Kind, int], *, hit: bool) -> None:
+    def _end_observation(self, entry: tuple[int, ChunkClass, int], *, hit: bool) -> None:
         age, observed = self.epoch - entry[0], self.classes[entry[1]]
         if age < AGES:
             observed.open[age] -= 1
             observed.hits[age] += hit
 
-    def advance(self, clock: int, capacity: int) -> None:
+    def advance_epoch(self, clock: int, capacity: int) -> None:
         """Start a new epoch and update the bonuses, if the epoch is over. `capacity` is in
         groups.
         """
@@ -164,14 +168,17 @@ class ReuseModel:
         self.epochs_weight = DECAY * (self.epochs_weight + length / self.sampling)
         self.hits, self.squares = DECAY * self.hits, DECAY * self.squares
         self.sampling = 1 << (capacity * AGES // EPOCHS_PER_TURNOVER // HISTORY_MAX).bit_length()
-        for each in self.classes.values():
-            each.survived = [
-                DECAY * (old + new) for old, new in zip(each.survived, each.open, strict=True)
+        for observed in self.classes.values():
+            observed.survived = [
+                DECAY * (old + new)
+                for old, new in zip(observed.survived, observed.open, strict=True)
             ]
-            each.hits = [DECAY * hits for hits in each.hits]
-            each.open = [0, *each.open[:-1]]
+            observed.hits = [DECAY * hits for hits in observed.hits]
+            observed.open = [0, *observed.open[:-1]]
         length = max(EPOCH_MIN, capacity // EPOCHS_PER_TURNOVER)
-        lifetimes = self._lifetimes(capacity / length) if self.epoch > EPOCHS_PER_TURNOVER else {}
+        lifetimes = (
+            self._optimize_lifetimes(capacity / length) if self.epoch > EPOCHS_PER_TURNOVER else {}
+        )
         lead = (self.gains - self.losses) / (
             1 + self.gains + self.losses + self.squares / (1 + self.hits)
         )
@@ -185,26 +192,28 @@ class ReuseModel:
             for kind, epochs in lifetimes.items()
         }
 
-    def _lifetimes(self, budget: float) -> dict[Kind, float]:
+    def _optimize_lifetimes(self, budget: float) -> dict[ChunkClass, float]:
         """Return the lifetime of each class, in epochs, that gives the most hits within `budget`.
 
         `budget` is the capacity divided by the length of an epoch.
         """
         classes = self.classes.values()
-        hits = list(map(fsum, zip(*[each.hits for each in classes], strict=True)))
-        survived = map(fsum, zip(*[each.survived for each in classes], strict=True))
+        hits = list(map(fsum, zip(*[observed.hits for observed in classes], strict=True)))
+        survived = map(fsum, zip(*[observed.survived for observed in classes], strict=True))
         prior = PRIOR_REQUESTS * (1 + self.squares) / (1 + self.hits)
         if self.hits < prior:
             return {}
-        pooled = [hit / (1 + hit + rest) for hit, rest in zip(hits, survived, strict=True)]
+        pooled = [
+            hit / (1 + hit + survivors) for hit, survivors in zip(hits, survived, strict=True)
+        ]
         steps = []
-        for kind, each in self.classes.items():
-            arrivals = (each.hits[0] + each.survived[0]) / self.epochs_weight
-            rates = _rates(each, pooled, prior)
+        for kind, observed in self.classes.items():
+            arrivals = (observed.hits[0] + observed.survived[0]) / self.epochs_weight
+            rates = _estimate_hit_rates(observed, pooled, prior)
             budget -= arrivals * (1 - rates[0]) / 2
             steps += [
                 (-gain / cost, until, kind, arrivals * cost)
-                for gain, cost, until in _extensions(rates)
+                for gain, cost, until in _list_lifetime_extensions(rates)
                 if gain > 0
             ]
         lifetimes = dict.fromkeys(self.classes, 0.5)
@@ -217,14 +226,16 @@ class ReuseModel:
         return lifetimes
 
 
-def _rates(observed: Observations, pooled: list[float], prior: float) -> list[float]:
+def _estimate_hit_rates(
+    observed: ClassObservations, pooled: list[float], prior: float
+) -> list[float]:
     """Return a class's hit probability at each age.
 
     With little data, this is the pooled rate of all classes, scaled to this class.
     """
     expected = [
-        (hit + rest) * rate
-        for hit, rest, rate in zip(observed.hits, observed.survived, pooled, strict=True)
+        (hit + survivors) * rate
+        for hit, survivors, rate in zip(observed.hits, observed.survived, pooled, strict=True)
     ]
     scale = (fsum(observed.hits[1:]) + prior) / (fsum(expected[1:]) + prior)
     return [
@@ -233,20 +244,20 @@ def _rates(observed: Observations, pooled: list[float], prior: float) -> list[fl
     ]
 
 
-def _extensions(rates: list[float]) -> list[tuple[float, float, float]]:
+def _list_lifetime_extensions(rates: list[float]) -> list[tuple[float, float, float]]:
     """Return successive extensions of a lifetime as (hits, occupancy, new lifetime).
 
     Adjacent extensions are merged, so that each yields fewer hits per occupancy than the one
     before.
     """
-    found: list[tuple[float, float, float]] = []
-    left = 1 - rates[0]
+    extensions: list[tuple[float, float, float]] = []
+    surviving = 1 - rates[0]
     for age in range(1, AGES):
-        gain = left * rates[age]
-        cost = left - gain / 2
-        left -= gain
-        while found and gain * found[-1][1] >= found[-1][0] * cost:
-            earlier = found.pop()
+        gain = surviving * rates[age]
+        cost = surviving - gain / 2
+        surviving -= gain
+        while extensions and gain * extensions[-1][1] >= extensions[-1][0] * cost:
+            earlier = extensions.pop()
             gain, cost = gain + earlier[0], cost + earlier[1]
-        found.append((gain, cost, age + 0.5))
-    return found
+        extensions.append((gain, cost, age + 0.5))
+    return extensions

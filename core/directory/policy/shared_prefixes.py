@@ -8,15 +8,15 @@ from __future__ import annotations
 from typing import Final
 
 from pinfold.core.commands import Replicate
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import eviction, placement, usage
 from pinfold.core.directory.records import capacity, health, migration
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import LOCAL, GroupId
 
-REPLICA_SHARE: Final = 16
+BUDGET_DIVISOR: Final = 16
 """Extra copies use at most one part in this many of the cluster's capacity."""
-COPIES_A_TICK: Final = 16
+COPIES_PER_TICK: Final = 16
 CHUNKS_PER_CHILD: Final = 8
 """A prefix is widely shared if it has at least one child per this many chunks.
 
@@ -24,51 +24,51 @@ A long document with few questions about it is not.
 """
 
 
-def replicate(turn: Turn) -> None:
+def replicate_shared_prefix(ctx: StepContext) -> None:
     """Start a batch of replicas for one entry of `DirectoryState.shared_prefixes`.
 
     Each new child of a prefix adds the prefix to that table again.
     """
-    state = turn.state
-    if not state.common_heads:
+    state = ctx.state
+    if not state.shared_prefixes:
         return
-    last, _ = state.common_heads.popitem()
-    budget = usage.capacity_in_groups(turn) // REPLICA_SHARE - (
+    last, _ = state.shared_prefixes.popitem()
+    budget = usage.capacity_in_groups(ctx) // BUDGET_DIVISOR - (
         len(state.group_of) - len(state.groups)
     )
-    single = [
-        group
-        for group in _head(turn, last)
-        if len(state.copies[group]) == 1 and state.groups[group].state is LOCAL
+    unreplicated = [
+        group_id
+        for group_id in _collect_shared_chain(ctx, last)
+        if len(state.copies[group_id]) == 1 and state.groups[group_id].state is LOCAL
     ]
-    target = placement.NONE
-    for group in single[:COPIES_A_TICK] if len(single) <= budget else ():
-        owner = state.copies[group][0]
-        avoid = (owner.node, *health.cut_off_from(state, owner.node))
-        target = placement.choose(turn, owner.slots, home=target, avoid=avoid, evicting=True)
+    target = placement.NO_NODE
+    for group_id in unreplicated[:COPIES_PER_TICK] if len(unreplicated) <= budget else ():
+        owner = state.copies[group_id][0]
+        avoid = (owner.node, *health.nodes_cut_off_from(state, owner.node))
+        target = placement.choose_node(ctx, owner.slots, home=target, avoid=avoid, evicting=True)
         if not target or owner.absent:
             return
-        eviction.free_for(turn, target, owner.slots)
-        if not capacity.has_room(turn, target, owner.slots):
-            state.common_heads[last] = None
+        eviction.evict_to_fit(ctx, target, owner.slots)
+        if not capacity.has_capacity(ctx, target, owner.slots):
+            state.shared_prefixes[last] = None
             return
-        if isinstance(migration.replicate(turn, Replicate(group, target)), Refusal):
+        if isinstance(migration.begin_replication(ctx, Replicate(group_id, target)), Refusal):
             return
-        usage.touch(turn, group, times=0)
-        turn.count("head_replicas")
-    if COPIES_A_TICK < len(single) <= budget:
-        state.common_heads[last] = None
+        usage.record_use(ctx, group_id, times=0)
+        ctx.increment_counter("head_replicas")
+    if COPIES_PER_TICK < len(unreplicated) <= budget:
+        state.shared_prefixes[last] = None
 
 
-def _head(turn: Turn, last: GroupId) -> list[GroupId]:
+def _collect_shared_chain(ctx: StepContext, last: GroupId) -> list[GroupId]:
     """Return the chain that ends in `last`, from its start, or [] if it is not widely shared."""
-    state = turn.state
-    longest = min(turn.config.locate_groups_max, CHUNKS_PER_CHILD * state.children.get(last, 0))
+    state = ctx.state
+    longest = min(ctx.config.locate_groups_max, CHUNKS_PER_CHILD * state.children.get(last, 0))
     chain: list[GroupId] = []
-    group: GroupId | None = last
-    while group is not None and group in state.groups:
+    group_id: GroupId | None = last
+    while group_id is not None and group_id in state.groups:
         if len(chain) >= longest:
             return []
-        chain.append(group)
-        group = state.groups[group].spec.parent
+        chain.append(group_id)
+        group_id = state.groups[group_id].spec.parent
     return chain[::-1]

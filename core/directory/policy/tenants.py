@@ -14,7 +14,7 @@ from attrs import asdict
 from pinfold.core import effects
 from pinfold.core.answers import ItemAnswer, LimitsSet
 from pinfold.core.commands import Create, SetLimits
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import quotas
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.errors import Refusal
@@ -27,26 +27,26 @@ BURST_MS: Final = 100
 TICKETS_MAX: Final = 65_536
 TICKET_MS: Final = 3_000
 """How long a put's ticket stays valid after its start time. This exceeds a client's backoff."""
-NS: Final = 1_000_000
+NS_PER_MS: Final = 1_000_000
 
 
-def set_limits(turn: Turn, body: SetLimits) -> ItemAnswer | Refusal:
-    state, tenant = turn.state, body.tenant
-    if turn.tenant:
+def handle_set_limits(ctx: StepContext, body: SetLimits) -> ItemAnswer | Refusal:
+    state, tenant = ctx.state, body.tenant
+    if ctx.tenant:
         return Refusal("Forbidden", "a tenant's key cannot change limits", check="all_tenants")
     before = state.tenants.get(tenant, TenantLimits(tenant))
     after = evolve(
         before, **{name: value for name, value in asdict(body).items() if value is not None}
     )
-    if why := _why_invalid(turn, after):
-        return Refusal("BadRequest", why, check="limits")
+    if error := _find_limits_error(ctx, after):
+        return Refusal("BadRequest", error, check="limits")
     if after != before:
-        turn.next_revision()
+        ctx.next_revision()
         state.tenants[tenant] = after
         if after == TenantLimits(tenant):
             del state.tenants[tenant]
             state.throttled.pop(tenant, None)
-        turn.persist.append((effects.TENANTS, tenant, state.tenants.get(tenant)))
+        ctx.persist.append((effects.TENANTS, tenant, state.tenants.get(tenant)))
     if after.write_bytes_per_s != before.write_bytes_per_s:
         state.paced = {
             name: until for name, until in state.paced.items() if tenant not in (name, OTHERS)
@@ -56,15 +56,15 @@ def set_limits(turn: Turn, body: SetLimits) -> ItemAnswer | Refusal:
         }
     if (after.quota_bytes, after.records) != (before.quota_bytes, before.records):
         state.recounting = GroupId(b"")
-        turn.wake(turn.now)
-    return LimitsSet(after, turn.revision)
+        ctx.request_tick(ctx.now)
+    return LimitsSet(after, ctx.revision)
 
 
-def _why_invalid(turn: Turn, limits: TenantLimits) -> str:
+def _find_limits_error(ctx: StepContext, limits: TenantLimits) -> str:
     """Return why a tenant's limits are invalid, or "" if they are valid."""
-    table, tenant = turn.state.tenants, limits.tenant
-    if not 0 < len(tenant.encode("utf-8", "surrogatepass")) <= turn.config.name_chars_max:
-        return f"limits need a tenant name of 1 to {turn.config.name_chars_max} bytes"
+    table, tenant = ctx.state.tenants, limits.tenant
+    if not 0 < len(tenant.encode("utf-8", "surrogatepass")) <= ctx.config.name_chars_max:
+        return f"limits need a tenant name of 1 to {ctx.config.name_chars_max} bytes"
     for name, value in asdict(limits).items():
         if isinstance(value, int) and not 0 <= value <= 2**60:
             return f"{name} must be between 0 and 2^60, got {value}"
@@ -72,7 +72,7 @@ def _why_invalid(turn: Turn, limits: TenantLimits) -> str:
         return f"unknown priority {limits.priority[:80]!r}: choose one of {', '.join(PRIORITIES)}"
     if 0 < limits.quota_bytes < SLOT_BYTES:
         return f"a quota must be at least {SLOT_BYTES} bytes, got {limits.quota_bytes}"
-    if limits.records and not quotas.quota_of(turn.config, tenant, table | {tenant: limits}):
+    if limits.records and not quotas.quota_of(ctx.config, tenant, table | {tenant: limits}):
         return "a record limit is part of a quota: set a quota too"
     return (
         f"at most {TENANTS_MAX} tenants can have limits"
@@ -81,38 +81,40 @@ def _why_invalid(turn: Turn, limits: TenantLimits) -> str:
     )
 
 
-def pace(turn: Turn, body: Create) -> Refusal | None:
+def pace_put(ctx: StepContext, body: Create) -> Refusal | None:
     """Refuse a put that would exceed its tenant's write bandwidth, or return None.
 
     The put gets a ticket for a later time, so puts start in arrival order after one retry. A put
     that would time out first gets no ticket and uses no bandwidth.
     """
-    state, tenant = turn.state, body.spec.key.tenant
+    state, tenant = ctx.state, body.spec.key.tenant
     rate = limits_of(state.tenants, tenant).write_bytes_per_s
     if not rate:
         return None
     due = state.tickets.get((tenant, body.spec.group))
     if due is None:
-        start_ns = max(state.paced.get(tenant, 0), (turn.now - BURST_MS) * NS)
-        due = start_ns // NS
-        patience = min(body.write_ms or turn.config.write_ms, turn.config.write_ms) * 9 // 10
-        if due <= turn.now or (due <= turn.now + patience and len(state.tickets) < TICKETS_MAX):
+        start_ns = max(state.paced.get(tenant, 0), (ctx.now - BURST_MS) * NS_PER_MS)
+        due = start_ns // NS_PER_MS
+        max_wait_ms = min(body.write_ms or ctx.config.write_ms, ctx.config.write_ms) * 9 // 10
+        if due <= ctx.now or (due <= ctx.now + max_wait_ms and len(state.tickets) < TICKETS_MAX):
             state.tickets[tenant, body.spec.group] = due
-            state.paced[tenant] = start_ns + body.spec.size_bytes * 1_000 * NS // rate
-        elif body.write_ms <= turn.config.write_ms:
-            due = max(due, turn.now + body.write_ms)
-    if due <= turn.now:
+            state.paced[tenant] = start_ns + body.spec.size_bytes * 1_000 * NS_PER_MS // rate
+        elif body.write_ms <= ctx.config.write_ms:
+            due = max(due, ctx.now + body.write_ms)
+    if due <= ctx.now:
         return None
     reason = "RateLimited" if body.wait else "NoSpace"  # older clients know to retry `NoSpace`
     detail = f"tenant {tenant!r} may write {rate} bytes per second (`pinfold limits`)"
-    return Refusal(reason, detail, check=THROTTLED, retry_after_ms=due - turn.now)
+    return Refusal(reason, detail, check=THROTTLED, retry_after_ms=due - ctx.now)
 
 
-def expire(turn: Turn) -> None:
-    state = turn.state
-    state.tickets = {key: due for key, due in state.tickets.items() if due + TICKET_MS > turn.now}
+def expire_tickets(ctx: StepContext) -> None:
+    state = ctx.state
+    state.tickets = {key: due for key, due in state.tickets.items() if due + TICKET_MS > ctx.now}
     state.paced = {
-        tenant: until for tenant, until in state.paced.items() if until > (turn.now - BURST_MS) * NS
+        tenant: until
+        for tenant, until in state.paced.items()
+        if until > (ctx.now - BURST_MS) * NS_PER_MS
     }
 
 
@@ -122,22 +124,22 @@ def count_throttled(state: DirectoryState, tenant: str, requests: int = 1) -> No
         state.throttled[name] = state.throttled.get(name, 0) + requests
 
 
-def shares_of(state: DirectoryState, node: NodeName) -> tuple[tuple[str, int], ...]:
+def compute_read_shares(state: DirectoryState, node: NodeName) -> tuple[tuple[str, int], ...]:
     """Return a node's max-min fair share of each tenant's read limit, in millionths.
 
     Idle nodes keep 5% between them, so that a first read can start.
     """
-    nodes = sum([each.alive for each in state.nodes.values()])
+    nodes = sum([record.alive for record in state.nodes.values()])
     floor = WHOLE // (20 * nodes)
     demands: dict[str, dict[NodeName, int]] = {OTHERS: {}}
     for name, link in state.links.items():
         for tenant, demand, _ in link.demands:
             demands.setdefault(tenant, {})[name] = max(demand, floor)
     shares = []
-    for tenant, wanted in demands.items():
-        left, own = WHOLE - floor * (nodes - len(wanted)), floor
-        for served, name in enumerate(sorted(wanted, key=wanted.__getitem__)):
-            share = min(wanted[name], left // (len(wanted) - served))
-            left, own = left - share, share if name == node else own
-        shares.append((tenant, own + left // nodes))
+    for tenant, by_node in demands.items():
+        remaining, node_share = WHOLE - floor * (nodes - len(by_node)), floor
+        for served, name in enumerate(sorted(by_node, key=by_node.__getitem__)):
+            share = min(by_node[name], remaining // (len(by_node) - served))
+            remaining, node_share = remaining - share, share if name == node else node_share
+        shares.append((tenant, node_share + remaining // nodes))
     return tuple(shares)

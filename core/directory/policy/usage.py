@@ -12,9 +12,9 @@ from itertools import islice
 from typing import Final
 
 from pinfold.core import effects
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy.policies import ADAPTIVE
-from pinfold.core.directory.state import UNUSED, DirectoryState, GroupRecord
+from pinfold.core.directory.state import NEVER_USED, DirectoryState, GroupRecord
 from pinfold.core.ids import GroupId
 
 ANNOUNCED_MAX: Final = 65_536
@@ -24,73 +24,73 @@ SAVES_PER_TURNOVER: Final = 8
 SAVE_TICKS_MIN: Final = 32
 
 
-def touch(turn: Turn, *groups: GroupId, times: int = 1) -> None:
+def record_use(ctx: StepContext, *groups: GroupId, times: int = 1) -> None:
     """Record a use of each group."""
-    state = turn.state
+    state = ctx.state
     for group in groups:
         state.touches += 1
-        _use(turn, group, state.touches, times, None)
+        _update_access_stats(ctx, group, state.touches, times, None)
 
 
-def _use(
-    turn: Turn, group: GroupId, number: int, times: int, learned: tuple[int, int] | None
+def _update_access_stats(
+    ctx: StepContext, group: GroupId, number: int, times: int, learned: tuple[int, int] | None
 ) -> None:
-    state = turn.state
+    state = ctx.state
     clock = state.placed
-    _, _, count, value, bonus, requests = state.access.get(group, UNUSED)
+    _, _, count, value, bonus, requests = state.access.get(group, NEVER_USED)
     if group not in state.children:
         period = max(SAVE_TICKS_MIN, 1 << (len(state.groups) // SAVES_PER_TURNOVER).bit_length())
         if (value - bonus) // period != clock // period:
-            state.unsaved[group] = turn.revision
-            turn.wake(turn.now + turn.config.repair_ms)
+            state.unsaved[group] = ctx.revision
+            ctx.request_tick(ctx.now + ctx.config.repair_ms)
     bonus, requests = learned or (bonus, requests)
-    state.access[group] = (number, turn.now, count + times, clock + bonus, bonus, requests)
+    state.access[group] = (number, ctx.now, count + times, clock + bonus, bonus, requests)
     state.unranked[group] = None
 
 
-def stored(turn: Turn, group: GroupId) -> None:
+def record_new_group(ctx: StepContext, group: GroupId) -> None:
     """Record that a group was stored. A chunk that a recent lookup missed ranks with that chain."""
-    state = turn.state
+    state = ctx.state
     state.placed += 1
     state.touches += 1
     access = state.announced.pop(group, None)
-    if access is None or turn.now - access[1] > ANNOUNCED_MS:
+    if access is None or ctx.now - access[1] > ANNOUNCED_MS:
         access = (state.touches, 0, 0, state.placed, 0, 0)
-    state.access[group] = (access[0], turn.now, 1, access[3], access[4], access[5])
+    state.access[group] = (access[0], ctx.now, 1, access[3], access[4], access[5])
     state.unranked[group] = None
 
 
-def use_chain(turn: Turn, chain: Sequence[GroupId], usable: int) -> None:
+def record_chain_use(ctx: StepContext, chain: Sequence[GroupId], usable: int) -> None:
     """Record one request for a chain, of which the first `usable` chunks are readable.
 
     Earlier chunks count as more recently used than later ones.
     """
-    state = turn.state
-    turn.count("prefix_chunks", len(chain))
-    turn.count("prefix_hits", usable)
-    if turn.tenant:
+    state = ctx.state
+    ctx.increment_counter("prefix_chunks", len(chain))
+    ctx.increment_counter("prefix_hits", usable)
+    if ctx.tenant:
         chain = [
             group
             for group in chain
-            if group not in state.groups or state.groups[group].spec.key.tenant == turn.tenant
+            if group not in state.groups or state.groups[group].spec.key.tenant == ctx.tenant
         ]
     access, announced = state.access, state.announced
-    known = [access.get(group) or announced.get(group, UNUSED) for group in chain]
-    is_retry = bool(chain) and chain[-1] in announced and turn.now - known[-1][1] <= ANNOUNCED_MS
-    if turn.config.eviction == ADAPTIVE and not is_retry:
-        state.reuse.advance(state.placed, capacity_in_groups(turn))
-        learned = state.reuse.observe(chain, [one[5] for one in known])
+    stats = [access.get(group) or announced.get(group, NEVER_USED) for group in chain]
+    is_retry = bool(chain) and chain[-1] in announced and ctx.now - stats[-1][1] <= ANNOUNCED_MS
+    if ctx.config.eviction == ADAPTIVE and not is_retry:
+        state.reuse.advance_epoch(state.placed, capacity_in_groups(ctx))
+        learned = state.reuse.observe_request(chain, [entry[5] for entry in stats])
     else:
-        learned = [one[4:] for one in known]
+        learned = [entry[4:] for entry in stats]
     state.touches += len(chain)
-    for at, (group, (bonus, requests)) in enumerate(zip(chain, learned, strict=True)):
+    for position, (group, (bonus, requests)) in enumerate(zip(chain, learned, strict=True)):
         if group in state.groups:
-            _use(turn, group, state.touches - at, 1, (bonus, requests))
+            _update_access_stats(ctx, group, state.touches - position, 1, (bonus, requests))
         else:
             announced[group] = (
-                state.touches - at,
-                turn.now,
-                at,
+                state.touches - position,
+                ctx.now,
+                position,
                 state.placed + bonus,
                 bonus,
                 requests,
@@ -99,9 +99,9 @@ def use_chain(turn: Turn, chain: Sequence[GroupId], usable: int) -> None:
         announced.popitem(last=False)
 
 
-def capacity_in_groups(turn: Turn) -> int:
+def capacity_in_groups(ctx: StepContext) -> int:
     """Return how many groups of the current mean size the cluster can hold."""
-    state, config = turn.state, turn.config
+    state, config = ctx.state, ctx.config
     slots = sum(
         [node.capacity for node in state.nodes.values() if node.alive and not node.draining]
     )
@@ -111,17 +111,17 @@ def capacity_in_groups(turn: Turn) -> int:
     return min(config.groups_max, slots * len(state.group_of) // max(1, sum(state.used.values())))
 
 
-def save(turn: Turn) -> None:
+def persist_last_uses(ctx: StepContext) -> None:
     """Persist the last use of a batch of groups in their records."""
-    state = turn.state
-    for group in list(islice(state.unsaved, turn.config.housekeeping_items)):
+    state = ctx.state
+    for group in list(islice(state.unsaved, ctx.config.housekeeping_items)):
         used = state.last_used[group] = state.unsaved.pop(group)
-        turn.persist.append(
+        ctx.persist.append(
             (effects.GROUPS, group, GroupRecord(state.groups[group], state.copies[group], used))
         )
 
 
-def recover(state: DirectoryState) -> None:
+def rebuild_access_stats(state: DirectoryState) -> None:
     """Rebuild the access statistics at the start of a term.
 
     Groups are ordered by their persisted last use, or else by their creation.

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Final
 
 from pinfold.core.commands import Spec
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import health, quotas
 from pinfold.core.directory.state import DirectoryState, Node
 from pinfold.core.errors import Refusal
@@ -18,7 +18,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import SLOT_BYTES, NodeName, Tier
 from pinfold.core.reports import Part, TierFill
 
-IN_VAIN: Final = "room_in_vain"
+FUTILE_EVICTION_COUNTER: Final = "room_in_vain"
 """Name of the counter of requests for space for which nothing could be evicted.
 
 A request is not counted if eviction frees space for its retry.
@@ -28,19 +28,19 @@ COUNT_MAX: Final = 2**40
 """The largest slot count that a node may report. Larger values are invalid."""
 
 
-def is_count(*numbers: int) -> bool:
+def are_valid_counts(*numbers: int) -> bool:
     return all(0 <= number <= COUNT_MAX for number in numbers)
 
 
-def are_fills(tiers: tuple[TierFill, ...]) -> bool:
+def are_valid_tier_fills(tiers: tuple[TierFill, ...]) -> bool:
     """Return whether all slot counts that a node reported for its tiers are in range."""
     return all(
-        is_count(fill.capacity, fill.used, fill.quarantined, fill.short, fill.overhead)
+        are_valid_counts(fill.capacity, fill.used, fill.quarantined, fill.short, fill.overhead)
         for fill in tiers
     )
 
 
-def withheld(state: DirectoryState, node: NodeName) -> int:
+def withheld_slots(state: DirectoryState, node: NodeName) -> int:
     """Return the slots that a node reports as quarantined, missing from its devices, or overhead.
 
     They reduce the node's capacity until it reports otherwise.
@@ -52,107 +52,111 @@ def withheld(state: DirectoryState, node: NodeName) -> int:
     return slots
 
 
-def capacity_of(turn: Turn, place: NodeName) -> int:
+def capacity_of(ctx: StepContext, location: NodeName) -> int:
     """Return the capacity of a node or store in slots, or 0 for an unknown name."""
-    node = turn.state.nodes.get(place)
+    node = ctx.state.nodes.get(location)
     if node is not None:
         return node.capacity
-    for store in turn.config.stores:
-        if store.name == place:
+    for store in ctx.config.stores:
+        if store.name == location:
             return store.capacity
     return 0
 
 
-def is_store(turn: Turn, place: NodeName) -> bool:
-    return any(store.name == place for store in turn.config.stores)
+def is_store(ctx: StepContext, location: NodeName) -> bool:
+    return any(store.name == location for store in ctx.config.stores)
 
 
-def usable(turn: Turn, node: NodeName) -> bool:
+def can_accept_copies(ctx: StepContext, node: NodeName) -> bool:
     """Return whether new copies may be placed on a node.
 
     The node must be registered, alive, not draining and not avoided for its symptoms, and must have
     sent its first full inventory.
     """
-    record = turn.state.nodes.get(node)
+    record = ctx.state.nodes.get(node)
     if record is None or not record.alive or record.draining:
         return False
-    link = turn.state.links.get(node)
+    link = ctx.state.links.get(node)
     return (
         link is not None
         and link.ready
-        and not (link.symptoms and health.is_avoided(turn.state, node))
+        and not (link.symptoms and health.is_node_avoided(ctx.state, node))
     )
 
 
-def takes(node: Node, slots: int) -> bool:
+def can_ever_fit(node: Node, slots: int) -> bool:
     """Return whether a group of this size would fit in one tier of the node when it is empty."""
     return slots <= node.capacity and (node.group_slots == 0 or slots <= node.group_slots)
 
 
-def too_large(turn: Turn, slots: int, place: NodeName) -> Refusal | None:
+def check_group_size(ctx: StepContext, slots: int, location: NodeName) -> Refusal | None:
     """Refuse a group that would not fit even on an empty node, because waiting would be futile.
 
     With a `location` of "", the group is refused only if it fits on no registered node.
     """
-    nodes = [node for node in turn.state.nodes.values() if place in ("", node.name)]
-    if not nodes or any(takes(node, slots) for node in nodes):
+    nodes = [node for node in ctx.state.nodes.values() if location in ("", node.name)]
+    if not nodes or any(can_ever_fit(node, slots) for node in nodes):
         return None
-    who = f"{place} accepts" if place else "all nodes accept"
-    most = (
+    subject = f"{location} accepts" if location else "all nodes accept"
+    max_bytes = (
         max([min(node.capacity, node.group_slots or node.capacity) for node in nodes]) * SLOT_BYTES
     )
-    what = (
-        f"{who} groups of at most {most} bytes, and this one has {slots * SLOT_BYTES}: put "
-        "smaller groups, or raise node.group and the node's capacity"
+    detail = (
+        f"{subject} groups of at most {max_bytes} bytes, and this one has {slots * SLOT_BYTES}: "
+        "put smaller groups, or raise node.group and the node's capacity"
     )
-    return Refusal("TooLarge", what, check="group_slots")
+    return Refusal("TooLarge", detail, check="group_slots")
 
 
-def limit_of(turn: Turn, place: NodeName, slots: int = 0) -> int:
+def effective_capacity(ctx: StepContext, location: NodeName, slots: int = 0) -> int:
     """Return the slots that a node or store can actually hold.
 
     A limit on the number of copies is converted to slots at their mean size, or at `slots` if that
     is larger.
     """
-    state = turn.state
-    limit = max(0, capacity_of(turn, place) - withheld(state, place))
-    node, count = state.nodes.get(place), len(state.copies_at.get(place, ()))
-    most = turn.config.scan_objects_max if node is None else node.copies_max
-    if not most or 2 * count < most:
+    state = ctx.state
+    limit = max(0, capacity_of(ctx, location) - withheld_slots(state, location))
+    node, count = state.nodes.get(location), len(state.copies_at.get(location, ()))
+    max_copies = ctx.config.scan_objects_max if node is None else node.copies_max
+    if not max_copies or 2 * count < max_copies:
         return limit
-    used = state.used[place]
-    return min(limit, used + (most - count) * max(slots, used // count))
+    used = state.used[location]
+    return min(limit, used + (max_copies - count) * max(slots, used // count))
 
 
-def has_room(turn: Turn, place: NodeName, slots: int) -> bool:
-    return turn.state.used.get(place, 0) + slots <= limit_of(turn, place, slots)
+def has_capacity(ctx: StepContext, location: NodeName, slots: int) -> bool:
+    return ctx.state.used.get(location, 0) + slots <= effective_capacity(ctx, location, slots)
 
 
-def shortage(turn: Turn, node: NodeName, slots: int) -> int:
+def missing_slots(ctx: StepContext, node: NodeName, slots: int) -> int:
     """Return the slots to evict so that `slots` more fit, after the claims of deferred commands."""
-    state = turn.state
+    state = ctx.state
     taken = state.used.get(node, 0) + state.claimed.get(node, 0) - state.freeing.get(node, 0)
-    return taken + slots - limit_of(turn, node, slots)
+    return taken + slots - effective_capacity(ctx, node, slots)
 
 
-def leaving_soon(state: DirectoryState, place: NodeName) -> int:
+def slots_freed_soon(state: DirectoryState, location: NodeName) -> int:
     """Return the slots that will become free without further eviction.
 
     While a node's shared store is failing, only FREEING copies count, because its migrations may
     never finish.
     """
-    link = state.links.get(place)
+    link = state.links.get(location)
     is_stalled = (
-        link is not None and link.symptoms and any(one.part is Part.STORE for one in link.symptoms)
+        link is not None
+        and link.symptoms
+        and any(symptom.part is Part.STORE for symptom in link.symptoms)
     )
-    return (state.freeing if is_stalled else state.leaving).get(place, 0)
+    return (state.freeing if is_stalled else state.leaving).get(location, 0)
 
 
-def above_watermark(turn: Turn, node: NodeName, slots: int) -> int:
+def slots_above_watermark(ctx: StepContext, node: NodeName, slots: int) -> int:
     """Return how far `slots` more would exceed the high watermark, after pending frees complete."""
-    state = turn.state
-    taken = state.used.get(node, 0) + state.claimed.get(node, 0) - leaving_soon(state, node)
-    return taken + slots - watermarks(turn, node)[0] * limit_of(turn, node, slots) // 1000
+    state = ctx.state
+    taken = state.used.get(node, 0) + state.claimed.get(node, 0) - slots_freed_soon(state, node)
+    return (
+        taken + slots - watermarks_of(ctx, node)[0] * effective_capacity(ctx, node, slots) // 1000
+    )
 
 
 SPILL_WATERMARKS: Final = (900, 850)
@@ -162,44 +166,48 @@ Spilling starts early, because a put evicts rather than wait for the store.
 """
 
 
-def watermarks(turn: Turn, place: NodeName) -> tuple[int, int]:
+def watermarks_of(ctx: StepContext, location: NodeName) -> tuple[int, int]:
     """Return the high and low watermarks of a node or store, in thousandths of its capacity."""
-    config = turn.config
-    if overflows(turn, place):
+    config = ctx.config
+    if can_spill(ctx, location):
         return min(config.high, SPILL_WATERMARKS[0]), min(config.low, SPILL_WATERMARKS[1])
     return config.high, config.low
 
 
-def overflows(turn: Turn, place: NodeName) -> bool:
+def can_spill(ctx: StepContext, location: NodeName) -> bool:
     """Return whether `location` is a node that moves its eviction victims to a shared store."""
-    state, config = turn.state, turn.config
-    node = state.nodes.get(place) if config.stores else None
+    state, config = ctx.state, ctx.config
+    node = state.nodes.get(location) if config.stores else None
     if not config.spill or node is None:
         return False
-    working = [store for store in config.stores if not health.store_fails(state, place, store.name)]
+    working = [
+        store for store in config.stores if not health.is_store_failing(state, location, store.name)
+    ]
     return any(store.overflow and store.name in node.stores for store in working)
 
 
-def stores_with_room(turn: Turn, node: Node, slots: int) -> list[NodeName]:
+def stores_with_capacity(ctx: StepContext, node: Node, slots: int) -> list[NodeName]:
     return [
         store.name
-        for store in turn.config.stores
-        if store.name in node.stores and has_room(turn, store.name, slots)
+        for store in ctx.config.stores
+        if store.name in node.stores and has_capacity(ctx, store.name, slots)
     ]
 
 
-def everywhere(turn: Turn, slots: int, wish: NodeName) -> tuple[NodeName, ...]:
+def list_candidate_nodes(ctx: StepContext, slots: int, preferred: NodeName) -> tuple[NodeName, ...]:
     """Return the nodes that could hold a group of this size after eviction.
 
     `preferred` comes first, then the others from least to most full.
     """
-    state = turn.state
+    state = ctx.state
     nodes = [
-        node for node in state.nodes.values() if usable(turn, node.name) and takes(node, slots)
+        node
+        for node in state.nodes.values()
+        if can_accept_copies(ctx, node.name) and can_ever_fit(node, slots)
     ]
     nodes.sort(
         key=lambda node: (
-            node.name != wish,
+            node.name != preferred,
             state.used.get(node.name, 0) * 1000 // max(1, node.capacity),
             node.name,
         )
@@ -207,70 +215,74 @@ def everywhere(turn: Turn, slots: int, wish: NodeName) -> tuple[NodeName, ...]:
     return tuple([node.name for node in nodes])
 
 
-def wanted(turn: Turn, refusal: Refusal, slots: int, where: tuple[NodeName, ...]) -> Refusal:
+def request_eviction(
+    ctx: StepContext, refusal: Refusal, slots: int, candidates: tuple[NodeName, ...]
+) -> Refusal:
     """Request eviction if `refusal` is `NoSpace`, and return the refusal.
 
     The next `Tick` evicts at the first of `candidates` that can free enough.
     """
-    if refusal.reason == "NoSpace" and not where:
-        turn.count(IN_VAIN)
+    if refusal.reason == "NoSpace" and not candidates:
+        ctx.increment_counter(FUTILE_EVICTION_COUNTER)
         return evolve(refusal, detail="no node is accepting new groups: see `pinfold status`")
     if refusal.reason == "NoSpace":
-        pressure = turn.state.pressure
-        pressure[where] = max(pressure.get(where, 0), slots)
-        turn.wake(turn.now)
+        pressure = ctx.state.pressure
+        pressure[candidates] = max(pressure.get(candidates, 0), slots)
+        ctx.request_tick(ctx.now)
     return refusal
 
 
-def is_crowded(turn: Turn) -> bool:
+def is_at_group_limit(ctx: StepContext) -> bool:
     """Return whether the number of groups has reached `groups_max`.
 
     Near that limit, also request an eviction at the next `Tick`.
     """
-    state, config = turn.state, turn.config
+    state, config = ctx.state, ctx.config
     count = len(state.groups)
     if count * 1000 >= config.high * config.groups_max:
         state.pressure[()] = 0
-        turn.wake(turn.now)
+        ctx.request_tick(ctx.now)
     return count >= config.groups_max
 
 
-def over_quota(turn: Turn, spec: Spec) -> Refusal | None:
+def check_quota(ctx: StepContext, spec: Spec) -> Refusal | None:
     """Refuse a copy that would exceed its tenant's quota, or return None.
 
     After a refusal, the next `Tick` evicts the tenant's own copies if it can.
     """
-    state, tenant = turn.state, spec.key.tenant
-    quota = quotas.quota_of(turn.config, tenant, state.tenants)
+    state, tenant = ctx.state, spec.key.tenant
+    quota = quotas.quota_of(ctx.config, tenant, state.tenants)
     if not quota:
         return None
-    records = quotas.records_of(state, turn.config, tenant)
-    most = f"tenant {tenant!r} has a quota of {quota * SLOT_BYTES} bytes and {records} records"
+    records = quotas.record_limit_of(state, ctx.config, tenant)
+    quota_text = (
+        f"tenant {tenant!r} has a quota of {quota * SLOT_BYTES} bytes and {records} records"
+    )
     # The group alone exceeds the high watermark, so it would be evicted at once.
-    if spec.slots * 1_000 > quota * turn.config.high:
+    if spec.slots * 1_000 > quota * ctx.config.high:
         return Refusal(
             "TooLarge",
-            f"{most}, which this group of {spec.slots * SLOT_BYTES} would fill alone",
+            f"{quota_text}, which this group of {spec.slots * SLOT_BYTES} would fill alone",
             check="quota",
         )
-    if not quotas.exceeds(state, turn.config, tenant, spec.slots, 1):
+    if not quotas.exceeds_quota(state, ctx.config, tenant, spec.slots, 1):
         return None
-    state.crowding[tenant] = max(state.crowding.get(tenant, 0), spec.slots)
-    turn.wake(turn.now)
+    state.quota_pressure[tenant] = max(state.quota_pressure.get(tenant, 0), spec.slots)
+    ctx.request_tick(ctx.now)
     return Refusal(
         "NoSpace",
-        f"{most}, and held groups cannot be evicted",
+        f"{quota_text}, and held groups cannot be evicted",
         check="quota",
-        retry_after_ms=turn.config.retry_after_ms,
+        retry_after_ms=ctx.config.retry_after_ms,
     )
 
 
-REMOTE_TIERS = Tier.REMOTE_DRAM
+FIRST_REMOTE_TIER = Tier.REMOTE_DRAM
 
 
-def tier_wish(tier: Tier) -> Tier:
+def to_local_tier(tier: Tier) -> Tier:
     """Map a requested tier to one that a node has.
 
     A shared store is requested by name, so a remote tier means the node's slowest local tier.
     """
-    return Tier.SSD if tier >= REMOTE_TIERS else tier
+    return Tier.SSD if tier >= FIRST_REMOTE_TIER else tier

@@ -12,21 +12,21 @@ from pinfold.core.directory.state import DirectoryState
 from pinfold.core.ids import NodeName
 from pinfold.core.reports import Part, Symptom
 
-OF_THE_NODE: Final = (Part.INBOUND, Part.DISK, Part.LATENCY)
+NODE_WIDE_PARTS: Final = (Part.INBOUND, Part.DISK, Part.LATENCY)
 """The parts whose symptoms affect a whole node, most severe first."""
 
 
-def has(state: DirectoryState, node: NodeName, *parts: Part, subject: str = "") -> bool:
+def has_symptom(state: DirectoryState, node: NodeName, *parts: Part, subject: str = "") -> bool:
     """Return whether a node reports a symptom in any of `parts` about `subject`."""
     link = state.links.get(node)
     return (
         link is not None
         and bool(link.symptoms)
-        and any(one.part in parts and one.subject == subject for one in link.symptoms)
+        and any(symptom.part in parts and symptom.subject == subject for symptom in link.symptoms)
     )
 
 
-def is_avoided(state: DirectoryState, node: NodeName) -> bool:
+def is_node_avoided(state: DirectoryState, node: NodeName) -> bool:
     """Return whether new copies should be placed on other nodes than this one.
 
     Unless the node is unreachable, half of the nodes must be healthier: under a general overload,
@@ -35,41 +35,47 @@ def is_avoided(state: DirectoryState, node: NodeName) -> bool:
     others = [
         name for name, link in state.links.items() if link.ready and not state.nodes[name].draining
     ]
-    for rank, part in enumerate(OF_THE_NODE, 1):
-        if has(state, node, part):
-            healthier = sum([not has(state, name, *OF_THE_NODE[:rank]) for name in others])
+    for rank, part in enumerate(NODE_WIDE_PARTS, 1):
+        if has_symptom(state, node, part):
+            healthier = sum(
+                [not has_symptom(state, name, *NODE_WIDE_PARTS[:rank]) for name in others]
+            )
             return healthier > 0 and (part is Part.INBOUND or 2 * healthier >= len(others))
     return False
 
 
-def store_fails(state: DirectoryState, node: NodeName, store: NodeName) -> bool:
-    return has(state, node, Part.STORE, subject=store)
+def is_store_failing(state: DirectoryState, node: NodeName, store: NodeName) -> bool:
+    return has_symptom(state, node, Part.STORE, subject=store)
 
 
-def cut_off_from(state: DirectoryState, source: NodeName) -> tuple[NodeName, ...]:
+def nodes_cut_off_from(state: DirectoryState, source: NodeName) -> tuple[NodeName, ...]:
     """Return the nodes that cannot fetch from the node or store `source`."""
     subject = state.nodes[source].address if source in state.nodes else source
     return tuple(
-        [name for name in state.links if has(state, name, Part.PEER, Part.STORE, subject=subject)]
+        [
+            name
+            for name in state.links
+            if has_symptom(state, name, Part.PEER, Part.STORE, subject=subject)
+        ]
     )
 
 
-def of_node(state: DirectoryState, node: NodeName) -> tuple[Symptom, ...]:
+def list_symptoms(state: DirectoryState, node: NodeName) -> tuple[Symptom, ...]:
     """Return a node's symptoms for `status`.
 
     Peers are shown by name, and are omitted once their lease has expired.
     """
-    found: list[Symptom] = []
-    for one in state.links[node].symptoms if node in state.links else ():
-        if one.part is Part.PEER:
+    symptoms: list[Symptom] = []
+    for symptom in state.links[node].symptoms if node in state.links else ():
+        if symptom.part is Part.PEER:
             peers = [
                 peer.name
                 for peer in state.nodes.values()
-                if peer.alive and peer.address == one.subject
+                if peer.alive and peer.address == symptom.subject
             ]
-            found += [
+            symptoms += [
                 Symptom(Part.PEER, peer, f"gets no response from node {peer}") for peer in peers
             ]
         else:
-            found.append(one)
-    return tuple(found)
+            symptoms.append(symptom)
+    return tuple(symptoms)

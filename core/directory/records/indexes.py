@@ -14,10 +14,10 @@ from operator import itemgetter
 from typing import Any, Final, TypeVar
 
 from pinfold.core.answers import Route
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records.table import READABLE
-from pinfold.core.directory.records.transitions import NOWHERE, can_be_heir, is_readable
-from pinfold.core.directory.state import Copy, DirectoryState, Group, Rank, Unsettled
+from pinfold.core.directory.records.transitions import NULL_COPY, can_be_promoted, is_readable
+from pinfold.core.directory.state import Copy, DirectoryState, Group, PendingWork, Rank
 from pinfold.core.ids import (
     AUTHORITATIVE,
     EVICTED,
@@ -39,14 +39,14 @@ from pinfold.core.ids import (
 from pinfold.core.reports import Condition, InventoryEntry
 
 
-def add(counts: dict[Any, int], key: Any, more: int) -> None:
+def add_count(counts: dict[Any, int], key: Any, delta: int) -> None:
     """Add `delta` to the count of `key`, and remove the entry if the count becomes 0."""
-    counts[key] = counts.get(key, 0) + more
+    counts[key] = counts.get(key, 0) + delta
     if not counts[key]:
         del counts[key]
 
 
-def put_in(table: dict[Any, dict[Any, Any]], key: Any, item: Any, value: Any) -> None:
+def put_nested(table: dict[Any, dict[Any, Any]], key: Any, item: Any, value: Any) -> None:
     """Set `table[key][item] = value`, creating the inner dict if necessary."""
     inner = table.get(key)
     if inner is None:
@@ -55,7 +55,7 @@ def put_in(table: dict[Any, dict[Any, Any]], key: Any, item: Any, value: Any) ->
         inner[item] = value
 
 
-def drop_from(table: dict[Any, dict[Any, Any]], key: Any, item: Any) -> None:
+def remove_nested(table: dict[Any, dict[Any, Any]], key: Any, item: Any) -> None:
     """Remove `item` from `table[key]`, and remove the inner dict once it is empty."""
     inner = table.get(key)
     if inner is not None:
@@ -64,53 +64,57 @@ def drop_from(table: dict[Any, dict[Any, Any]], key: Any, item: Any) -> None:
             del table[key]
 
 
-def index(state: DirectoryState, g: Group) -> None:
+def index_group(state: DirectoryState, group: Group) -> None:
     """Index a new or recreated group by its request ID and block IDs."""
-    if g.spec.request:
-        state.by_request.setdefault(g.spec.request, {})[g.id] = None
-    for block in g.spec.block_ids:
-        known = state.by_block.get(block)
+    if group.spec.request:
+        state.by_request.setdefault(group.spec.request, {})[group.id] = None
+    for block in group.spec.block_ids:
+        existing = state.by_block.get(block)
         # Sorted, so that the order is the same after a restart.
-        state.by_block[block] = (g.id,) if known is None else tuple(sorted((*known, g.id)))
+        state.by_block[block] = (
+            (group.id,) if existing is None else tuple(sorted((*existing, group.id)))
+        )
 
 
-def unindex(state: DirectoryState, g: Group) -> None:
+def unindex_group(state: DirectoryState, group: Group) -> None:
     """Remove a group from the indexes by request ID and block ID."""
-    drop_from(state.by_request, g.spec.request, g.id)
-    for block in g.spec.block_ids:
-        kept = tuple([group for group in state.by_block[block] if group != g.id])
+    remove_nested(state.by_request, group.spec.request, group.id)
+    for block in group.spec.block_ids:
+        kept = tuple([group_id for group_id in state.by_block[block] if group_id != group.id])
         if kept:
             state.by_block[block] = kept
         else:
             del state.by_block[block]
 
 
-def count_group(state: DirectoryState, g: Group, copies: tuple[Copy, ...], more: int) -> None:
+def update_group_counts(
+    state: DirectoryState, group: Group, copies: tuple[Copy, ...], delta: int
+) -> None:
     """Add a group to the counts that the eviction order depends on (1), or remove it (-1)."""
-    if g.state is EVICTING or g.state is EVICTED:
+    if group.state is EVICTING or group.state is EVICTED:
         return
-    parent = g.spec.parent
-    if g.spec.priority:
-        add(state.prioritized, g.spec.key.tenant, more)
+    parent = group.spec.parent
+    if group.spec.priority:
+        add_count(state.prioritized, group.spec.key.tenant, delta)
     if parent is not None:
-        add(state.children, parent, more)
-        if is_offloaded(g, copies):
-            add(state.offloaded, parent, more)
+        add_count(state.children, parent, delta)
+        if is_offloaded(group, copies):
+            add_count(state.offloaded, parent, delta)
         state.unranked[parent] = None
 
 
-def is_offloaded(g: Group, copies: tuple[Copy, ...]) -> bool:
+def is_offloaded(group: Group, copies: tuple[Copy, ...]) -> bool:
     """Return whether a group is in a shared store, moving to one, or on an unreachable node.
 
     An offloaded group does not keep its parent on a node.
     """
     for copy in copies:
-        if (copy.store or copy.absent) and (copy.role is AUTHORITATIVE or copy.id == g.target):
+        if (copy.store or copy.absent) and (copy.role is AUTHORITATIVE or copy.id == group.target):
             return True
     return False
 
 
-PART: Final = 512
+SUBLIST_SIZE: Final = 512
 """The initial length of a sorted sublist. A sublist is split when it exceeds twice this length."""
 _first: Final = itemgetter(0)
 
@@ -118,12 +122,12 @@ _first: Final = itemgetter(0)
 Id = TypeVar("Id", CopyId, GroupId, Rank)
 
 
-def in_parts(ids: list[Id]) -> list[list[Id]]:
+def split_into_sublists(ids: list[Id]) -> list[list[Id]]:
     """Split a sorted list of IDs into short sublists, which keep insertions cheap."""
-    return [ids[at : at + PART] for at in range(0, len(ids), PART)]
+    return [ids[start : start + SUBLIST_SIZE] for start in range(0, len(ids), SUBLIST_SIZE)]
 
 
-def sorted_copies(ids: Iterable[CopyId]) -> list[CopyId]:
+def sort_copy_ids(ids: Iterable[CopyId]) -> list[CopyId]:
     """Return the copy IDs of one shard in order.
 
     Sorting twice by an integer is faster, because integers compare in half the time of tuples.
@@ -131,129 +135,138 @@ def sorted_copies(ids: Iterable[CopyId]) -> list[CopyId]:
     return sorted(sorted(ids, key=itemgetter(2)), key=itemgetter(1))
 
 
-def enter_order(parts: list[list[Id]], one: Id) -> None:
-    if not parts:
-        parts.append([one])
+def insert_sorted(sublists: list[list[Id]], item: Id) -> None:
+    if not sublists:
+        sublists.append([item])
         return
-    at = len(parts) - 1
-    if parts[at][0] > one:
-        at = max(0, bisect_right(parts, one, key=_first) - 1)
-    part = parts[at]
-    insort(part, one)
-    if len(part) > 2 * PART:
-        parts[at : at + 1] = [part[:PART], part[PART:]]
+    position = len(sublists) - 1
+    if sublists[position][0] > item:
+        position = max(0, bisect_right(sublists, item, key=_first) - 1)
+    sublist = sublists[position]
+    insort(sublist, item)
+    if len(sublist) > 2 * SUBLIST_SIZE:
+        sublists[position : position + 1] = [sublist[:SUBLIST_SIZE], sublist[SUBLIST_SIZE:]]
 
 
-def leave_order(parts: list[list[Id]], one: Id) -> None:
-    at = bisect_right(parts, one, key=_first) - 1
-    part = parts[at]
-    del part[bisect_left(part, one)]
-    if not part:
-        del parts[at]
+def remove_sorted(sublists: list[list[Id]], item: Id) -> None:
+    position = bisect_right(sublists, item, key=_first) - 1
+    sublist = sublists[position]
+    del sublist[bisect_left(sublist, item)]
+    if not sublist:
+        del sublists[position]
 
 
-def ids_after(parts: list[list[Id]], one: Id) -> Iterator[Id]:
+def ids_after(sublists: list[list[Id]], item: Id) -> Iterator[Id]:
     """Return an iterator over the IDs greater than `item`, in order."""
-    at = max(0, bisect_right(parts, one, key=_first) - 1)
-    first = parts[at] if parts else []
+    position = max(0, bisect_right(sublists, item, key=_first) - 1)
+    first = sublists[position] if sublists else []
     return chain(
-        islice(first, bisect_right(first, one), None),
-        chain.from_iterable(islice(parts, at + 1, None)),
+        islice(first, bisect_right(first, item), None),
+        chain.from_iterable(islice(sublists, position + 1, None)),
     )
 
 
-NOBODY: Final = SessionId(0)
+NO_SESSION: Final = SessionId(0)
 
 
-def note(turn: Turn, group: GroupId) -> None:
+def schedule_pending_work(ctx: StepContext, group_id: GroupId) -> None:
     """Update a group's pending work, and request a `Tick` in time for that work.
 
     Call this after the group's record has changed or a hold on it has ended.
     """
-    left = settle(turn.state, group)
-    if left is not None:
-        for due, _ in left.due:
-            turn.wake(due)
-        if left.ends:
-            turn.wake(turn.now)
+    pending = index_pending_work(ctx.state, group_id)
+    if pending is not None:
+        for due, _ in pending.due:
+            ctx.request_tick(due)
+        if pending.is_removable:
+            ctx.request_tick(ctx.now)
 
 
-def settle(state: DirectoryState, group: GroupId) -> Unsettled | None:
+def index_pending_work(state: DirectoryState, group_id: GroupId) -> PendingWork | None:
     """Recompute and index a group's pending work, and invalidate its cached route.
 
     Return None if the group is settled or has no record.
     """
-    was = state.unsettled.pop(group, None)
-    if was is None:
-        state.routes.pop(group, None)
+    previous = state.unsettled.pop(group_id, None)
+    if previous is None:
+        state.routes.pop(group_id, None)
     else:
-        _leave(state, group, was)
-    g = state.groups.get(group)
-    left = None if g is None else left_to_do(state, g, state.copies[group])
-    if left is not None:
-        state.unsettled[group] = left
-        _enter(state, group, left)
-    return left
+        _remove_pending_work(state, group_id, previous)
+    group = state.groups.get(group_id)
+    pending = None if group is None else compute_pending_work(state, group, state.copies[group_id])
+    if pending is not None:
+        state.unsettled[group_id] = pending
+        _add_pending_work(state, group_id, pending)
+    return pending
 
 
-def enter_route(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> None:
+def cache_route(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
     """Cache the route of a settled group with a single readable copy, which any client may pin."""
     if len(copies) == 1 and is_readable(copies[0]):
-        state.routes[g.id] = route(state, g, copies[0])
+        state.routes[group.id] = make_route(state, group, copies[0])
 
 
-def route(state: DirectoryState, g: Group, c: Copy) -> Route:
+def make_route(state: DirectoryState, group: Group, copy: Copy) -> Route:
     """Build the route that tells a reader where a copy is. A shared store has an empty address."""
-    sizes, copy_id, node = g.spec.sizes, c.id, c.node
-    address = Peer("") if c.store else state.nodes[node].address
-    tier = state.hints.get(copy_id, c.tier) if state.hints else c.tier
-    moving = g.target is not NO_COPY and g.target != NO_COPY
+    sizes, copy_id, node = group.spec.sizes, copy.id, copy.node
+    address = Peer("") if copy.store else state.nodes[node].address
+    tier = state.hints.get(copy_id, copy.tier) if state.hints else copy.tier
+    moving = group.target is not NO_COPY and group.target != NO_COPY
     return Route(
-        g.id, copy_id, node, address, tier, g.epoch, g.manifest, len(sizes), sum(sizes), moving
+        group.id,
+        copy_id,
+        node,
+        address,
+        tier,
+        group.epoch,
+        group.manifest,
+        len(sizes),
+        sum(sizes),
+        moving,
     )
 
 
-def _enter(state: DirectoryState, group: GroupId, left: Unsettled) -> None:
-    for due, copy_id in left.due:
-        put_in(state.timed, due, copy_id, group)
-    for place in left.coming:
-        state.coming[place] = state.coming.get(place, 0) + 1
-    if left.writer:
-        put_in(state.writes, left.writer, group, None)
-    if left.ends:
-        state.ending[group] = None
-    if not left.leaving:
+def _add_pending_work(state: DirectoryState, group_id: GroupId, pending: PendingWork) -> None:
+    for due, copy_id in pending.due:
+        put_nested(state.timed, due, copy_id, group_id)
+    for location in pending.incoming:
+        state.coming[location] = state.coming.get(location, 0) + 1
+    if pending.writer:
+        put_nested(state.writes, pending.writer, group_id, None)
+    if pending.is_removable:
+        state.ending[group_id] = None
+    if not pending.leaving:
         return
-    for place, slots in left.leaving:
-        state.leaving[place] = state.leaving.get(place, 0) + slots
-    for place, copy_id in left.unfreed:
-        put_in(state.unfreed, place, copy_id, None)
-    if left.source:
-        put_in(state.moves, left.source, group, None)
+    for location, slots in pending.leaving:
+        state.leaving[location] = state.leaving.get(location, 0) + slots
+    for location, copy_id in pending.unfreed:
+        put_nested(state.unfreed, location, copy_id, None)
+    if pending.source:
+        put_nested(state.moves, pending.source, group_id, None)
 
 
-def _leave(state: DirectoryState, group: GroupId, left: Unsettled) -> None:
-    for due, copy_id in left.due:
-        drop_from(state.timed, due, copy_id)
-    for place in left.coming:
-        add(state.coming, place, -1)
-    if left.writer:
-        drop_from(state.writes, left.writer, group)
-    if left.ends:
-        del state.ending[group]
-    if not left.leaving:
+def _remove_pending_work(state: DirectoryState, group_id: GroupId, pending: PendingWork) -> None:
+    for due, copy_id in pending.due:
+        remove_nested(state.timed, due, copy_id)
+    for location in pending.incoming:
+        add_count(state.coming, location, -1)
+    if pending.writer:
+        remove_nested(state.writes, pending.writer, group_id)
+    if pending.is_removable:
+        del state.ending[group_id]
+    if not pending.leaving:
         return
-    for place, slots in left.leaving:
-        add(state.leaving, place, -slots)
-    for place, copy_id in left.unfreed:
-        drop_from(state.unfreed, place, copy_id)
-    if left.source:
-        drop_from(state.moves, left.source, group)
+    for location, slots in pending.leaving:
+        add_count(state.leaving, location, -slots)
+    for location, copy_id in pending.unfreed:
+        remove_nested(state.unfreed, location, copy_id)
+    if pending.source:
+        remove_nested(state.moves, pending.source, group_id)
 
 
-def is_at_rest(g: Group, copies: tuple[Copy, ...]) -> bool:
+def is_settled(group: Group, copies: tuple[Copy, ...]) -> bool:
     """Return whether a group has no pending deadline or background work."""
-    if g.leaving or (g.state is not LOCAL and g.state is not REMOTE):
+    if group.leaving or (group.state is not LOCAL and group.state is not REMOTE):
         return False
     for copy in copies:
         if copy.due or (copy.role is not AUTHORITATIVE and copy.role is not REPLICA):
@@ -263,8 +276,8 @@ def is_at_rest(g: Group, copies: tuple[Copy, ...]) -> bool:
     return False
 
 
-def is_unchanged(
-    state: DirectoryState, group: GroupId, copy: Copy, entry: InventoryEntry | None
+def is_copy_unchanged(
+    state: DirectoryState, group_id: GroupId, copy: Copy, entry: InventoryEntry | None
 ) -> bool:
     """Return whether an inventory entry only confirms the recorded copy.
 
@@ -280,68 +293,76 @@ def is_unchanged(
     return (
         entry.tier is copy.tier
         and copy.id not in state.hints
-        and entry.manifest == state.groups[group].manifest
+        and entry.manifest == state.groups[group_id].manifest
     )
 
 
-def left_to_do(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> Unsettled | None:
+def compute_pending_work(
+    state: DirectoryState, group: Group, copies: tuple[Copy, ...]
+) -> PendingWork | None:
     """Return a group's pending deadlines and background work, or None if it is settled."""
-    if is_at_rest(g, copies):
+    if is_settled(group, copies):
         return None
-    now_in = g.state
+    group_state = group.state
     due: tuple[tuple[int, CopyId], ...] = ()
-    coming: tuple[NodeName, ...] = ()
+    incoming: tuple[NodeName, ...] = ()
     leaving: tuple[tuple[NodeName, int], ...] = ()
     unfreed: tuple[tuple[NodeName, CopyId], ...] = ()
-    source = NOWHERE.node
+    source = NULL_COPY.node
     for copy in copies:
         role = copy.role
         if role is INCOMING:
-            coming += (copy.node,)
+            incoming += (copy.node,)
         elif role is FREEING:
             leaving += ((copy.node, copy.slots),)
             if copy.store:
                 unfreed += ((copy.node, copy.id),)
         elif role is RETIRING:
-            if stays(state, g, copy):
+            if must_keep_retiring_copy(state, group, copy):
                 continue
             leaving += ((copy.node, copy.slots),)
-        elif copy.id == g.source:
+        elif copy.id == group.source:
             source = copy.node
             leaving += ((copy.node, copy.slots),)
         if copy.due:
             due += ((copy.due, copy.id),)
-    return Unsettled(
+    return PendingWork(
         due,
-        coming,
+        incoming,
         leaving,
         unfreed,
         source,
-        g.writer if now_in is WRITING else NOBODY,
-        now_in is EVICTED or (g.leaving and _can_end(state, g, copies)),
+        group.writer if group_state is WRITING else NO_SESSION,
+        group_state is EVICTED or (group.leaving and _is_eviction_unblocked(state, group, copies)),
     )
 
 
-def _can_end(state: DirectoryState, g: Group, copies: tuple[Copy, ...]) -> bool:
+def _is_eviction_unblocked(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> bool:
     """Return whether no write or hold blocks a group's deferred eviction."""
-    if g.state not in READABLE or g.id in state.referred:
+    if group.state not in READABLE or group.id in state.referred:
         return False
     return not any(copy.id in state.pinned for copy in copies if is_readable(copy))
 
 
-def stays(state: DirectoryState, g: Group, c: Copy) -> bool:
+def must_keep_retiring_copy(state: DirectoryState, group: Group, copy: Copy) -> bool:
     """Return whether a RETIRING copy must outlast its grace period.
 
     It must if it is pinned, or if it is intact and the group has no readable copy.
     """
-    return c.role is RETIRING and not c.absent and (c.id in state.pinned or is_kept(state, g, c))
+    return (
+        copy.role is RETIRING
+        and not copy.absent
+        and (copy.id in state.pinned or is_last_intact_copy(state, group, copy))
+    )
 
 
-def is_kept(state: DirectoryState, g: Group, c: Copy) -> bool:
+def is_last_intact_copy(state: DirectoryState, group: Group, copy: Copy) -> bool:
     """Return whether a copy could be promoted and its group has no readable copy.
 
     Such a RETIRING copy outlasts its grace period (see `transitions.not_the_last`).
     """
     return (
-        g.state in READABLE and can_be_heir(g, c) and not any(map(is_readable, state.copies[g.id]))
+        group.state in READABLE
+        and can_be_promoted(group, copy)
+        and not any(map(is_readable, state.copies[group.id]))
     )

@@ -12,13 +12,13 @@ directory time every `lease_save_ms`.
 from __future__ import annotations
 
 from pinfold.core import effects
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState, Lease
 from pinfold.core.effects import Write
 from pinfold.core.ids import NodeName, SessionId
 
 
-def fix(state: DirectoryState, config: DirectoryConfig) -> list[Write]:
+def persist_lease_expiries(state: DirectoryState, config: DirectoryConfig) -> list[Write]:
     """Set every lease's expiry at the start of a term, and return the writes that persist them.
 
     An expiry that an earlier start persisted is kept. Any other lease gets its full length from
@@ -26,11 +26,11 @@ def fix(state: DirectoryState, config: DirectoryConfig) -> list[Write]:
     """
     now = state.meta.clock_ms
     writes: list[Write] = []
-    for number, session in state.sessions.items():
-        if number not in state.session_leases:
-            lease = state.session_leases[number] = Lease(now + session.lease_ms)
-            writes.append((effects.SESSION_LEASES, number, lease))
-        state.session_due[number] = state.session_leases[number].due
+    for session_id, session in state.sessions.items():
+        if session_id not in state.session_leases:
+            lease = state.session_leases[session_id] = Lease(now + session.lease_ms)
+            writes.append((effects.SESSION_LEASES, session_id, lease))
+        state.session_due[session_id] = state.session_leases[session_id].due
     for name, node in state.nodes.items():
         if not node.alive:
             continue
@@ -42,33 +42,33 @@ def fix(state: DirectoryState, config: DirectoryConfig) -> list[Write]:
     return writes
 
 
-def renew_session(turn: Turn, number: SessionId) -> None:
+def renew_session_lease(ctx: StepContext, session_id: SessionId) -> None:
     """Extend a session's lease to its full length from now."""
-    lift_session(turn, number)
-    turn.state.session_due[number] = turn.now + turn.state.sessions[number].lease_ms
+    clear_session_expiry(ctx, session_id)
+    ctx.state.session_due[session_id] = ctx.now + ctx.state.sessions[session_id].lease_ms
 
 
-def lift_session(turn: Turn, number: SessionId) -> None:
+def clear_session_expiry(ctx: StepContext, session_id: SessionId) -> None:
     """Delete a session's persisted lease expiry, after the session has renewed or ended."""
-    if turn.state.session_leases.pop(number, None) is not None:
-        turn.persist.append((effects.SESSION_LEASES, number, None))
+    if ctx.state.session_leases.pop(session_id, None) is not None:
+        ctx.persist.append((effects.SESSION_LEASES, session_id, None))
 
 
-def renew_node(turn: Turn, name: NodeName) -> None:
+def renew_node_lease(ctx: StepContext, name: NodeName) -> None:
     """Extend a node's lease to its full length from now."""
-    lift_node(turn, name)
-    turn.state.node_due[name] = turn.now + turn.config.node_lease_ms
+    clear_node_expiry(ctx, name)
+    ctx.state.node_due[name] = ctx.now + ctx.config.node_lease_ms
 
 
-def lift_node(turn: Turn, name: NodeName) -> None:
+def clear_node_expiry(ctx: StepContext, name: NodeName) -> None:
     """Delete a node's persisted lease expiry, after the lease was renewed or has ended."""
-    if turn.state.node_leases.pop(name, None) is not None:
-        turn.persist.append((effects.NODE_LEASES, name, None))
+    if ctx.state.node_leases.pop(name, None) is not None:
+        ctx.persist.append((effects.NODE_LEASES, name, None))
 
 
-def must_save(turn: Turn) -> bool:
+def needs_clock_save(ctx: StepContext) -> bool:
     """Return whether a persisted lease is running and the saved clock is `lease_save_ms` old."""
-    state = turn.state
-    return turn.now - state.saved_ms >= turn.config.lease_save_ms and bool(
+    state = ctx.state
+    return ctx.now - state.saved_ms >= ctx.config.lease_save_ms and bool(
         state.session_leases or state.node_leases
     )

@@ -10,26 +10,31 @@ from __future__ import annotations
 from typing import Any
 
 from pinfold.core import effects, orders
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import capacity, health, quotas, table
-from pinfold.core.directory.records.holds import lose
+from pinfold.core.directory.records.holds import mark_hold_lost
 from pinfold.core.directory.records.indexes import (
-    add,
-    count_group,
-    enter_order,
-    enter_route,
-    leave_order,
-    note,
-    unindex,
+    add_count,
+    cache_route,
+    insert_sorted,
+    remove_sorted,
+    schedule_pending_work,
+    unindex_group,
+    update_group_counts,
 )
-from pinfold.core.directory.records.table import READABLE, On, Row
-from pinfold.core.directory.records.transitions import NOWHERE, Known, can_be_heir, is_readable
+from pinfold.core.directory.records.table import READABLE, On, Transition
+from pinfold.core.directory.records.transitions import (
+    NULL_COPY,
+    Facts,
+    can_be_promoted,
+    is_readable,
+)
 from pinfold.core.directory.state import (
     Copy,
     DirectoryState,
     Group,
     GroupRecord,
-    ScanNote,
+    OrderedScan,
     is_awaited,
 )
 from pinfold.core.errors import InvariantViolation, Refusal
@@ -59,336 +64,377 @@ def authority_of(copies: tuple[Copy, ...]) -> Copy | None:
     return None
 
 
-def copy_in(copies: tuple[Copy, ...], wanted: CopyId) -> Copy | None:
+def find_copy(copies: tuple[Copy, ...], copy_id: CopyId) -> Copy | None:
     for copy in copies:
-        if copy.id == wanted:
+        if copy.id == copy_id:
             return copy
     return None
 
 
-def read_off(turn: Turn, g: Group, c: Copy, **known: Any) -> Known:
+def gather_facts(ctx: StepContext, group: Group, copy: Copy, **overrides: Any) -> Facts:
     """Collect the values that a transition may read from a group's copies and holds.
 
     `overrides` sets the fields that the caller supplies.
     """
-    state = turn.state
-    config = turn.config
-    copies = state.copies.get(g.id, NO_COPIES)
+    state = ctx.state
+    config = ctx.config
+    copies = state.copies.get(group.id, NO_COPIES)
     authority = NO_COPY
     absent = False
-    promote: Copy | None = None
+    successor: Copy | None = None
     readable = readable_pins = others = 0
-    alive = g.state in READABLE
-    for copy in copies:
-        if copy.id != c.id:
+    is_group_readable = group.state in READABLE
+    for other in copies:
+        if other.id != copy.id:
             others += 1
-        if copy.role is AUTHORITATIVE:
-            authority, absent = copy.id, copy.absent
-        if is_readable(copy):
+        if other.role is AUTHORITATIVE:
+            authority, absent = other.id, other.absent
+        if is_readable(other):
             readable += 1
-            readable_pins += state.pinned.get(copy.id, 0)
-        if alive and copy.id != c.id and can_be_heir(g, copy):
-            if promote is None or (copy.role, copy.id) < (promote.role, promote.id):
-                promote = copy
-    now = turn.now
-    k = Known(
-        turn.revision + 1,
+            readable_pins += state.pinned.get(other.id, 0)
+        if is_group_readable and other.id != copy.id and can_be_promoted(group, other):
+            if successor is None or (other.role, other.id) < (successor.role, successor.id):
+                successor = other
+    now = ctx.now
+    facts = Facts(
+        ctx.revision + 1,
         now,
-        state.pinned.get(c.id, 0),
+        state.pinned.get(copy.id, 0),
         readable_pins,
-        state.referred.get(g.id, 0),
+        state.referred.get(group.id, 0),
         others,
         readable,
     )
-    if promote is not None:
-        k.promote, k.promote_store = promote.id, promote.store
-    k.authority, k.authority_absent, k.grace_due = authority, absent, now + config.grace_ms
-    k.backoff_ms = min(config.backoff_ms << min(g.failures, 20), config.backoff_ms_max)
-    for name, value in known.items():
-        setattr(k, name, value)
-    return k
+    if successor is not None:
+        facts.promote, facts.promote_store = successor.id, successor.store
+    facts.authority, facts.authority_absent, facts.grace_due = (
+        authority,
+        absent,
+        now + config.grace_ms,
+    )
+    facts.backoff_ms = min(config.backoff_ms << min(group.failures, 20), config.backoff_ms_max)
+    for name, value in overrides.items():
+        setattr(facts, name, value)
+    return facts
 
 
-def why_not(turn: Turn, g: Group, on: On, c: Copy, k: Known) -> Refusal | None:
+def check_transition(
+    ctx: StepContext, group: Group, event: On, copy: Copy, facts: Facts
+) -> Refusal | None:
     """Return the refusal of the first failed precondition, or None if the event is allowed."""
-    return _ask(turn, g, on, table.find(g, on, c), c, k)
-
-
-def _ask(turn: Turn, g: Group, on: On, row: Row | None, c: Copy, k: Known) -> Refusal | None:
-    if row is None:
-        return _refusal(turn, g, table.word_of(g.state, on), f"{g.state.name}/{on.name}", "legal")
-    for check in row.checks:
-        says = check.says
-        if not says(g, c, k):
-            return _refusal(turn, g, check.refusal, row.name, check.name)
-    return None
-
-
-def _refusal(turn: Turn, g: Group, reason: str, row: str, check: str) -> Refusal:
-    """Build a refusal that names the blocking hold or move, if there is one."""
-    detail = ""
-    if reason == "Unreadable":
-        detail = why_unreadable(g.state, g.reason)
-    elif reason == "NoSpace":
-        detail = f"no capacity for {g.spec.slots} slots of 4 KiB: held groups cannot be evicted"
-    return Refusal(
-        reason, detail, row, check, _holder(turn, g, reason), _retry_after(turn, g, reason)
+    return _check_preconditions(
+        ctx, group, event, table.find_transition(group, event, copy), copy, facts
     )
 
 
-def _retry_after(turn: Turn, g: Group, reason: str) -> int:
+def _check_preconditions(
+    ctx: StepContext,
+    group: Group,
+    event: On,
+    transition: Transition | None,
+    copy: Copy,
+    facts: Facts,
+) -> Refusal | None:
+    if transition is None:
+        return _make_refusal(
+            ctx,
+            group,
+            table.refusal_reason_for(group.state, event),
+            f"{group.state.name}/{event.name}",
+            "legal",
+        )
+    for check in transition.checks:
+        predicate = check.predicate
+        if not predicate(group, copy, facts):
+            return _make_refusal(ctx, group, check.refusal, transition.name, check.name)
+    return None
+
+
+def _make_refusal(
+    ctx: StepContext, group: Group, reason: str, transition_name: str, check: str
+) -> Refusal:
+    """Build a refusal that names the blocking hold or move, if there is one."""
+    detail = ""
+    if reason == "Unreadable":
+        detail = why_unreadable(group.state, group.reason)
+    elif reason == "NoSpace":
+        detail = f"no capacity for {group.spec.slots} slots of 4 KiB: held groups cannot be evicted"
+    return Refusal(
+        reason,
+        detail,
+        transition_name,
+        check,
+        _describe_blocker(ctx, group, reason),
+        _retry_delay_ms(ctx, group, reason),
+    )
+
+
+def _retry_delay_ms(ctx: StepContext, group: Group, reason: str) -> int:
     if reason == "MoveTooSoon":
-        return max(1, g.move_after - turn.now)
-    return turn.config.retry_after_ms
+        return max(1, group.move_after - ctx.now)
+    return ctx.config.retry_after_ms
 
 
-def _holder(turn: Turn, g: Group, reason: str) -> str:
+def _describe_blocker(ctx: StepContext, group: Group, reason: str) -> str:
     """Name the hold or move that caused a refusal, or return "" if there is none."""
-    state = turn.state
+    state = ctx.state
     if reason == "Pinned":
-        for copy in state.copies.get(g.id, NO_COPIES):
+        for copy in state.copies.get(group.id, NO_COPIES):
             if copy.id in state.holders:
-                return f"{turn.some_hold_on(copy.id)} on {copy.id}"
-    if reason == "Referenced" and g.id in state.holders:
-        return f"{turn.some_hold_on(g.id)}"
+                return f"{ctx.pick_hold_on(copy.id)} on {copy.id}"
+    if reason == "Referenced" and group.id in state.holders:
+        return f"{ctx.pick_hold_on(group.id)}"
     if reason == "MoveInProgress":
-        return f"move {g.target}"
+        return f"move {group.target}"
     return ""
 
 
-def happen(turn: Turn, g: Group, on: On, c: Copy, k: Known) -> Refusal | None:
+def try_transition(
+    ctx: StepContext, group: Group, event: On, copy: Copy, facts: Facts
+) -> Refusal | None:
     """Apply `event` to a copy of a group, if the transition table allows it.
 
     Return None on success. A refusal changes nothing.
     """
-    row = table.find(g, on, c)
-    refusal = _ask(turn, g, on, row, c, k)
-    if row is None or refusal is not None:
+    transition = table.find_transition(group, event, copy)
+    refusal = _check_preconditions(ctx, group, event, transition, copy, facts)
+    if transition is None or refusal is not None:
         return refusal
-    turn.next_revision()
-    change(turn, g, row, c, k)
+    ctx.next_revision()
+    apply_transition(ctx, group, transition, copy, facts)
     return None
 
 
-def change(turn: Turn, g: Group, row: Row, c: Copy, k: Known) -> None:
+def apply_transition(
+    ctx: StepContext, group: Group, transition: Transition, copy: Copy, facts: Facts
+) -> None:
     """Apply a transition whose preconditions have passed."""
-    state = turn.state
-    before = state.copies.get(g.id, NO_COPIES)
-    after, subject = row.body(g, c, k)
-    if after.state not in row.to:
+    state = ctx.state
+    before = state.copies.get(group.id, NO_COPIES)
+    after, subject = transition.body(group, copy, facts)
+    if after.state not in transition.next_states:
         raise InvariantViolation(
             "EPOCH-1",
-            f"transition {row.name} ended in {after.state.name}, which the table does not allow",
+            f"transition {transition.name} ended in {after.state.name}, which the table does not "
+            "allow",
         )
-    if len(before) <= 1 and (not before or before[0].id == c.id):
-        listed = NO_COPIES if subject is None or subject.id == NO_COPY else (subject,)
+    if len(before) <= 1 and (not before or before[0].id == copy.id):
+        new_copies = NO_COPIES if subject is None or subject.id == NO_COPY else (subject,)
     else:
-        listed = _listed(state, g, row, c, subject, before, k)
-    _swap(turn, before, after, listed)
+        new_copies = _build_copy_list(state, group, transition, copy, subject, before, facts)
+    _replace_record(ctx, before, after, new_copies)
 
 
-def _listed(
+def _build_copy_list(
     state: DirectoryState,
-    g: Group,
-    row: Row,
-    c: Copy,
+    group: Group,
+    transition: Transition,
+    copy: Copy,
     subject: Copy | None,
     before: tuple[Copy, ...],
-    k: Known,
+    facts: Facts,
 ) -> tuple[Copy, ...]:
     """Return a group's copies after a transition.
 
     `subject` is the affected copy as the body returned it, or None if it was removed. The
     transition's `others` function decides about each other copy.
     """
-    others = row.others
-    listed: list[Copy] = []
+    update_other = transition.others
+    new_copies: list[Copy] = []
     found = False
-    for copy in before:
-        if copy.id == c.id:
+    for other in before:
+        if other.id == copy.id:
             found = True
             if subject is not None:
-                listed.append(subject)
-        elif others is None:
-            listed.append(copy)
+                new_copies.append(subject)
+        elif update_other is None:
+            new_copies.append(other)
         else:
-            kept = others(g, c, copy, copy.id in state.pinned, k)
+            kept = update_other(group, copy, other, other.id in state.pinned, facts)
             if kept is not None:
-                listed.append(kept)
+                new_copies.append(kept)
     if not found and subject is not None and subject.id != NO_COPY:
-        listed.append(subject)
-    return tuple(listed)
+        new_copies.append(subject)
+    return tuple(new_copies)
 
 
-def _swap(turn: Turn, before: tuple[Copy, ...], after: Group, listed: tuple[Copy, ...]) -> None:
+def _replace_record(
+    ctx: StepContext, before: tuple[Copy, ...], after: Group, new_copies: tuple[Copy, ...]
+) -> None:
     """Store and persist a group's new record, and update all state that depends on it."""
-    state = turn.state
-    group = after.id
-    was = state.groups.get(group)
-    if was is not None:
-        count_group(state, was, before, -1)
-    count_group(state, after, listed, 1)
-    state.unranked[group] = None
+    state = ctx.state
+    group_id = after.id
+    previous = state.groups.get(group_id)
+    if previous is not None:
+        update_group_counts(state, previous, before, -1)
+    update_group_counts(state, after, new_copies, 1)
+    state.unranked[group_id] = None
     if after.spec.ttl_ms > 0:
-        turn.wake(turn.now + after.spec.ttl_ms)
-    state.groups[group] = after
-    state.copies[group] = listed
-    turn.persist.append(
-        (effects.GROUPS, group, GroupRecord(after, listed, state.last_used.get(group, 0)))
+        ctx.request_tick(ctx.now + after.spec.ttl_ms)
+    state.groups[group_id] = after
+    state.copies[group_id] = new_copies
+    ctx.persist.append(
+        (effects.GROUPS, group_id, GroupRecord(after, new_copies, state.last_used.get(group_id, 0)))
     )
-    turn.touched[group] = None
-    if listed is not before:
-        _follow(turn, after, before, listed)
-    if turn.config.quotas or state.tenants or state.charged:
-        quotas.follow(turn, after)
+    ctx.touched[group_id] = None
+    if new_copies is not before:
+        _track_copy_changes(ctx, after, before, new_copies)
+    if ctx.config.quotas or state.tenants or state.charged:
+        quotas.update_quota_usage(ctx, after)
     if after.state is EVICTING or after.state is EVICTED:
-        for hold in turn.holds_on(group):
-            lose(turn, hold)
-    note(turn, group)
-    if group not in state.unsettled:
-        enter_route(state, after, listed)
+        for hold in ctx.holds_on(group_id):
+            mark_hold_lost(ctx, hold)
+    schedule_pending_work(ctx, group_id)
+    if group_id not in state.unsettled:
+        cache_route(state, after, new_copies)
 
 
-def _follow(turn: Turn, g: Group, before: tuple[Copy, ...], listed: tuple[Copy, ...]) -> None:
+def _track_copy_changes(
+    ctx: StepContext, group: Group, before: tuple[Copy, ...], new_copies: tuple[Copy, ...]
+) -> None:
     """Call the matching handler for each copy that was added, changed or removed."""
     stayed = 0
-    for copy in listed:
-        was = copy_in(before, copy.id) if before else None
-        if was is None:
-            _enter(turn, g, copy)
+    for copy in new_copies:
+        previous = find_copy(before, copy.id) if before else None
+        if previous is None:
+            _on_copy_added(ctx, group, copy)
             continue
         stayed += 1
-        if was is not copy:
-            _changed(turn, was, copy)
+        if previous is not copy:
+            _on_copy_changed(ctx, previous, copy)
     for copy in before if stayed < len(before) else ():
-        if copy_in(listed, copy.id) is None:
-            _left(turn, copy)
+        if find_copy(new_copies, copy.id) is None:
+            _on_copy_removed(ctx, copy)
 
 
-def _enter(turn: Turn, g: Group, copy: Copy) -> None:
+def _on_copy_added(ctx: StepContext, group: Group, copy: Copy) -> None:
     """Index a new copy, count its space and, if it is INCOMING, order its creation."""
-    state = turn.state
-    copy_id, place = copy.id, copy.node
-    state.group_of[copy_id] = g.id
-    state.copies_at.setdefault(place, {})[copy_id] = g.id
-    enter_order(state.listed.setdefault(place, []), copy_id)
-    state.used[place] = state.used.get(place, 0) + copy.slots
-    if state.alarm_at > turn.now and (copy.store or capacity.above_watermark(turn, place, 0) > 0):
-        turn.wake(turn.now)
+    state = ctx.state
+    copy_id, location = copy.id, copy.node
+    state.group_of[copy_id] = group.id
+    state.copies_at.setdefault(location, {})[copy_id] = group.id
+    insert_sorted(state.sorted_copies.setdefault(location, []), copy_id)
+    state.used[location] = state.used.get(location, 0) + copy.slots
+    if state.alarm_at > ctx.now and (
+        copy.store or capacity.slots_above_watermark(ctx, location, 0) > 0
+    ):
+        ctx.request_tick(ctx.now)
     if copy.role is INCOMING:
-        order_making(turn, g, copy)
+        order_copy_creation(ctx, group, copy)
 
 
-def _changed(turn: Turn, was: Copy, copy: Copy) -> None:
+def _on_copy_changed(ctx: StepContext, previous: Copy, copy: Copy) -> None:
     """Account for a changed copy. One that becomes FREEING loses its holds and is ordered freed."""
-    state = turn.state
-    if (copy.role is FREEING) is not (was.role is FREEING):
-        add(state.freeing, copy.node, copy.slots if copy.role is FREEING else -copy.slots)
-    if copy.role is FREEING and was.role is not FREEING:
-        if was.role is not INCOMING and copy.id in state.pinned:
+    state = ctx.state
+    if (copy.role is FREEING) is not (previous.role is FREEING):
+        add_count(state.freeing, copy.node, copy.slots if copy.role is FREEING else -copy.slots)
+    if copy.role is FREEING and previous.role is not FREEING:
+        if previous.role is not INCOMING and copy.id in state.pinned:
             # A second check of the precondition `no_pins_on_it`. Only a writer's own pin may end
             # this way, when its write is aborted.
             raise InvariantViolation(
                 "USE-1",
-                f"{copy.id} would be freed under {', '.join(map(str, turn.holds_on(copy.id)))}",
+                f"{copy.id} would be freed under {', '.join(map(str, ctx.holds_on(copy.id)))}",
             )
-        for hold in turn.holds_on(copy.id):
-            lose(turn, hold)
-        order_freeing(turn, copy)
+        for hold in ctx.holds_on(copy.id):
+            mark_hold_lost(ctx, hold)
+        order_copy_deletion(ctx, copy)
 
 
-def _left(turn: Turn, copy: Copy) -> None:
+def _on_copy_removed(ctx: StepContext, copy: Copy) -> None:
     """Mark the holds on a removed copy as lost, unindex the copy and release its space."""
-    state = turn.state
-    for hold in turn.holds_on(copy.id):
-        lose(turn, hold)
+    state = ctx.state
+    for hold in ctx.holds_on(copy.id):
+        mark_hold_lost(ctx, hold)
     state.ordered.pop(copy.id, None)
     state.hints.pop(copy.id, None)
     del state.group_of[copy.id]
-    here = state.copies_at[copy.node]
-    del here[copy.id]
-    leave_order(state.listed[copy.node], copy.id)
-    if not here:
-        del state.copies_at[copy.node], state.listed[copy.node]
-        turn.emptied.append(copy.node)
-    add(state.used, copy.node, -copy.slots)
+    copies_here = state.copies_at[copy.node]
+    del copies_here[copy.id]
+    remove_sorted(state.sorted_copies[copy.node], copy.id)
+    if not copies_here:
+        del state.copies_at[copy.node], state.sorted_copies[copy.node]
+        ctx.emptied.append(copy.node)
+    add_count(state.used, copy.node, -copy.slots)
     if copy.role is FREEING:
-        add(state.freeing, copy.node, -copy.slots)
+        add_count(state.freeing, copy.node, -copy.slots)
         state.slow_to_free.pop(copy.node, None)
 
 
-def forget(turn: Turn, g: Group) -> Refusal | None:
+def delete_group_record(ctx: StepContext, group: Group) -> Refusal | None:
     """Delete the record of an EVICTED group without copies or refs, or return the refusal."""
-    state = turn.state
-    refusal = why_not(turn, g, On.DELETE, NOWHERE, read_off(turn, g, NOWHERE))
+    state = ctx.state
+    refusal = check_transition(
+        ctx, group, On.DELETE, NULL_COPY, gather_facts(ctx, group, NULL_COPY)
+    )
     if refusal is not None:
         return refusal
-    turn.next_revision()
-    del state.groups[g.id]
-    state.copies.pop(g.id, None)
+    ctx.next_revision()
+    del state.groups[group.id]
+    state.copies.pop(group.id, None)
     for soft in (
         state.access,
         state.unsaved,
         state.last_used,
-        state.common_heads,
+        state.shared_prefixes,
         state.prefetches,
     ):
-        soft.pop(g.id, None)
-    unindex(state, g)
-    leave_order(state.in_order, g.id)
-    note(turn, g.id)
-    turn.persist.append((effects.GROUPS, g.id, None))
-    turn.touched[g.id] = None
+        soft.pop(group.id, None)
+    unindex_group(state, group)
+    remove_sorted(state.sorted_groups, group.id)
+    schedule_pending_work(ctx, group.id)
+    ctx.persist.append((effects.GROUPS, group.id, None))
+    ctx.touched[group.id] = None
     return None
 
 
-def order_making(turn: Turn, g: Group, copy: Copy) -> None:
+def order_copy_creation(ctx: StepContext, group: Group, copy: Copy) -> None:
     """Order the creation of an INCOMING copy.
 
     The order is `Reserve` for a writer, `Fetch` for a copy on a node, or `Spill`, sent to the
     source's node, for a copy in a shared store.
     """
-    state = turn.state
-    if g.state is WRITING:
-        session = state.sessions.get(g.writer)
+    state = ctx.state
+    if group.state is WRITING:
+        session = state.sessions.get(group.writer)
         if session is not None:
-            turn.order(
-                copy.node, orders.Reserve(copy.id, g.spec, copy.tier, session.client), copy.id
+            ctx.send_order(
+                copy.node, orders.Reserve(copy.id, group.spec, copy.tier, session.client), copy.id
             )
         return
-    copies = state.copies[g.id]
-    source = next((one for one in copies if one.role is AUTHORITATIVE), None)
+    copies = state.copies[group.id]
+    source = next((other for other in copies if other.role is AUTHORITATIVE), None)
     if source is None or source.absent:
         return
-    left_ms = max(1, copy.due - turn.now)
+    left_ms = max(1, copy.due - ctx.now)
     if copy.store:
         body: orders.Instruction = orders.Spill(
-            copy.id, g.spec, g.manifest, source.id, copy.node, left_ms
+            copy.id, group.spec, group.manifest, source.id, copy.node, left_ms
         )
-        turn.order(source.node, body, copy.id)
+        ctx.send_order(source.node, body, copy.id)
         return
     address = Peer("") if source.store else state.nodes[source.node].address
     body = orders.Fetch(
-        copy.id, g.spec, g.manifest, source.id, source.node, address, copy.tier, left_ms
+        copy.id, group.spec, group.manifest, source.id, source.node, address, copy.tier, left_ms
     )
-    turn.order(copy.node, body, copy.id)
+    ctx.send_order(copy.node, body, copy.id)
 
 
-def order_freeing(turn: Turn, copy: Copy) -> None:
+def order_copy_deletion(ctx: StepContext, copy: Copy) -> None:
     """Order the deletion of a FREEING copy, by its node or by its shared store's steward."""
     if copy.store:
-        steward = steward_of(turn.state, copy.node)
+        steward = steward_of(ctx.state, copy.node)
         if steward:
-            turn.order(steward, orders.FreeObject(copy.id, copy.node), copy.id)
+            ctx.send_order(steward, orders.FreeObject(copy.id, copy.node), copy.id)
     elif not copy.absent:
-        turn.order(copy.node, orders.Free(copy.id), copy.id)
+        ctx.send_order(copy.node, orders.Free(copy.id), copy.id)
 
 
 def order_scan(
-    turn: Turn, store: NodeName, steward: NodeName, due: int, sought: tuple[CopyId, ...] = ()
+    ctx: StepContext, store: NodeName, steward: NodeName, due: int, sought: tuple[CopyId, ...] = ()
 ) -> None:
     """Order a steward to list a shared store's objects. `due` is the time of the next scan."""
-    last = turn.state.scans.get(store)
+    last = ctx.state.scans.get(store)
     # Restart the listing after an unanswered order, because the steward's position is unknown.
     listing = (
         last.listing
@@ -396,10 +442,12 @@ def order_scan(
         else None
     )
     page = listing.page if listing else 1
-    number = turn.order(
-        steward, orders.Scan(store, sought, is_awaited(turn.state, store), page), NO_COPY
+    number = ctx.send_order(
+        steward, orders.Scan(store, sought, is_awaited(ctx.state, store), page), NO_COPY
     )
-    turn.state.scans[store] = ScanNote(steward, number, turn.revision, due, sought, listing=listing)
+    ctx.state.scans[store] = OrderedScan(
+        steward, number, ctx.revision, due, sought, listing=listing
+    )
 
 
 def steward_of(state: DirectoryState, store: NodeName) -> NodeName:
@@ -411,6 +459,9 @@ def steward_of(state: DirectoryState, store: NodeName) -> NodeName:
     healthy = [
         name
         for name in alive
-        if not (health.store_fails(state, name, store) or health.has(state, name, Part.INBOUND))
+        if not (
+            health.is_store_failing(state, name, store)
+            or health.has_symptom(state, name, Part.INBOUND)
+        )
     ]
     return min(healthy or alive) if alive else NodeName("")

@@ -15,26 +15,34 @@ from pinfold.core.answers import (
     ReplicaDropped,
 )
 from pinfold.core.commands import CancelMove, DropReplica, Evict, Move, Replicate
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import capacity, health
-from pinfold.core.directory.records.ledger import NO_COPIES, authority_of, copy_in, happen, read_off
+from pinfold.core.directory.records.ledger import (
+    NO_COPIES,
+    authority_of,
+    find_copy,
+    gather_facts,
+    try_transition,
+)
 from pinfold.core.directory.records.table import MOVING, On
-from pinfold.core.directory.records.transitions import NOWHERE, can_take_over
+from pinfold.core.directory.records.transitions import NULL_COPY, can_take_over
 from pinfold.core.directory.state import Copy, Group
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NO_COPY, Cause, CopyId, NodeName, Reason, Role, Tier
 
 
-def move(turn: Turn, body: Move) -> ItemAnswer | Refusal:
-    group = turn.group(body.group)
+def handle_move(ctx: StepContext, body: Move) -> ItemAnswer | Refusal:
+    group = ctx.visible_group(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
-    pinned = [copy.role for copy in turn.state.copies[group.id] if copy.id in turn.state.pinned]
-    leaves_a_copy = Role.RETIRING in pinned or (body.allow_pinned and Role.AUTHORITATIVE in pinned)
-    if leaves_a_copy and (full := capacity.over_quota(turn, group.spec)):
-        return full
-    refusal = begin(
-        turn,
+    pinned = [copy.role for copy in ctx.state.copies[group.id] if copy.id in ctx.state.pinned]
+    keeps_pinned_copy = Role.RETIRING in pinned or (
+        body.allow_pinned and Role.AUTHORITATIVE in pinned
+    )
+    if keeps_pinned_copy and (quota_refusal := capacity.check_quota(ctx, group.spec)):
+        return quota_refusal
+    refusal = begin_move(
+        ctx,
         group,
         body.target,
         cause=body.cause,
@@ -43,22 +51,22 @@ def move(turn: Turn, body: Move) -> ItemAnswer | Refusal:
         deadline_ms=body.deadline_ms,
     )
     if refusal is not None:
-        return capacity.wanted(turn, refusal, group.spec.slots, (body.target,))
-    after = turn.state.groups[group.id]
+        return capacity.request_eviction(ctx, refusal, group.spec.slots, (body.target,))
+    after = ctx.state.groups[group.id]
     if after.target != NO_COPY:
-        return MoveAccepted(group.id, after.target, after.epoch, False, turn.revision)
-    authority = authority_of(turn.state.copies[group.id])
+        return MoveAccepted(group.id, after.target, after.epoch, False, ctx.revision)
+    authority = authority_of(ctx.state.copies[group.id])
     return MoveAccepted(
         group.id,
         authority.id if authority is not None else NO_COPY,
         after.epoch,
         True,
-        turn.revision,
+        ctx.revision,
     )
 
 
-def begin(
-    turn: Turn,
+def begin_move(
+    ctx: StepContext,
     group: Group,
     target: NodeName,
     *,
@@ -71,108 +79,119 @@ def begin(
 
     If the target already has the data, the move commits immediately.
     """
-    place = _target(turn, target, group.spec.slots)
-    if isinstance(place, Refusal):
-        return place
-    there = already_there(turn, group, target)
-    known = {"wanted_epoch": wanted_epoch, "allow_pinned": allow_pinned, "cause": cause}
-    for copy in there:
-        if group.state not in MOVING and can_take_over(group, copy, read_off(turn, group, copy)):
-            refusal = happen(turn, group, On.ADOPT, copy, read_off(turn, group, copy, **known))
+    is_store = _check_target(ctx, target, group.spec.slots)
+    if isinstance(is_store, Refusal):
+        return is_store
+    existing = current_copies_at(ctx, group, target)
+    overrides = {"wanted_epoch": wanted_epoch, "allow_pinned": allow_pinned, "cause": cause}
+    for copy in existing:
+        if group.state not in MOVING and can_take_over(group, copy, gather_facts(ctx, group, copy)):
+            refusal = try_transition(
+                ctx, group, On.ADOPT, copy, gather_facts(ctx, group, copy, **overrides)
+            )
             if refusal is None:
-                turn.count("moves_committed")
-                turn.count("moves_adopted")
+                ctx.increment_counter("moves_committed")
+                ctx.increment_counter("moves_adopted")
             return refusal
-    refusal = _out_of_reach(turn, group, target)
+    refusal = _check_store_reachable(ctx, group, target)
     if refusal is not None:
         return refusal
-    copy = _incoming(turn, group, target, place, deadline_ms)
-    room = capacity.has_room(turn, target, copy.slots)
-    refusal = happen(
-        turn,
+    copy = _make_incoming_copy(ctx, group, target, is_store, deadline_ms)
+    fits = capacity.has_capacity(ctx, target, copy.slots)
+    refusal = try_transition(
+        ctx,
         group,
         On.MOVE,
         copy,
-        read_off(turn, group, copy, room=room, at_target=bool(there), **known),
+        gather_facts(ctx, group, copy, room=fits, at_target=bool(existing), **overrides),
     )
     if refusal is None:
-        turn.count("moves_begun")
+        ctx.increment_counter("moves_begun")
     return refusal
 
 
-def _target(turn: Turn, target: NodeName, slots: int) -> bool | Refusal:
+def _check_target(ctx: StepContext, target: NodeName, slots: int) -> bool | Refusal:
     """Refuse a target that cannot receive the copy, or else return whether it is a shared store."""
-    if capacity.is_store(turn, target):
+    if capacity.is_store(ctx, target):
         return True
     if not target:
         return Refusal(
             "NodeNotReady",
             "no target node is available",
             check="usable",
-            retry_after_ms=turn.config.retry_after_ms,
+            retry_after_ms=ctx.config.retry_after_ms,
         )
-    if target not in turn.state.nodes:
+    if target not in ctx.state.nodes:
         return Refusal("UnknownNode", f"{target!r}", check="known_target")
-    if not capacity.usable(turn, target):
-        node = turn.state.nodes[target]
-        why = (
+    if not capacity.can_accept_copies(ctx, target):
+        node = ctx.state.nodes[target]
+        problem = (
             "is unreachable"
             if not node.alive
             else "is being drained"
             if node.draining
             else "has not sent its inventory"
         )
-        why = "is degraded (see `pinfold status`)" if health.is_avoided(turn.state, target) else why
+        problem = (
+            "is degraded (see `pinfold status`)"
+            if health.is_node_avoided(ctx.state, target)
+            else problem
+        )
         return Refusal(
             "NodeNotReady",
-            f"{target} {why}",
+            f"{target} {problem}",
             check="usable",
-            retry_after_ms=turn.config.retry_after_ms,
+            retry_after_ms=ctx.config.retry_after_ms,
         )
-    return capacity.too_large(turn, slots, target) or False
+    return capacity.check_group_size(ctx, slots, target) or False
 
 
-def already_there(turn: Turn, group: Group, target: NodeName) -> list[Copy]:
+def current_copies_at(ctx: StepContext, group: Group, target: NodeName) -> list[Copy]:
     """Return the copies of a group's current content at `target`, in any role except FREEING.
 
     A copy older than the last `Create` may hold different bytes, and does not count.
     """
     return [
         copy
-        for copy in turn.state.copies.get(group.id, NO_COPIES)
+        for copy in ctx.state.copies.get(group.id, NO_COPIES)
         if copy.node == target
         and copy.role is not Role.FREEING
         and copy.id.revision >= group.created
     ]
 
 
-def _out_of_reach(turn: Turn, group: Group, target: NodeName) -> Refusal | None:
+def _check_store_reachable(ctx: StepContext, group: Group, target: NodeName) -> Refusal | None:
     """Refuse a move between a node and a shared store that the node cannot reach.
 
     The node could not copy, report or free objects in that store.
     """
-    authority = authority_of(turn.state.copies.get(group.id, NO_COPIES))
-    if authority is None or authority.store == capacity.is_store(turn, target):
+    authority = authority_of(ctx.state.copies.get(group.id, NO_COPIES))
+    if authority is None or authority.store == capacity.is_store(ctx, target):
         return None
     node, store = (target, authority.node) if authority.store else (authority.node, target)
-    if store in turn.state.nodes[node].stores:
+    if store in ctx.state.nodes[node].stores:
         return None
     return Refusal("UnknownNode", f"{node} cannot reach {store}", check="reaches_store")
 
 
-def _incoming(
-    turn: Turn, group: Group, target: NodeName, store: bool, deadline_ms: int, ordinal: int = 0
+def _make_incoming_copy(
+    ctx: StepContext,
+    group: Group,
+    target: NodeName,
+    store: bool,
+    deadline_ms: int,
+    ordinal: int = 0,
 ) -> Copy:
-    state, config = turn.state, turn.config
-    copy_id = CopyId(state.meta.shard, turn.revision + 1, ordinal)
+    state, config = ctx.state, ctx.config
+    copy_id = CopyId(state.meta.shard, ctx.revision + 1, ordinal)
     tier = Tier.REMOTE_SSD if store else Tier.DRAM
     incarnation = 0 if store else state.nodes[target].incarnation
-    due = turn.now + min(deadline_ms or config.move_ms, config.move_ms)
+    due = ctx.now + min(deadline_ms or config.move_ms, config.move_ms)
     return Copy(copy_id, target, store, tier, Role.INCOMING, group.spec.slots, incarnation, due)
 
 
-def cancel(turn: Turn, body: CancelMove) -> ItemAnswer | Refusal:
-    group = turn.group(body.group)
+def handle_cancel_move(ctx: StepContext, body: CancelMove) -> ItemAnswer | Refusal:
+    group = ctx.visible_group(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
     if group.state not in MOVING or group.target != body.move:
@@ -182,157 +201,168 @@ def cancel(turn: Turn, body: CancelMove) -> ItemAnswer | Refusal:
         # group.
         why = "the source is lost; the only copy is still migrating"
         return Refusal("Unreadable", why, f"{group.state.name}/ENDED", "authority_present")
-    refusal = end_incoming(turn, group, body.move, Reason.CANCELLED)
+    refusal = abort_incoming_copy(ctx, group, body.move, Reason.CANCELLED)
     if refusal is not None:
         return refusal
-    return MoveCancelled(group.id, body.move, turn.state.groups[group.id].epoch, turn.revision)
+    return MoveCancelled(group.id, body.move, ctx.state.groups[group.id].epoch, ctx.revision)
 
 
-def replicate(turn: Turn, body: Replicate, ordinal: int = 0) -> ItemAnswer | Refusal:
-    group = turn.group(body.group)
+def begin_replication(ctx: StepContext, body: Replicate, ordinal: int = 0) -> ItemAnswer | Refusal:
+    group = ctx.visible_group(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
-    owner = authority_of(turn.state.copies.get(group.id, NO_COPIES))
-    if owner is not None and owner.node in turn.state.cut_off:
-        turn.state.sought[group.id] = None
-    target = body.target or place_for_replica(turn, group)
-    place = _target(turn, target, group.spec.slots)
-    if isinstance(place, Refusal):
-        return place
-    refusal = _out_of_reach(turn, group, target)
+    owner = authority_of(ctx.state.copies.get(group.id, NO_COPIES))
+    if owner is not None and owner.node in ctx.state.unreachable_stores:
+        ctx.state.sought[group.id] = None
+    target = body.target or choose_replica_node(ctx, group)
+    is_store = _check_target(ctx, target, group.spec.slots)
+    if isinstance(is_store, Refusal):
+        return is_store
+    refusal = _check_store_reachable(ctx, group, target)
     if refusal is not None:
         return refusal
-    there = bool(already_there(turn, group, target))
-    if not there and (full := capacity.over_quota(turn, group.spec)):
-        return full
-    copy = _incoming(turn, group, target, place, body.deadline_ms, ordinal)
-    room = capacity.has_room(turn, target, copy.slots)
-    refusal = happen(
-        turn, group, On.REPLICATE, copy, read_off(turn, group, copy, room=room, at_target=there)
+    at_target = bool(current_copies_at(ctx, group, target))
+    if not at_target and (quota_refusal := capacity.check_quota(ctx, group.spec)):
+        return quota_refusal
+    copy = _make_incoming_copy(ctx, group, target, is_store, body.deadline_ms, ordinal)
+    fits = capacity.has_capacity(ctx, target, copy.slots)
+    refusal = try_transition(
+        ctx,
+        group,
+        On.REPLICATE,
+        copy,
+        gather_facts(ctx, group, copy, room=fits, at_target=at_target),
     )
     if refusal is not None:
-        return capacity.wanted(turn, refusal, group.spec.slots, (target,))
-    return ReplicaAccepted(group.id, copy.id, turn.revision)
+        return capacity.request_eviction(ctx, refusal, group.spec.slots, (target,))
+    return ReplicaAccepted(group.id, copy.id, ctx.revision)
 
 
-def place_for_replica(turn: Turn, group: Group) -> NodeName:
+def choose_replica_node(ctx: StepContext, group: Group) -> NodeName:
     """Return the least full node that can fetch a group, for a replica without an explicit target.
 
     A node that has a replica or an incoming copy is returned instead. "" means that no node fits.
     """
-    for copy in turn.state.copies.get(group.id, NO_COPIES):
+    for copy in ctx.state.copies.get(group.id, NO_COPIES):
         if copy.role in (Role.INCOMING, Role.REPLICA) and not copy.absent:
             return copy.node
-    owner = authority_of(turn.state.copies.get(group.id, NO_COPIES))
-    cut_off = () if owner is None else health.cut_off_from(turn.state, owner.node)
+    owner = authority_of(ctx.state.copies.get(group.id, NO_COPIES))
+    cut_off = () if owner is None else health.nodes_cut_off_from(ctx.state, owner.node)
     for name in sorted(
-        capacity.everywhere(turn, group.spec.slots, NodeName("")), key=cut_off.__contains__
+        capacity.list_candidate_nodes(ctx, group.spec.slots, NodeName("")), key=cut_off.__contains__
     ):
-        if not already_there(turn, group, name) and _out_of_reach(turn, group, name) is None:
+        if (
+            not current_copies_at(ctx, group, name)
+            and _check_store_reachable(ctx, group, name) is None
+        ):
             return name
     return NodeName("")
 
 
-def drop_replica(turn: Turn, body: DropReplica) -> ItemAnswer | Refusal:
-    group = turn.group(body.group)
+def handle_drop_replica(ctx: StepContext, body: DropReplica) -> ItemAnswer | Refusal:
+    group = ctx.visible_group(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
-    copy = copy_in(turn.state.copies.get(group.id, NO_COPIES), body.copy)
+    copy = find_copy(ctx.state.copies.get(group.id, NO_COPIES), body.copy)
     if copy is None:
         return Refusal("StaleCopy", f"{body.copy}", f"{group.state.name}/DROP_REPLICA", "listed")
-    refusal = happen(turn, group, On.DROP_REPLICA, copy, read_off(turn, group, copy))
+    refusal = try_transition(ctx, group, On.DROP_REPLICA, copy, gather_facts(ctx, group, copy))
     if refusal is not None:
         return refusal
-    return ReplicaDropped(group.id, copy.id, turn.revision)
+    return ReplicaDropped(group.id, copy.id, ctx.revision)
 
 
-def done(turn: Turn, group: Group, copy: Copy, manifest: bytes) -> Refusal | None:
+def on_copy_done(ctx: StepContext, group: Group, copy: Copy, manifest: bytes) -> Refusal | None:
     """Apply a worker's `CopyDone`.
 
     For a move's target this is the commit point, where only the copy ID and the manifest hash must
     match.
     """
     moving = group.state in MOVING and copy.id == group.target
-    known = read_off(turn, group, copy, manifest=manifest)
+    facts = gather_facts(ctx, group, copy, manifest=manifest)
     if moving and group.cause is Cause.PRESSURE:
         # A spill exists to free the source's space, so skip the grace period.
-        known.grace_due = min(known.grace_due, turn.now + 1)
-    refusal = happen(turn, group, On.COPY_DONE, copy, known)
+        facts.grace_due = min(facts.grace_due, ctx.now + 1)
+    refusal = try_transition(ctx, group, On.COPY_DONE, copy, facts)
     if refusal is None and moving and group.cause is Cause.DRAIN:
-        turn.wake(turn.now)
+        ctx.request_tick(ctx.now)
     if refusal is None and moving:
-        turn.count("moves_committed")
+        ctx.increment_counter("moves_committed")
     if refusal is not None and refusal.reason == "ManifestMismatch":
-        end_incoming(turn, group, copy.id, Reason.CORRUPT)
+        abort_incoming_copy(ctx, group, copy.id, Reason.CORRUPT)
     return refusal
 
 
-def evict_group(turn: Turn, body: Evict) -> ItemAnswer | Refusal:
-    group = turn.group(body.group)
+def handle_evict(ctx: StepContext, body: Evict) -> ItemAnswer | Refusal:
+    group = ctx.visible_group(body.group)
     if group is None:
         return Refusal("UnknownGroup", check="known")
-    refusal = evict(turn, group, Reason.EVICTED, body.expected_epoch)
+    refusal = try_evict_group(ctx, group, Reason.EVICTED, body.expected_epoch)
     if refusal is None:
-        turn.count("evictions_asked")
-        return EvictAccepted(group.id, False, turn.revision, turn.revision)
+        ctx.increment_counter("evictions_asked")
+        return EvictAccepted(group.id, False, ctx.revision, ctx.revision)
     if body.wait and refusal.reason in ("Pinned", "Referenced", "NotSealed"):
         if not group.leaving:
-            happen(turn, group, On.LEAVE, NOWHERE, read_off(turn, group, NOWHERE))
-        return EvictAccepted(group.id, True, group.epoch, turn.revision)
+            try_transition(ctx, group, On.LEAVE, NULL_COPY, gather_facts(ctx, group, NULL_COPY))
+        return EvictAccepted(group.id, True, group.epoch, ctx.revision)
     return refusal
 
 
-def evict(turn: Turn, group: Group, reason: Reason, expected_epoch: int = 0) -> Refusal | None:
+def try_evict_group(
+    ctx: StepContext, group: Group, reason: Reason, expected_epoch: int = 0
+) -> Refusal | None:
     """Evict a group now, or return the refusal.
 
     From this commit on, the group has no authoritative copy. Its data is freed once it is no longer
     in use.
     """
-    state = turn.state
-    stay = sum(
+    state = ctx.state
+    remaining = sum(
         1
         for copy in state.copies.get(group.id, NO_COPIES)
         if not copy.absent or copy.id in state.pinned
     )
-    return happen(
-        turn,
+    return try_transition(
+        ctx,
         group,
         On.EVICT,
-        NOWHERE,
-        read_off(turn, group, NOWHERE, others=stay, reason=reason, wanted_epoch=expected_epoch),
+        NULL_COPY,
+        gather_facts(
+            ctx, group, NULL_COPY, others=remaining, reason=reason, wanted_epoch=expected_epoch
+        ),
     )
 
 
-def end_incoming(
-    turn: Turn, group: Group, copy_id: CopyId, reason: Reason, gone: bool = False
+def abort_incoming_copy(
+    ctx: StepContext, group: Group, copy_id: CopyId, reason: Reason, gone: bool = False
 ) -> Refusal | None:
     """Abort the write, move or replication that is creating an INCOMING copy."""
-    copy = copy_in(turn.state.copies.get(group.id, NO_COPIES), copy_id)
+    copy = find_copy(ctx.state.copies.get(group.id, NO_COPIES), copy_id)
     if copy is None:
         return Refusal("StaleReport", f"{copy_id} is not in the record", check="listed")
     moving = group.state in MOVING and copy_id == group.target
-    refusal = happen(
-        turn, group, On.ENDED, copy, read_off(turn, group, copy, reason=reason, gone=gone)
+    refusal = try_transition(
+        ctx, group, On.ENDED, copy, gather_facts(ctx, group, copy, reason=reason, gone=gone)
     )
     if refusal is None and moving:
-        turn.count("moves_aborted")
-        turn.count(f"moves_aborted_{reason.name.lower()}")
+        ctx.increment_counter("moves_aborted")
+        ctx.increment_counter(f"moves_aborted_{reason.name.lower()}")
     return refusal
 
 
-def gone(turn: Turn, group: Group, copy: Copy, reason: Reason) -> Refusal | None:
+def on_copy_gone(ctx: StepContext, group: Group, copy: Copy, reason: Reason) -> Refusal | None:
     """Remove a copy that was freed, lost, confirmed missing or absent for too long."""
     if copy.role is Role.INCOMING:
-        return end_incoming(turn, group, copy.id, reason, gone=True)
-    lost = copy.role is Role.AUTHORITATIVE
-    refusal = happen(
-        turn, group, On.GONE, copy, read_off(turn, group, copy, reason=reason, gone=True)
+        return abort_incoming_copy(ctx, group, copy.id, reason, gone=True)
+    was_authority = copy.role is Role.AUTHORITATIVE
+    refusal = try_transition(
+        ctx, group, On.GONE, copy, gather_facts(ctx, group, copy, reason=reason, gone=True)
     )
     if refusal is None and reason is Reason.CORRUPT:
-        turn.count("copies_rotten")
-    if refusal is None and lost:
-        turn.count("authorities_lost")
-        after = turn.state.groups[group.id]
+        ctx.increment_counter("copies_rotten")
+    if refusal is None and was_authority:
+        ctx.increment_counter("authorities_lost")
+        after = ctx.state.groups[group.id]
         if group.target != after.target and group.state in MOVING:
-            turn.count("moves_aborted")
+            ctx.increment_counter("moves_aborted")
     return refusal

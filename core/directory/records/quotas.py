@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from itertools import islice
 from typing import Final
 
-from pinfold.core.directory.context import Turn
-from pinfold.core.directory.records.indexes import add, ids_after
+from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.records.indexes import add_count, ids_after
 from pinfold.core.directory.state import DirectoryConfig, DirectoryState, Group
 from pinfold.core.ids import EVICTED, EVICTING, INCOMING, REPLICA, RETIRING, SLOT_BYTES, GroupId
 from pinfold.core.limits import OTHERS, TenantLimits, limits_of
@@ -27,16 +27,16 @@ def quota_of(
 
     `limits`, which are set at run time, override the configuration.
     """
-    for wanted in (tenant, OTHERS) if limits or config.quotas else ():
-        if limits and wanted in limits and limits[wanted].quota_bytes:
-            return limits[wanted].quota_bytes // SLOT_BYTES
+    for candidate in (tenant, OTHERS) if limits or config.quotas else ():
+        if limits and candidate in limits and limits[candidate].quota_bytes:
+            return limits[candidate].quota_bytes // SLOT_BYTES
         for name, slots in config.quotas:
-            if name == wanted:
+            if name == candidate:
                 return slots
     return 0
 
 
-def records_of(state: DirectoryState, config: DirectoryConfig, tenant: str) -> int:
+def record_limit_of(state: DirectoryState, config: DirectoryConfig, tenant: str) -> int:
     """Return the record limit of a tenant that has a quota.
 
     By default, the tenant's share of the records equals its share of the nodes' slots.
@@ -44,25 +44,25 @@ def records_of(state: DirectoryState, config: DirectoryConfig, tenant: str) -> i
     if records := limits_of(state.tenants, tenant).records:
         return records
     nodes = state.nodes.values()
-    most = min(
+    total_records = min(
         config.groups_max,
         sum([node.copies_max or config.groups_max for node in nodes]) or config.groups_max,
     )
     share = (
-        most
+        total_records
         * quota_of(config, tenant, state.tenants)
         // max(1, sum([node.capacity for node in nodes]))
     )
     return max(1, min(share, 2**60))
 
 
-def exceeds(
+def exceeds_quota(
     state: DirectoryState,
     config: DirectoryConfig,
     tenant: str,
     slots: int,
     records: int,
-    mark: int = 1000,
+    watermark: int = 1000,
 ) -> bool:
     """Return whether these extra slots and records would exceed a share of the tenant's quota.
 
@@ -70,22 +70,22 @@ def exceeds(
     """
     quota = quota_of(config, tenant, state.tenants)
     return quota > 0 and (
-        state.taken.get(tenant, 0) + slots > quota * mark // 1000
-        or state.records.get(tenant, 0) + records
-        > max(1, records_of(state, config, tenant) * mark // 1000)
+        state.tenant_slots.get(tenant, 0) + slots > quota * watermark // 1000
+        or state.tenant_records.get(tenant, 0) + records
+        > max(1, record_limit_of(state, config, tenant) * watermark // 1000)
     )
 
 
-def counts(group: Group) -> bool:
+def is_live_group(group: Group) -> bool:
     return group.state is not EVICTING and group.state is not EVICTED
 
 
-def copies_counted(state: DirectoryState, group: Group) -> int:
+def count_charged_copies(state: DirectoryState, group: Group) -> int:
     """Return how many copies of a group count against its tenant's quota.
 
     The target of a write or migration counts as the group itself, not as an extra copy.
     """
-    return counts(group) + sum(
+    return is_live_group(group) + sum(
         [
             copy.role is REPLICA
             or (copy.role is INCOMING and copy.id != group.target)
@@ -95,53 +95,57 @@ def copies_counted(state: DirectoryState, group: Group) -> int:
     )
 
 
-def count_all(state: DirectoryState, config: DirectoryConfig) -> None:
+def recount_all_tenants(state: DirectoryState, config: DirectoryConfig) -> None:
     """Compute every tenant's usage at the start of a term, when the quotas are first known."""
-    state.taken, state.records, state.charged = {}, {}, {}
+    state.tenant_slots, state.tenant_records, state.charged = {}, {}, {}
     for group in state.groups.values() if config.quotas or state.tenants else ():
-        _charge(state, config, group)
-    state.crowding |= {
-        tenant: 0 for tenant in state.taken if exceeds(state, config, tenant, 0, 0, config.high)
+        _charge_group(state, config, group)
+    state.quota_pressure |= {
+        tenant: 0
+        for tenant in state.tenant_slots
+        if exceeds_quota(state, config, tenant, 0, 0, config.high)
     }
 
 
-def _charge(state: DirectoryState, config: DirectoryConfig, group: Group) -> bool:
+def _charge_group(state: DirectoryState, config: DirectoryConfig, group: Group) -> bool:
     """Update a group's share of its tenant's usage, and return whether the share grew."""
     tenant = group.spec.key.tenant
     slots, records = state.charged.pop(group.id, (0, 0))
-    copies = copies_counted(state, group) if quota_of(config, tenant, state.tenants) else 0
+    copies = count_charged_copies(state, group) if quota_of(config, tenant, state.tenants) else 0
     if copies:
         state.charged[group.id] = copies * group.spec.slots, copies
-    add(state.taken, tenant, copies * group.spec.slots - slots)
-    add(state.records, tenant, copies - records)
+    add_count(state.tenant_slots, tenant, copies * group.spec.slots - slots)
+    add_count(state.tenant_records, tenant, copies - records)
     return copies * group.spec.slots > slots
 
 
-def follow(turn: Turn, group: Group) -> None:
+def update_quota_usage(ctx: StepContext, group: Group) -> None:
     """Update quota usage after a group's record changes or a pin on a retiring copy ends."""
-    if _charge(turn.state, turn.config, group):
-        _watch(turn, group.spec.key.tenant)
+    if _charge_group(ctx.state, ctx.config, group):
+        _request_quota_eviction(ctx, group.spec.key.tenant)
 
 
-def _watch(turn: Turn, tenant: str) -> None:
+def _request_quota_eviction(ctx: StepContext, tenant: str) -> None:
     """Request eviction for a tenant that is above the high watermark of its quota."""
-    if exceeds(turn.state, turn.config, tenant, 0, 0, turn.config.high):
-        turn.state.crowding.setdefault(tenant, 0)
-        turn.wake(turn.now)
+    if exceeds_quota(ctx.state, ctx.config, tenant, 0, 0, ctx.config.high):
+        ctx.state.quota_pressure.setdefault(tenant, 0)
+        ctx.request_tick(ctx.now)
 
 
-def recount(turn: Turn, after: GroupId) -> None:
+def recount_next_batch(ctx: StepContext, after: GroupId) -> None:
     """Recount and rerank the next batch of groups after a quota change.
 
     Batches keep each step short.
     """
-    state = turn.state
-    some = list(
-        islice(ids_after(state.in_order, after), RECOUNT_BATCHES * turn.config.housekeeping_items)
+    state = ctx.state
+    batch = list(
+        islice(
+            ids_after(state.sorted_groups, after), RECOUNT_BATCHES * ctx.config.housekeeping_items
+        )
     )
-    for group in some:
-        _charge(state, turn.config, state.groups[group])
-        state.unranked[group] = None
-    state.recounting = some[-1] if some else None
-    for tenant in () if some else state.taken:
-        _watch(turn, tenant)
+    for group_id in batch:
+        _charge_group(state, ctx.config, state.groups[group_id])
+        state.unranked[group_id] = None
+    state.recounting = batch[-1] if batch else None
+    for tenant in () if batch else state.tenant_slots:
+        _request_quota_eviction(ctx, tenant)

@@ -14,8 +14,8 @@ from typing import Final
 
 from attrs import define
 
-from pinfold.core.directory.records import transitions
-from pinfold.core.directory.records.transitions import Known
+from pinfold.core.directory.records import transitions as t
+from pinfold.core.directory.records.transitions import Facts
 from pinfold.core.directory.state import Copy, Group
 from pinfold.core.ids import Role, State
 
@@ -49,17 +49,17 @@ class On(IntEnum):
     """
 
 
-Asked = Callable[[Group, Copy, Known], bool]
-Body = Callable[[Group, Copy, Known], tuple[Group, Copy | None]]
-Others = Callable[[Group, Copy, Copy, bool, Known], Copy | None]
+Predicate = Callable[[Group, Copy, Facts], bool]
+TransitionBody = Callable[[Group, Copy, Facts], tuple[Group, Copy | None]]
+OtherCopyUpdate = Callable[[Group, Copy, Copy, bool, Facts], Copy | None]
 
 
 @define(frozen=True)
-class Check:
+class Precondition:
     """A named condition of a transition. If `predicate` is false, `refusal` is the reason given."""
 
     name: str
-    says: Asked
+    predicate: Predicate
     refusal: str
 
 
@@ -71,199 +71,235 @@ class Rule:
     copy, and `others` changes each other copy.
     """
 
-    on: On
+    event: On
     role: Role | None
-    checks: tuple[Check, ...]
-    body: Body
-    others: Others | None = None
+    checks: tuple[Precondition, ...]
+    body: TransitionBody
+    others: OtherCopyUpdate | None = None
     effects: tuple[str, ...] = ()
 
 
 @define(frozen=True)
-class Row:
+class Transition:
     """A rule in one state, with the states in which it may end."""
 
     state: State
-    on: On
+    event: On
     role: Role | None
-    to: tuple[State, ...]
-    checks: tuple[Check, ...]
-    body: Body
-    others: Others | None = None
+    next_states: tuple[State, ...]
+    checks: tuple[Precondition, ...]
+    body: TransitionBody
+    others: OtherCopyUpdate | None = None
     effects: tuple[str, ...] = ()
 
     @property
     def name(self) -> str:
-        tail = "" if self.role is None else f"/{self.role.name}"
-        return f"{self.state.name}/{self.on.name}{tail}"
+        suffix = "" if self.role is None else f"/{self.role.name}"
+        return f"{self.state.name}/{self.event.name}{suffix}"
 
 
-def _check(says: Asked, refusal: str) -> Check:
-    return Check(says.__name__, says, refusal)
+def _make_precondition(predicate: Predicate, refusal: str) -> Precondition:
+    return Precondition(predicate.__name__, predicate, refusal)
 
 
 INCOMING, AUTHORITATIVE, REPLICA, RETIRING, FREEING = Role
 WRITING, LOCAL, MIGRATING_OUT, REMOTE, MIGRATING_IN, EVICTING, EVICTED = State
 
-_TARGET = _check(transitions.is_target, "StaleReport")
-_COMING = _check(transitions.is_incoming, "StaleReport")
-_ABSENT = _check(transitions.is_absent, "StaleReport")
-_SAME = _check(transitions.matches_manifest, "ManifestMismatch")
-_STAYS = _check(transitions.not_leaving, "Leaving")
-_EPOCH = _check(transitions.epoch_as_expected, "StaleEpoch")
-_OWNER = _check(transitions.authority_present, "Unreadable")
-_SOME = _check(transitions.some_copy_readable, "Unreadable")
-_THIS = _check(transitions.copy_is_readable, "StaleCopy")
-_ROOM = _check(transitions.has_room, "NoSpace")
-_APART = _check(transitions.not_at_target, "AlreadyThere")
-_NODE = _check(transitions.target_is_node, "BadRequest")
-_FREE = _check(transitions.unpinned_or_allowed, "Pinned")
-_LATER = _check(transitions.backed_off, "MoveTooSoon")
-_HEIR = _check(transitions.can_take_over, "StaleCopy")
-_UNPINNED = _check(transitions.unpinned, "Pinned")
-_UNREFERENCED = _check(transitions.unreferenced, "Referenced")
-_NO_PIN = _check(transitions.no_pins_on_it, "Pinned")
-_GRACE = _check(transitions.grace_over, "StaleReport")
-_SPARE = _check(transitions.not_the_last, "LastReadable")
-_BEGIN = (_EPOCH, _STAYS, _OWNER, _FREE, _LATER, _APART, _ROOM)
-_NEW = (_STAYS, _check(transitions.nothing_readable, "Exists"))
-_BROUGHT = _check(transitions.not_being_brought, "Joined")
-_MOVING = (
-    _check(transitions.not_recompute, "Recompute"),
-    _check(transitions.policy_allows_moving, "MoveInProgress"),
+_IS_TARGET = _make_precondition(t.is_target, "StaleReport")
+_IS_INCOMING = _make_precondition(t.is_incoming, "StaleReport")
+_IS_ABSENT = _make_precondition(t.is_absent, "StaleReport")
+_MANIFEST_OK = _make_precondition(t.matches_manifest, "ManifestMismatch")
+_NOT_LEAVING = _make_precondition(t.not_leaving, "Leaving")
+_EPOCH_OK = _make_precondition(t.epoch_as_expected, "StaleEpoch")
+_HAS_OWNER = _make_precondition(t.authority_present, "Unreadable")
+_ANY_READABLE = _make_precondition(t.some_copy_readable, "Unreadable")
+_IS_READABLE = _make_precondition(t.copy_is_readable, "StaleCopy")
+_HAS_SPACE = _make_precondition(t.has_room, "NoSpace")
+_NOT_AT_TARGET = _make_precondition(t.not_at_target, "AlreadyThere")
+_TO_NODE = _make_precondition(t.target_is_node, "BadRequest")
+_PINS_OK = _make_precondition(t.unpinned_or_allowed, "Pinned")
+_BACKED_OFF = _make_precondition(t.backed_off, "MoveTooSoon")
+_PROMOTABLE = _make_precondition(t.can_take_over, "StaleCopy")
+_UNPINNED = _make_precondition(t.unpinned, "Pinned")
+_UNREFERENCED = _make_precondition(t.unreferenced, "Referenced")
+_COPY_UNPINNED = _make_precondition(t.no_pins_on_it, "Pinned")
+_GRACE_OVER = _make_precondition(t.grace_over, "StaleReport")
+_NOT_LAST_INTACT = _make_precondition(t.not_the_last, "LastReadable")
+_CAN_MOVE = (_EPOCH_OK, _NOT_LEAVING, _HAS_OWNER, _PINS_OK, _BACKED_OFF, _NOT_AT_TARGET, _HAS_SPACE)
+_CAN_RECREATE = (_NOT_LEAVING, _make_precondition(t.nothing_readable, "Exists"))
+_HAS_SOURCE = _make_precondition(t.not_being_brought, "Joined")
+_POLICY_OK = (
+    _make_precondition(t.not_recompute, "Recompute"),
+    _make_precondition(t.policy_allows_moving, "MoveInProgress"),
 )
-_DROP = (
-    _check(transitions.is_replica, "StaleCopy"),
-    _check(transitions.not_last_readable, "LastReadable"),
+_CAN_DROP = (
+    _make_precondition(t.is_replica, "StaleCopy"),
+    _make_precondition(t.not_last_readable, "LastReadable"),
 )
-_NEWEST = _check(transitions.is_newest, "StaleCopy")
-_EMPTY = _check(transitions.list_empty, "AlreadyEvicting")
+_IS_NEWEST = _make_precondition(t.is_newest, "StaleCopy")
+_NO_COPIES = _make_precondition(t.list_empty, "AlreadyEvicting")
 
 # fmt: off
-# rule               event            copy's role    preconditions                           body                 other copies                effects
-CREATE        = Rule(On.CREATE,       None,          (_ROOM,),                               transitions.create,         None,                       ("Reserve",))
-CREATE_ANEW   = Rule(On.CREATE,       None,          (*_NEW, _ROOM),                         transitions.create,         transitions.create_others,         ("Reserve", "Free", "wake"))
-CREATE_MOVING = Rule(On.CREATE,       None,          (*_NEW, _BROUGHT, _ROOM),               transitions.create,         transitions.create_others,         ("Reserve", "Free", "wake"))
-SEALED        = Rule(On.SEALED,       INCOMING,      (_TARGET,),                             transitions.sealed,         None,                       ("wake",))
-WRITE_ENDED   = Rule(On.ENDED,        INCOMING,      (_TARGET,),                             transitions.write_ended,    None,                       ("Free", "lose", "wake"))
-PIN           = Rule(On.PIN,          None,          (_STAYS, _SOME, _THIS),                 transitions.unchanged)
-PIN_MOVING    = Rule(On.PIN,          None,          (_STAYS, _SOME, *_MOVING, _THIS),       transitions.unchanged)
-REF           = Rule(On.REF,          None,          (_STAYS, _SOME),                        transitions.unchanged)
-MOVE          = Rule(On.MOVE,         INCOMING,      _BEGIN,                                 transitions.move,           None,                       ("Fetch", "Spill"))
-PULL          = Rule(On.MOVE,         INCOMING,      (*_BEGIN, _NODE),                       transitions.move,           None,                       ("Fetch",))
-ADOPT         = Rule(On.ADOPT,        None,          (_EPOCH, _STAYS, _OWNER, _FREE, _HEIR), transitions.take_over,      transitions.authority_retires,     ("wake",))
-MOVE_DONE     = Rule(On.COPY_DONE,    INCOMING,      (_TARGET, _SAME),                       transitions.take_over,      transitions.authority_retires,     ("wake",))
-MOVE_ENDED    = Rule(On.ENDED,        INCOMING,      (_TARGET,),                             transitions.move_ended,     transitions.move_ended_others,     ("Free", "lose", "wake"))
-REPLICATE     = Rule(On.REPLICATE,    INCOMING,      (_STAYS, _OWNER, _NODE, _APART, _ROOM), transitions.replicate,      None,                       ("Fetch",))
-REPLICA_DONE  = Rule(On.COPY_DONE,    REPLICA,       (_COMING, _SAME),                       transitions.replica_done,   None,                       ("wake",))
-REPLICA_ENDED = Rule(On.ENDED,        REPLICA,       (_COMING,),                             transitions.replica_ended,  None,                       ("Free",))
-DROP_REPLICA  = Rule(On.DROP_REPLICA, None,          _DROP,                                  transitions.drop_replica)
-LEAVE         = Rule(On.LEAVE,        None,          (),                                     transitions.leave)
-EVICT         = Rule(On.EVICT,        None,          (_EPOCH, _UNPINNED, _UNREFERENCED),     transitions.evict,          transitions.evict_others,          ("Free", "wake"))
-OWNER_GONE    = Rule(On.GONE,         AUTHORITATIVE, (),                                     transitions.authority_gone, transitions.authority_gone_others, ("Free", "lose", "wake"))
-OWNER_AWAY    = Rule(On.LAPSE,        AUTHORITATIVE, (),                                     transitions.lapse,          None,                       ("wake",))
-OWNER_BACK    = Rule(On.RETURN,       AUTHORITATIVE, (_ABSENT,),                             transitions.come_back,      None,                       ("wake",))
-REPLICA_GONE  = Rule(On.GONE,         REPLICA,       (),                                     transitions.spare_gone,     None,                       ("lose",))
-REPLICA_AWAY  = Rule(On.LAPSE,        REPLICA,       (),                                     transitions.lapse)
-REPLICA_BACK  = Rule(On.RETURN,       REPLICA,       (_ABSENT,),                             transitions.come_back)
-OLD_DUE       = Rule(On.DUE,          RETIRING,      (_NO_PIN, _GRACE),                      transitions.due,            None,                       ("Free",))
-SPARE_DUE     = Rule(On.DUE,          RETIRING,      (_NO_PIN, _GRACE, _SPARE),              transitions.due,            None,                       ("Free",))
-OLD_GONE      = Rule(On.GONE,         RETIRING,      (),                                     transitions.spare_gone,     None,                       ("lose",))
-OLD_AWAY      = Rule(On.LAPSE,        RETIRING,      (),                                     transitions.lapse)
-OLD_BACK      = Rule(On.RETURN,       RETIRING,      (_ABSENT,),                             transitions.come_back)
-FREED         = Rule(On.GONE,         FREEING,       (),                                     transitions.spare_gone)
-FOUND         = Rule(On.FOUND,        AUTHORITATIVE, (_NEWEST,),                             transitions.found,          transitions.create_others,         ("Free", "wake"))
-FOUND_SPARE   = Rule(On.FOUND,        REPLICA,       (_SAME, _HEIR, _APART),                 transitions.replica_done,   None,                       ("wake",))
-DELETE        = Rule(On.DELETE,       None,          (_EMPTY, _UNREFERENCED),                transitions.unchanged,      None,                       ("forget",))
+# rule                       event            copy's role    preconditions                                                     body                     other copies           effects
+CREATE                = Rule(On.CREATE,       None,          (_HAS_SPACE,),                                                    t.start_write,           None,                  ("Reserve",))
+RECREATE              = Rule(On.CREATE,       None,          (*_CAN_RECREATE, _HAS_SPACE),                                     t.start_write,           t.supersede_others,    ("Reserve", "Free", "wake"))
+RECREATE_MOVING       = Rule(On.CREATE,       None,          (*_CAN_RECREATE, _HAS_SOURCE, _HAS_SPACE),                        t.start_write,           t.supersede_others,    ("Reserve", "Free", "wake"))
+SEALED                = Rule(On.SEALED,       INCOMING,      (_IS_TARGET,),                                                    t.seal_write,            None,                  ("wake",))
+WRITE_ABORTED         = Rule(On.ENDED,        INCOMING,      (_IS_TARGET,),                                                    t.abort_write,           None,                  ("Free", "lose", "wake"))
+PIN                   = Rule(On.PIN,          None,          (_NOT_LEAVING, _ANY_READABLE, _IS_READABLE),                      t.keep_record_unchanged)
+PIN_MOVING            = Rule(On.PIN,          None,          (_NOT_LEAVING, _ANY_READABLE, *_POLICY_OK, _IS_READABLE),         t.keep_record_unchanged)
+REF                   = Rule(On.REF,          None,          (_NOT_LEAVING, _ANY_READABLE),                                    t.keep_record_unchanged)
+MOVE_OUT              = Rule(On.MOVE,         INCOMING,      _CAN_MOVE,                                                        t.start_move,            None,                  ("Fetch", "Spill"))
+MOVE_IN               = Rule(On.MOVE,         INCOMING,      (*_CAN_MOVE, _TO_NODE),                                           t.start_move,            None,                  ("Fetch",))
+ADOPT                 = Rule(On.ADOPT,        None,          (_EPOCH_OK, _NOT_LEAVING, _HAS_OWNER, _PINS_OK, _PROMOTABLE),     t.transfer_ownership,    t.retire_authority,    ("wake",))
+MOVE_DONE             = Rule(On.COPY_DONE,    INCOMING,      (_IS_TARGET, _MANIFEST_OK),                                       t.transfer_ownership,    t.retire_authority,    ("wake",))
+MOVE_ABORTED          = Rule(On.ENDED,        INCOMING,      (_IS_TARGET,),                                                    t.abort_move,            t.promote_after_abort, ("Free", "lose", "wake"))
+REPLICATE             = Rule(On.REPLICATE,    INCOMING,      (_NOT_LEAVING, _HAS_OWNER, _TO_NODE, _NOT_AT_TARGET, _HAS_SPACE), t.start_replica,         None,                  ("Fetch",))
+REPLICA_DONE          = Rule(On.COPY_DONE,    REPLICA,       (_IS_INCOMING, _MANIFEST_OK),                                     t.finish_replica,        None,                  ("wake",))
+REPLICA_ABORTED       = Rule(On.ENDED,        REPLICA,       (_IS_INCOMING,),                                                  t.abort_replica,         None,                  ("Free",))
+DROP_REPLICA          = Rule(On.DROP_REPLICA, None,          _CAN_DROP,                                                        t.retire_replica)
+DEFER_EVICTION        = Rule(On.LEAVE,        None,          (),                                                               t.defer_eviction)
+EVICT                 = Rule(On.EVICT,        None,          (_EPOCH_OK, _UNPINNED, _UNREFERENCED),                            t.start_eviction,        t.evict_others,        ("Free", "wake"))
+OWNER_GONE            = Rule(On.GONE,         AUTHORITATIVE, (),                                                               t.remove_authority,      t.promote_after_loss,  ("Free", "lose", "wake"))
+OWNER_ABSENT          = Rule(On.LAPSE,        AUTHORITATIVE, (),                                                               t.mark_absent,           None,                  ("wake",))
+OWNER_RETURNED        = Rule(On.RETURN,       AUTHORITATIVE, (_IS_ABSENT,),                                                    t.mark_present,          None,                  ("wake",))
+REPLICA_GONE          = Rule(On.GONE,         REPLICA,       (),                                                               t.remove_copy,           None,                  ("lose",))
+REPLICA_ABSENT        = Rule(On.LAPSE,        REPLICA,       (),                                                               t.mark_absent)
+REPLICA_RETURNED      = Rule(On.RETURN,       REPLICA,       (_IS_ABSENT,),                                                    t.mark_present)
+RETIRING_DUE          = Rule(On.DUE,          RETIRING,      (_COPY_UNPINNED, _GRACE_OVER),                                    t.free_retiring_copy,    None,                  ("Free",))
+RETIRING_DUE_READABLE = Rule(On.DUE,          RETIRING,      (_COPY_UNPINNED, _GRACE_OVER, _NOT_LAST_INTACT),                  t.free_retiring_copy,    None,                  ("Free",))
+RETIRING_GONE         = Rule(On.GONE,         RETIRING,      (),                                                               t.remove_copy,           None,                  ("lose",))
+RETIRING_ABSENT       = Rule(On.LAPSE,        RETIRING,      (),                                                               t.mark_absent)
+RETIRING_RETURNED     = Rule(On.RETURN,       RETIRING,      (_IS_ABSENT,),                                                    t.mark_present)
+FREED                 = Rule(On.GONE,         FREEING,       (),                                                               t.remove_copy)
+FOUND_NEWER           = Rule(On.FOUND,        AUTHORITATIVE, (_IS_NEWEST,),                                                    t.adopt_found_copy,      t.supersede_others,    ("Free", "wake"))
+FOUND_REPLICA         = Rule(On.FOUND,        REPLICA,       (_MANIFEST_OK, _PROMOTABLE, _NOT_AT_TARGET),                      t.finish_replica,        None,                  ("wake",))
+DELETE                = Rule(On.DELETE,       None,          (_NO_COPIES, _UNREFERENCED),                                      t.keep_record_unchanged, None,                  ("forget",))
 # fmt: on
 # For COPY_DONE and ENDED, the role REPLICA means an INCOMING copy that is not the record's target.
 
 READABLE: Final = (LOCAL, MIGRATING_OUT, REMOTE, MIGRATING_IN)
 MOVING: Final = (MIGRATING_OUT, MIGRATING_IN)
 
-Ends = tuple[State, ...]
-STAYS: Final[Ends] = ()
+NextStates = tuple[State, ...]
+SAME_STATE: Final[NextStates] = ()
 """The transition leaves the group's state unchanged."""
-OWNED: Final = (LOCAL, REMOTE)
-OVER: Final = (EVICTING, EVICTED)
+STABLE_STATES: Final = (LOCAL, REMOTE)
+EVICTION_STATES: Final = (EVICTING, EVICTED)
 
-OLD: Final = dict.fromkeys((OLD_GONE, OLD_AWAY, OLD_BACK, FREED), STAYS)
+OLD_COPY_RULES: Final = dict.fromkeys(
+    (RETIRING_GONE, RETIRING_ABSENT, RETIRING_RETURNED, FREED), SAME_STATE
+)
 """The rules for RETIRING and FREEING copies, which no longer serve reads."""
-SERVED: Final[dict[Rule, Ends]] = {
+READABLE_RULES: Final[dict[Rule, NextStates]] = {
     **dict.fromkeys(
-        (REF, LEAVE, REPLICATE, REPLICA_DONE, REPLICA_ENDED, DROP_REPLICA, FOUND_SPARE), STAYS
+        (
+            REF,
+            DEFER_EVICTION,
+            REPLICATE,
+            REPLICA_DONE,
+            REPLICA_ABORTED,
+            DROP_REPLICA,
+            FOUND_REPLICA,
+        ),
+        SAME_STATE,
     ),
-    EVICT: OVER,
-    **dict.fromkeys((REPLICA_GONE, REPLICA_AWAY, REPLICA_BACK, SPARE_DUE), STAYS),
-    **OLD,
+    EVICT: EVICTION_STATES,
+    **dict.fromkeys(
+        (REPLICA_GONE, REPLICA_ABSENT, REPLICA_RETURNED, RETIRING_DUE_READABLE), SAME_STATE
+    ),
+    **OLD_COPY_RULES,
 }
 """The rules of every state in which the group is readable."""
-AT_NODE: Final = {OWNER_AWAY: STAYS, OWNER_BACK: STAYS}
+NODE_OWNER_RULES: Final = {OWNER_ABSENT: SAME_STATE, OWNER_RETURNED: SAME_STATE}
 """The rules of the states in which a node owns the group. A shared store is never absent."""
-TAKEN: Final = {ADOPT: OWNED, FOUND: OWNED}
+STABLE_RULES: Final = {ADOPT: STABLE_STATES, FOUND_NEWER: STABLE_STATES}
 """The rules of the readable states without a move in progress."""
-MOVED: Final = {PIN_MOVING: STAYS, MOVE_DONE: OWNED, MOVE_ENDED: (*OWNED, *OVER)}
-
-MOVES: Final[dict[State, dict[Rule, Ends]]] = {
-    WRITING: {SEALED: (LOCAL,), WRITE_ENDED: OVER, LEAVE: STAYS, OLD_DUE: STAYS, **OLD},
-    LOCAL: {
-        CREATE_ANEW: (WRITING,),
-        PIN: STAYS,
-        MOVE: (MIGRATING_OUT,),
-        **TAKEN,
-        OWNER_GONE: (*OWNED, *OVER),
-        **AT_NODE,
-        **SERVED,
-    },
-    MIGRATING_OUT: {
-        CREATE_MOVING: (WRITING,),
-        **MOVED,
-        OWNER_GONE: (*OWNED, *OVER, MIGRATING_OUT),
-        **AT_NODE,
-        **SERVED,
-    },
-    REMOTE: {PIN: STAYS, PULL: (MIGRATING_IN,), **TAKEN, OWNER_GONE: (*OWNED, *OVER), **SERVED},
-    MIGRATING_IN: {**MOVED, OWNER_GONE: (*OWNED, *OVER, MIGRATING_IN), **SERVED},
-    EVICTING: {
-        CREATE: (WRITING,),
-        FOUND: OWNED,
-        OLD_DUE: OVER,
-        OLD_GONE: OVER,
-        FREED: OVER,
-        OLD_AWAY: STAYS,
-        OLD_BACK: STAYS,
-    },
-    EVICTED: {CREATE: (WRITING,), FOUND: OWNED, DELETE: STAYS},
+MOVING_RULES: Final = {
+    PIN_MOVING: SAME_STATE,
+    MOVE_DONE: STABLE_STATES,
+    MOVE_ABORTED: (*STABLE_STATES, *EVICTION_STATES),
 }
 
-_READ = (On.PIN, On.REF, On.MOVE, On.ADOPT, On.REPLICATE, On.DROP_REPLICA)
-_END = (On.LEAVE, On.EVICT)
-_OVER = {**dict.fromkeys(_READ, "Unreadable"), **dict.fromkeys(_END, "AlreadyEvicting")}
+STATE_RULES: Final[dict[State, dict[Rule, NextStates]]] = {
+    WRITING: {
+        SEALED: (LOCAL,),
+        WRITE_ABORTED: EVICTION_STATES,
+        DEFER_EVICTION: SAME_STATE,
+        RETIRING_DUE: SAME_STATE,
+        **OLD_COPY_RULES,
+    },
+    LOCAL: {
+        RECREATE: (WRITING,),
+        PIN: SAME_STATE,
+        MOVE_OUT: (MIGRATING_OUT,),
+        **STABLE_RULES,
+        OWNER_GONE: (*STABLE_STATES, *EVICTION_STATES),
+        **NODE_OWNER_RULES,
+        **READABLE_RULES,
+    },
+    MIGRATING_OUT: {
+        RECREATE_MOVING: (WRITING,),
+        **MOVING_RULES,
+        OWNER_GONE: (*STABLE_STATES, *EVICTION_STATES, MIGRATING_OUT),
+        **NODE_OWNER_RULES,
+        **READABLE_RULES,
+    },
+    REMOTE: {
+        PIN: SAME_STATE,
+        MOVE_IN: (MIGRATING_IN,),
+        **STABLE_RULES,
+        OWNER_GONE: (*STABLE_STATES, *EVICTION_STATES),
+        **READABLE_RULES,
+    },
+    MIGRATING_IN: {
+        **MOVING_RULES,
+        OWNER_GONE: (*STABLE_STATES, *EVICTION_STATES, MIGRATING_IN),
+        **READABLE_RULES,
+    },
+    EVICTING: {
+        CREATE: (WRITING,),
+        FOUND_NEWER: STABLE_STATES,
+        RETIRING_DUE: EVICTION_STATES,
+        RETIRING_GONE: EVICTION_STATES,
+        FREED: EVICTION_STATES,
+        RETIRING_ABSENT: SAME_STATE,
+        RETIRING_RETURNED: SAME_STATE,
+    },
+    EVICTED: {CREATE: (WRITING,), FOUND_NEWER: STABLE_STATES, DELETE: SAME_STATE},
+}
 
-REFUSES: Final[dict[State, dict[On, str]]] = {
-    WRITING: {On.CREATE: "Joined", **dict.fromkeys((*_READ, On.EVICT), "NotSealed")},
+_NEED_READABLE = (On.PIN, On.REF, On.MOVE, On.ADOPT, On.REPLICATE, On.DROP_REPLICA)
+_EVICTION_EVENTS = (On.LEAVE, On.EVICT)
+_EVICTED_REASONS = {
+    **dict.fromkeys(_NEED_READABLE, "Unreadable"),
+    **dict.fromkeys(_EVICTION_EVENTS, "AlreadyEvicting"),
+}
+
+REFUSAL_REASONS: Final[dict[State, dict[On, str]]] = {
+    WRITING: {On.CREATE: "Joined", **dict.fromkeys((*_NEED_READABLE, On.EVICT), "NotSealed")},
     LOCAL: {},
     MIGRATING_OUT: {On.MOVE: "MoveInProgress", On.ADOPT: "MoveInProgress"},
     REMOTE: {On.CREATE: "Exists"},
     MIGRATING_IN: {On.CREATE: "Exists", On.MOVE: "MoveInProgress", On.ADOPT: "MoveInProgress"},
-    EVICTING: _OVER,
-    EVICTED: _OVER,
+    EVICTING: _EVICTED_REASONS,
+    EVICTED: _EVICTED_REASONS,
 }
 """The refusal reason for an event that has no transition in a state.
 
 An event that is not listed arrived too late, and is refused with `StaleReport`.
 """
 
-ANSWERS: Final = {
+CREATE_RESPONSES: Final = {
     "Joined": "the group is being written, or its only copy is migrating: the caller may wait",
     "Exists": "the group is already readable: the caller gets a pin",
 }
 """The two reasons that are not errors: `Create` returns them as successful responses."""
 
-ROWS: Final[tuple[Row, ...]] = tuple(
-    Row(
+TRANSITIONS: Final[tuple[Transition, ...]] = tuple(
+    Transition(
         state,
-        rule.on,
+        rule.event,
         rule.role,
         ends or (state,),
         rule.checks,
@@ -271,28 +307,28 @@ ROWS: Final[tuple[Row, ...]] = tuple(
         rule.others,
         rule.effects,
     )
-    for state, rules in MOVES.items()
+    for state, rules in STATE_RULES.items()
     for rule, ends in rules.items()
 )
 
-TABLE: Final[dict[tuple[int, int, int], Row]] = {
-    (row.state, row.on, role): row
-    for row in ROWS
-    for role in (Role if row.role is None else (row.role,))
+TABLE: Final[dict[tuple[int, int, int], Transition]] = {
+    (transition.state, transition.event, role): transition
+    for transition in TRANSITIONS
+    for role in (Role if transition.role is None else (transition.role,))
 }
 """The transition for each `(state, event, role of the affected copy)`."""
 
 _COPY_DONE, _ENDED = On.COPY_DONE, On.ENDED
 
 
-def find(g: Group, on: On, c: Copy) -> Row | None:
+def find_transition(group: Group, event: On, copy: Copy) -> Transition | None:
     """Return the transition for an event on a copy of a group, or None if the event is illegal."""
-    role = c.role
-    if role is INCOMING and (on is _COPY_DONE or on is _ENDED) and c.id != g.target:
+    role = copy.role
+    if role is INCOMING and (event is _COPY_DONE or event is _ENDED) and copy.id != group.target:
         role = REPLICA
-    return TABLE.get((g.state, on, role))
+    return TABLE.get((group.state, event, role))
 
 
-def word_of(state: State, on: On) -> str:
+def refusal_reason_for(state: State, event: On) -> str:
     """Return the reason for refusing an event that has no transition in this state."""
-    return REFUSES[state].get(on, "StaleReport")
+    return REFUSAL_REASONS[state].get(event, "StaleReport")

@@ -49,11 +49,11 @@ MOVEPOLICY_SOURCE = MovePolicy.SOURCE
 MOVEPOLICY_CANCEL = MovePolicy.CANCEL
 MOVEPOLICY_RECOMPUTE = MovePolicy.RECOMPUTE
 
-NOWHERE: Final = Copy(NO_COPY, NodeName(""), False, Tier.DRAM, FREEING, 0)
+NULL_COPY: Final = Copy(NO_COPY, NodeName(""), False, Tier.DRAM, FREEING, 0)
 
 
 @define
-class Known:
+class Facts:
     """The inputs of a transition other than the group and the affected copy.
 
     - `revision`: the revision that this change would get, which is the new epoch of a decision.
@@ -99,9 +99,9 @@ class Known:
     writer: SessionId = SessionId(0)
 
 
-def decided(
-    g: Group,
-    k: Known,
+def with_new_epoch(
+    group: Group,
+    facts: Facts,
     state: State,
     *,
     reason: Reason = REASON_NONE,
@@ -115,449 +115,479 @@ def decided(
     The move is cleared unless `target` and `source` are given. A deferred eviction stays pending
     until the group is EVICTING or EVICTED.
     """
-    leaving = g.leaving and state is not EVICTING and state is not EVICTED
+    leaving = group.leaving and state is not EVICTING and state is not EVICTED
     return Group(
-        g.id,
-        g.spec,
+        group.id,
+        group.spec,
         state,
-        k.revision,
-        g.version + 1,
+        facts.revision,
+        group.version + 1,
         reason,
-        g.manifest,
+        group.manifest,
         target,
         source,
-        k.cause,
+        facts.cause,
         leaving,
-        g.writer,
-        g.created,
+        group.writer,
+        group.created,
         failures,
-        move_after or g.move_after,
+        move_after or group.move_after,
     )
 
 
-def noted(g: Group) -> Group:
+def with_new_version(group: Group) -> Group:
     """Return the group at a new version and the same epoch.
 
     This suits any change that is not an ownership or lifecycle decision.
     """
     return Group(
-        g.id,
-        g.spec,
-        g.state,
-        g.epoch,
-        g.version + 1,
-        g.reason,
-        g.manifest,
-        g.target,
-        g.source,
-        g.cause,
-        g.leaving,
-        g.writer,
-        g.created,
-        g.failures,
-        g.move_after,
+        group.id,
+        group.spec,
+        group.state,
+        group.epoch,
+        group.version + 1,
+        group.reason,
+        group.manifest,
+        group.target,
+        group.source,
+        group.cause,
+        group.leaving,
+        group.writer,
+        group.created,
+        group.failures,
+        group.move_after,
     )
 
 
-def in_role(c: Copy, role: Role, due: int = 0) -> Copy:
+def with_role(copy: Copy, role: Role, due: int = 0) -> Copy:
     """Return the copy with a new role and deadline.
 
     An absent copy keeps its own deadline, at which it is dropped permanently.
     """
     return Copy(
-        c.id,
-        c.node,
-        c.store,
-        c.tier,
+        copy.id,
+        copy.node,
+        copy.store,
+        copy.tier,
         role,
-        c.slots,
-        c.incarnation,
-        c.due if c.absent else due,
-        c.absent,
+        copy.slots,
+        copy.incarnation,
+        copy.due if copy.absent else due,
+        copy.absent,
     )
 
 
-def is_readable(c: Copy) -> bool:
+def is_readable(copy: Copy) -> bool:
     """Return whether a copy is authoritative or a replica, and is not absent."""
-    return (c.role is AUTHORITATIVE or c.role is REPLICA) and not c.absent
+    return (copy.role is AUTHORITATIVE or copy.role is REPLICA) and not copy.absent
 
 
-def can_be_heir(g: Group, c: Copy) -> bool:
+def can_be_promoted(group: Group, copy: Copy) -> bool:
     """Return whether a copy can become authoritative without a transfer.
 
     A RETIRING copy can. A FREEING copy never can, because its `Free` may have been sent. A copy
     older than the last `Create` may hold different bytes.
     """
-    return (c.role is REPLICA or c.role is RETIRING) and not c.absent and c.id.revision >= g.created
+    return (
+        (copy.role is REPLICA or copy.role is RETIRING)
+        and not copy.absent
+        and copy.id.revision >= group.created
+    )
 
 
-def is_target(g: Group, c: Copy, k: Known) -> bool:
-    return c.role is INCOMING and c.id == g.target
+def is_target(group: Group, copy: Copy, facts: Facts) -> bool:
+    return copy.role is INCOMING and copy.id == group.target
 
 
-def is_incoming(g: Group, c: Copy, k: Known) -> bool:
-    return c.role is INCOMING
+def is_incoming(group: Group, copy: Copy, facts: Facts) -> bool:
+    return copy.role is INCOMING
 
 
-def matches_manifest(g: Group, c: Copy, k: Known) -> bool:
-    return k.manifest == g.manifest
+def matches_manifest(group: Group, copy: Copy, facts: Facts) -> bool:
+    return facts.manifest == group.manifest
 
 
-def not_leaving(g: Group, c: Copy, k: Known) -> bool:
+def not_leaving(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the group has no deferred eviction."""
-    return not g.leaving
+    return not group.leaving
 
 
-def copy_is_readable(g: Group, c: Copy, k: Known) -> bool:
-    return is_readable(c)
+def copy_is_readable(group: Group, copy: Copy, facts: Facts) -> bool:
+    return is_readable(copy)
 
 
-def some_copy_readable(g: Group, c: Copy, k: Known) -> bool:
-    return k.readable > 0
+def some_copy_readable(group: Group, copy: Copy, facts: Facts) -> bool:
+    return facts.readable > 0
 
 
-def nothing_readable(g: Group, c: Copy, k: Known) -> bool:
-    return k.readable == 0
+def nothing_readable(group: Group, copy: Copy, facts: Facts) -> bool:
+    return facts.readable == 0
 
 
-def not_being_brought(g: Group, c: Copy, k: Known) -> bool:
+def not_being_brought(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require an authoritative copy, which a move that has lost its source lacks.
 
     Such a move is delivering the group's only copy, so a `Create` waits for it.
     """
-    return k.authority != NO_COPY
+    return facts.authority != NO_COPY
 
 
-def policy_allows_moving(g: Group, c: Copy, k: Known) -> bool:
-    return k.policy is MOVEPOLICY_SOURCE or k.policy is MOVEPOLICY_CANCEL
+def policy_allows_moving(group: Group, copy: Copy, facts: Facts) -> bool:
+    return facts.policy is MOVEPOLICY_SOURCE or facts.policy is MOVEPOLICY_CANCEL
 
 
-def not_recompute(g: Group, c: Copy, k: Known) -> bool:
+def not_recompute(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the caller does not prefer recomputing to reading a moving group."""
-    return k.policy is not MOVEPOLICY_RECOMPUTE
+    return facts.policy is not MOVEPOLICY_RECOMPUTE
 
 
-def epoch_as_expected(g: Group, c: Copy, k: Known) -> bool:
-    return k.wanted_epoch in (0, g.epoch)
+def epoch_as_expected(group: Group, copy: Copy, facts: Facts) -> bool:
+    return facts.wanted_epoch in (0, group.epoch)
 
 
-def authority_present(g: Group, c: Copy, k: Known) -> bool:
-    return k.authority != NO_COPY and not k.authority_absent
+def authority_present(group: Group, copy: Copy, facts: Facts) -> bool:
+    return facts.authority != NO_COPY and not facts.authority_absent
 
 
-def unpinned_or_allowed(g: Group, c: Copy, k: Known) -> bool:
-    return k.allow_pinned or k.readable_pins == 0
+def unpinned_or_allowed(group: Group, copy: Copy, facts: Facts) -> bool:
+    return facts.allow_pinned or facts.readable_pins == 0
 
 
-def unpinned(g: Group, c: Copy, k: Known) -> bool:
-    return k.readable_pins == 0
+def unpinned(group: Group, copy: Copy, facts: Facts) -> bool:
+    return facts.readable_pins == 0
 
 
-def unreferenced(g: Group, c: Copy, k: Known) -> bool:
-    return k.refs == 0
+def unreferenced(group: Group, copy: Copy, facts: Facts) -> bool:
+    return facts.refs == 0
 
 
-def backed_off(g: Group, c: Copy, k: Known) -> bool:
+def backed_off(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the backoff after the group's last move has ended."""
-    return k.now >= g.move_after
+    return facts.now >= group.move_after
 
 
-def not_at_target(g: Group, c: Copy, k: Known) -> bool:
-    return not k.at_target
+def not_at_target(group: Group, copy: Copy, facts: Facts) -> bool:
+    return not facts.at_target
 
 
-def has_room(g: Group, c: Copy, k: Known) -> bool:
+def has_room(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the target has capacity for the new copy."""
-    return k.room
+    return facts.room
 
 
-def target_is_node(g: Group, c: Copy, k: Known) -> bool:
-    return not c.store
+def target_is_node(group: Group, copy: Copy, facts: Facts) -> bool:
+    return not copy.store
 
 
-def can_take_over(g: Group, c: Copy, k: Known) -> bool:
-    return can_be_heir(g, c)
+def can_take_over(group: Group, copy: Copy, facts: Facts) -> bool:
+    return can_be_promoted(group, copy)
 
 
-def is_replica(g: Group, c: Copy, k: Known) -> bool:
-    return c.role is REPLICA
+def is_replica(group: Group, copy: Copy, facts: Facts) -> bool:
+    return copy.role is REPLICA
 
 
-def not_last_readable(g: Group, c: Copy, k: Known) -> bool:
+def not_last_readable(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that a referenced group has a readable copy other than this one."""
-    return k.refs == 0 or k.readable > (1 if is_readable(c) else 0)
+    return facts.refs == 0 or facts.readable > (1 if is_readable(copy) else 0)
 
 
-def no_pins_on_it(g: Group, c: Copy, k: Known) -> bool:
+def no_pins_on_it(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the affected copy has no live pins."""
-    return k.pins == 0
+    return facts.pins == 0
 
 
-def not_the_last(g: Group, c: Copy, k: Known) -> bool:
+def not_the_last(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the copy is not an intact copy of a group without readable copies.
 
     Such a copy must stay, so that it can be promoted if the authoritative one does not return.
     """
-    return k.readable > 0 or not can_be_heir(g, c)
+    return facts.readable > 0 or not can_be_promoted(group, copy)
 
 
-def grace_over(g: Group, c: Copy, k: Known) -> bool:
-    return c.absent or k.now >= c.due
+def grace_over(group: Group, copy: Copy, facts: Facts) -> bool:
+    return copy.absent or facts.now >= copy.due
 
 
-def is_absent(g: Group, c: Copy, k: Known) -> bool:
-    return c.absent
+def is_absent(group: Group, copy: Copy, facts: Facts) -> bool:
+    return copy.absent
 
 
-def is_newest(g: Group, c: Copy, k: Known) -> bool:
-    return c.id.revision > k.newest
+def is_newest(group: Group, copy: Copy, facts: Facts) -> bool:
+    return copy.id.revision > facts.newest
 
 
-def list_empty(g: Group, c: Copy, k: Known) -> bool:
+def list_empty(group: Group, copy: Copy, facts: Facts) -> bool:
     """Require that the record lists no copies."""
-    return k.others == 0
+    return facts.others == 0
 
 
-def create(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+def start_write(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Start a new write. The group's earlier copies stay listed, but no longer count as its
     data.
     """
     return Group(
-        g.id,
-        g.spec,
+        group.id,
+        group.spec,
         WRITING,
-        k.revision,
-        g.version + 1,
+        facts.revision,
+        group.version + 1,
         REASON_NONE,
         b"",
-        c.id,
+        copy.id,
         NO_COPY,
         CAUSE_CALLER,
         False,
-        k.writer,
-        k.revision,
+        facts.writer,
+        facts.revision,
         0,
         0,
-    ), c
+    ), copy
 
 
-def create_others(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
+def supersede_others(
+    group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
+) -> Copy | None:
     """Retire a readable copy, or free an incoming one, when a group's content is replaced or lost.
 
     An older copy, absent or not, never becomes authoritative again (see "Brief outage" in why.md).
     """
-    if o.role is INCOMING:
-        return in_role(o, FREEING)
-    if o.role is AUTHORITATIVE or o.role is REPLICA:
-        return in_role(o, RETIRING, k.now)
-    return o
+    if other.role is INCOMING:
+        return with_role(other, FREEING)
+    if other.role is AUTHORITATIVE or other.role is REPLICA:
+        return with_role(other, RETIRING, facts.now)
+    return other
 
 
-def sealed(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+def seal_write(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Make the writer's verified copy authoritative. This is the only way from WRITING to LOCAL."""
     return Group(
-        g.id,
-        g.spec,
+        group.id,
+        group.spec,
         LOCAL,
-        k.revision,
-        g.version + 1,
+        facts.revision,
+        group.version + 1,
         REASON_NONE,
-        k.manifest,
+        facts.manifest,
         NO_COPY,
         NO_COPY,
         CAUSE_CALLER,
-        g.leaving,
-        g.writer,
-        g.created,
+        group.leaving,
+        group.writer,
+        group.created,
         0,
-        g.move_after,
-    ), Copy(c.id, c.node, False, c.tier, AUTHORITATIVE, c.slots, c.incarnation)
+        group.move_after,
+    ), Copy(copy.id, copy.node, False, copy.tier, AUTHORITATIVE, copy.slots, copy.incarnation)
 
 
-def write_ended(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    left = None if k.gone else in_role(c, FREEING)
-    state = EVICTED if left is None and k.others == 0 else EVICTING
-    return decided(g, k, state, reason=Reason.WRITE_ENDED), left
+def abort_write(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
+    remaining = None if facts.gone else with_role(copy, FREEING)
+    state = EVICTED if remaining is None and facts.others == 0 else EVICTING
+    return with_new_epoch(group, facts, state, reason=Reason.WRITE_ENDED), remaining
 
 
-def move(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    state = MIGRATING_OUT if g.state is LOCAL else MIGRATING_IN
-    return decided(g, k, state, target=c.id, source=k.authority, failures=g.failures), c
+def start_move(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
+    state = MIGRATING_OUT if group.state is LOCAL else MIGRATING_IN
+    return with_new_epoch(
+        group, facts, state, target=copy.id, source=facts.authority, failures=group.failures
+    ), copy
 
 
-def authority_retires(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
-    return in_role(o, RETIRING, k.grace_due) if o.role is AUTHORITATIVE else o
+def retire_authority(
+    group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
+) -> Copy | None:
+    return with_role(other, RETIRING, facts.grace_due) if other.role is AUTHORITATIVE else other
 
 
-def take_over(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+def transfer_ownership(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Make the copy authoritative. This is the commit point of a move (MOVE-1).
 
     The data has just arrived, or was already there as a replica or a retiring copy.
     """
-    state = REMOTE if c.store else LOCAL
-    return decided(g, k, state, move_after=k.now + k.backoff_ms), in_role(c, AUTHORITATIVE)
+    state = REMOTE if copy.store else LOCAL
+    return with_new_epoch(group, facts, state, move_after=facts.now + facts.backoff_ms), with_role(
+        copy, AUTHORITATIVE
+    )
 
 
-def found(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+def adopt_found_copy(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Make a copy that was found after a restore the only copy of the group's newer content."""
-    after, copy = take_over(g, c, k)
-    after.manifest, after.created = k.manifest, k.newest + 1
-    return after, copy
+    after, promoted = transfer_ownership(group, copy, facts)
+    after.manifest, after.created = facts.manifest, facts.newest + 1
+    return after, promoted
 
 
-def replica_done(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    return noted(g), in_role(c, REPLICA)
+def finish_replica(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
+    return with_new_version(group), with_role(copy, REPLICA)
 
 
-def move_ended(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+def abort_move(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Abort a move for any reason, and return to the previous state at a higher epoch.
 
     If the source was lost during the move, a successor that has appeared since is promoted. Without
     a successor, the group is LOST.
     """
-    left = None if k.gone else in_role(c, FREEING)
-    if k.authority == NO_COPY and k.promote != NO_COPY:
-        return decided(g, k, REMOTE if k.promote_store else LOCAL, failures=g.failures + 1), left
-    if k.authority == NO_COPY:
-        state = EVICTED if left is None and k.others == 0 else EVICTING
-        return decided(g, k, state, reason=Reason.LOST), left
-    state = LOCAL if g.state is MIGRATING_OUT else REMOTE
-    return decided(g, k, state, failures=g.failures + 1, move_after=k.now + k.backoff_ms), left
+    remaining = None if facts.gone else with_role(copy, FREEING)
+    if facts.authority == NO_COPY and facts.promote != NO_COPY:
+        return with_new_epoch(
+            group, facts, REMOTE if facts.promote_store else LOCAL, failures=group.failures + 1
+        ), remaining
+    if facts.authority == NO_COPY:
+        state = EVICTED if remaining is None and facts.others == 0 else EVICTING
+        return with_new_epoch(group, facts, state, reason=Reason.LOST), remaining
+    state = LOCAL if group.state is MIGRATING_OUT else REMOTE
+    return with_new_epoch(
+        group, facts, state, failures=group.failures + 1, move_after=facts.now + facts.backoff_ms
+    ), remaining
 
 
-def move_ended_others(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
+def promote_after_abort(
+    group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
+) -> Copy | None:
     """Update another copy after an aborted move.
 
     Nothing changes unless the source was lost. Then the successor is promoted or, without one, the
     copy is superseded.
     """
-    if k.authority != NO_COPY:
-        return o
-    if k.promote != NO_COPY:
-        return in_role(o, AUTHORITATIVE) if o.id == k.promote else o
-    return create_others(g, c, o, held, k)
+    if facts.authority != NO_COPY:
+        return other
+    if facts.promote != NO_COPY:
+        return with_role(other, AUTHORITATIVE) if other.id == facts.promote else other
+    return supersede_others(group, copy, other, held, facts)
 
 
-def replica_ended(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    return noted(g), None if k.gone else in_role(c, FREEING)
+def abort_replica(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
+    return with_new_version(group), None if facts.gone else with_role(copy, FREEING)
 
 
-def leave(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+def defer_eviction(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Defer an eviction until the write and all holds end.
 
     New holds are refused from now on, so that the wait ends.
     """
-    after = noted(g)
+    after = with_new_version(group)
     after.leaving = True
-    return after, c
+    return after, copy
 
 
-def evict(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+def start_eviction(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Move the group to EVICTING, or directly to EVICTED if no copy remains.
 
     `facts.others` counts only the remaining copies. Unpinned absent copies are removed at once.
     """
-    state = EVICTING if k.others else EVICTED
-    return decided(g, k, state, reason=k.reason), c
+    state = EVICTING if facts.others else EVICTED
+    return with_new_epoch(group, facts, state, reason=facts.reason), copy
 
 
-def evict_others(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
+def evict_others(group: Group, copy: Copy, other: Copy, held: bool, facts: Facts) -> Copy | None:
     """Retire a pinned copy of an evicted group, remove an absent one, and free any other."""
     if held:
-        return in_role(o, RETIRING, k.now)
-    return None if o.absent else in_role(o, FREEING)
+        return with_role(other, RETIRING, facts.now)
+    return None if other.absent else with_role(other, FREEING)
 
 
-def due(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+def free_retiring_copy(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Make a RETIRING copy FREEING, which is final.
 
     An absent copy is removed instead. Its node is ordered to free it when the node returns.
     """
-    left = None if c.absent else in_role(c, FREEING)
-    if left is None and k.others == 0 and g.state is EVICTING:
-        return decided(g, k, EVICTED, reason=g.reason), left
-    return noted(g), left
+    remaining = None if copy.absent else with_role(copy, FREEING)
+    if remaining is None and facts.others == 0 and group.state is EVICTING:
+        return with_new_epoch(group, facts, EVICTED, reason=group.reason), remaining
+    return with_new_version(group), remaining
 
 
-def spare_gone(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+def remove_copy(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Remove a copy that is not authoritative. An EVICTING group becomes EVICTED with its last
     copy.
     """
-    if g.state is EVICTING and k.others == 0:
-        return decided(g, k, EVICTED, reason=g.reason), None
-    return noted(g), None
+    if group.state is EVICTING and facts.others == 0:
+        return with_new_epoch(group, facts, EVICTED, reason=group.reason), None
+    return with_new_version(group), None
 
 
-def authority_gone(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+def remove_authority(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Remove a lost authoritative copy.
 
     If there is a successor, it is promoted and any move aborts. Otherwise a move in progress
     continues without its source. Without either, the group is LOST.
     """
-    if k.promote != NO_COPY:
-        state = REMOTE if k.promote_store else LOCAL
-        return decided(g, k, state, failures=g.failures), None
-    if g.target != NO_COPY:
-        return decided(g, k, g.state, target=g.target, failures=g.failures), None
-    state = EVICTING if k.others else EVICTED
-    return decided(g, k, state, reason=Reason.LOST), None
+    if facts.promote != NO_COPY:
+        state = REMOTE if facts.promote_store else LOCAL
+        return with_new_epoch(group, facts, state, failures=group.failures), None
+    if group.target != NO_COPY:
+        return with_new_epoch(
+            group, facts, group.state, target=group.target, failures=group.failures
+        ), None
+    state = EVICTING if facts.others else EVICTED
+    return with_new_epoch(group, facts, state, reason=Reason.LOST), None
 
 
-def authority_gone_others(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
+def promote_after_loss(
+    group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
+) -> Copy | None:
     """Update another copy after the loss of the authoritative one.
 
     A successor is promoted, and a move's target is then freed. Without a successor or a move, the
     copy is superseded.
     """
-    if k.promote != NO_COPY:
-        if o.id == k.promote:
-            return in_role(o, AUTHORITATIVE)
-        return in_role(o, FREEING) if o.id == g.target else o
-    if g.target != NO_COPY:
-        return o
-    return create_others(g, c, o, held, k)
+    if facts.promote != NO_COPY:
+        if other.id == facts.promote:
+            return with_role(other, AUTHORITATIVE)
+        return with_role(other, FREEING) if other.id == group.target else other
+    if group.target != NO_COPY:
+        return other
+    return supersede_others(group, copy, other, held, facts)
 
 
-def lapse(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+def mark_absent(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Mark a copy absent because its node's lease expired.
 
     The copy is unreadable and accepts no new holds, but existing holds remain.
     """
-    return noted(g), Copy(
-        c.id, c.node, c.store, c.tier, c.role, c.slots, c.incarnation, k.due, True
+    return with_new_version(group), Copy(
+        copy.id,
+        copy.node,
+        copy.store,
+        copy.tier,
+        copy.role,
+        copy.slots,
+        copy.incarnation,
+        facts.due,
+        True,
     )
 
 
-def come_back(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+def mark_present(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Restore an absent copy that a new incarnation of its node has verified.
 
     Restoring the authoritative copy starts a new epoch.
     """
-    back = Copy(
-        c.id,
-        c.node,
-        c.store,
-        c.tier,
-        c.role,
-        c.slots,
-        k.incarnation,
-        k.now if c.role is RETIRING else 0,
+    present = Copy(
+        copy.id,
+        copy.node,
+        copy.store,
+        copy.tier,
+        copy.role,
+        copy.slots,
+        facts.incarnation,
+        facts.now if copy.role is RETIRING else 0,
         False,
     )
-    after = noted(g)
-    if c.role is AUTHORITATIVE:
-        after.epoch = k.revision
-    return after, back
+    after = with_new_version(group)
+    if copy.role is AUTHORITATIVE:
+        after.epoch = facts.revision
+    return after, present
 
 
-def replicate(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    return noted(g), c
+def start_replica(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
+    return with_new_version(group), copy
 
 
-def drop_replica(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-    return noted(g), in_role(c, RETIRING, k.grace_due)
+def retire_replica(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
+    return with_new_version(group), with_role(copy, RETIRING, facts.grace_due)
 
 
-def unchanged(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+def keep_record_unchanged(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Return the record unchanged. Holds are stored separately, so taking one changes no field."""
-    return g, c
+    return group, copy

@@ -13,84 +13,89 @@ from collections.abc import Iterable
 from typing import Final
 
 from pinfold.core import effects, orders
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import creation, purging
 from pinfold.core.directory.records import capacity, migration
-from pinfold.core.directory.records.ledger import NO_COPIES, read_off
+from pinfold.core.directory.records.ledger import NO_COPIES, gather_facts
 from pinfold.core.directory.records.table import READABLE, On
-from pinfold.core.directory.state import OWN, Copy, DirectoryState, Group, Link
+from pinfold.core.directory.state import SELF_KEY, Copy, DirectoryState, Group, NodeLink
 from pinfold.core.directory.state import is_awaited as is_awaited
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import AUTHORITATIVE, FREEING, NO_COPY, REPLICA, CopyId, NodeName, Tier
 from pinfold.core.reports import Condition, InventoryEntry, StoreScanned
 
-ASKED_MAX: Final = 1_024
+IDENTIFY_PAGE_MAX: Final = 1_024
 """Maximum copies in one `Identify` order.
 
 Longer lists are sent in pages, so that no step of the node outlasts its lease.
 """
 
-NEVER: Final = Link()
+EMPTY_LINK: Final = NodeLink()
 
 
-def last_change(state: DirectoryState, node: NodeName) -> int:
+def last_mutating_order(state: DirectoryState, node: NodeName) -> int:
     """Return the number of the last order that may change a node's copies. `Identify` never
     does.
     """
     last = state.numbers.get(node, 0)
-    before, asked = state.links.get(node, NEVER).asked
-    return before if asked == last else last
+    before, last_identify = state.links.get(node, EMPTY_LINK).identify_numbers
+    return before if last_identify == last else last
 
 
-def ask(turn: Turn, node: NodeName, copies: list[CopyId]) -> None:
+def order_identify(ctx: StepContext, node: NodeName, copies: list[CopyId]) -> None:
     """Order a node to identify these copies.
 
     The node responds with an inventory taken after this order, so every earlier order has been
     either executed or lost.
     """
-    ask_next(
-        turn,
+    order_identify_page(
+        ctx,
         node,
         tuple(
-            [tuple(copies[start : start + ASKED_MAX]) for start in range(0, len(copies), ASKED_MAX)]
+            [
+                tuple(copies[start : start + IDENTIFY_PAGE_MAX])
+                for start in range(0, len(copies), IDENTIFY_PAGE_MAX)
+            ]
         ),
     )
 
 
-def ask_next(turn: Turn, node: NodeName, pages: tuple[tuple[CopyId, ...], ...]) -> None:
+def order_identify_page(
+    ctx: StepContext, node: NodeName, pages: tuple[tuple[CopyId, ...], ...]
+) -> None:
     """Order a node to identify the first of `pages`. Only the last page yields a full inventory."""
-    state = turn.state
-    before = last_change(state, node)
-    number = turn.order(node, orders.Identify(pages[0], page=len(pages) > 1), NO_COPY)
+    state = ctx.state
+    before = last_mutating_order(state, node)
+    number = ctx.send_order(node, orders.Identify(pages[0], page=len(pages) > 1), NO_COPY)
     state.links[node] = evolve(
-        state.links.get(node, NEVER), asked=(before, number), pages=pages[1:]
+        state.links.get(node, EMPTY_LINK), identify_numbers=(before, number), pages=pages[1:]
     )
 
 
-def take_part(
-    turn: Turn, place: NodeName, entries: Iterable[InventoryEntry]
+def adopt_inventory_part(
+    ctx: StepContext, location: NodeName, entries: Iterable[InventoryEntry]
 ) -> list[InventoryEntry]:
     """Adopt the copies in one part of an inventory, and return the entries that were rejected.
 
     Adopting before the other parts arrive means that no step handles all of a node's copies.
     """
-    state = turn.state
-    last = state.restored[OWN]
+    state = ctx.state
+    restore = state.restored[SELF_KEY]
     refused = []
     for entry in entries:
         if (
             entry.spec is not None
             and entry.condition is Condition.VERIFIED
-            and entry.copy.revision <= last.revision
+            and entry.copy.revision <= restore.revision
         ):
-            if not _adopt(turn, place, False, entry) and entry.copy not in state.group_of:
+            if not _adopt_copy(ctx, location, False, entry) and entry.copy not in state.group_of:
                 refused.append(entry)
     return refused
 
 
-def take(
-    turn: Turn,
-    place: NodeName,
+def adopt_unknown_copies(
+    ctx: StepContext,
+    location: NodeName,
     unknown: Iterable[InventoryEntry],
     *,
     store: bool = False,
@@ -102,38 +107,38 @@ def take(
     Return the copies to free and the copies to identify. `current` means that the location had
     received every order when it reported. Otherwise its copies may have been freed since.
     """
-    state = turn.state
-    last = state.restored[OWN]
-    free: list[CopyId] = []
-    ask: list[CopyId] = []
-    unread = False
+    state = ctx.state
+    restore = state.restored[SELF_KEY]
+    to_free: list[CopyId] = []
+    to_identify: list[CopyId] = []
+    has_unreadable = False
     for entry in unknown:
-        if entry.copy.revision > last.revision or entry.condition is Condition.FREEING:
-            free.append(entry.copy)
+        if entry.copy.revision > restore.revision or entry.condition is Condition.FREEING:
+            to_free.append(entry.copy)
         elif entry.condition is Condition.RESERVED:
             if entry.slots or entry.tier < Tier.SSD:
-                free.append(entry.copy)  # an abandoned write, or a copy that did not fit
+                to_free.append(entry.copy)  # an abandoned write, or a copy that did not fit
             else:
-                unread = True  # the node cannot read this copy from disk right now
+                has_unreadable = True  # the node cannot read this copy from disk right now
         elif entry.spec is None or not current:
-            ask.append(entry.copy)
-        elif not _adopt(turn, place, store, entry):
-            free.append(entry.copy)
-    if current and not ask and not unread and not more:
-        state.restored[place] = last
-        turn.persist.append((effects.RESTORED, place, last))
-    return free, ask
+            to_identify.append(entry.copy)
+        elif not _adopt_copy(ctx, location, store, entry):
+            to_free.append(entry.copy)
+    if current and not to_identify and not has_unreadable and not more:
+        state.restored[location] = restore
+        ctx.persist.append((effects.RESTORED, location, restore))
+    return to_free, to_identify
 
 
-def take_objects(
-    turn: Turn, fact: StoreScanned, unknown: list[CopyId], sought: dict[CopyId, None]
+def adopt_store_objects(
+    ctx: StepContext, fact: StoreScanned, unknown: list[CopyId], sought: dict[CopyId, None]
 ) -> tuple[list[CopyId], list[CopyId]]:
     """Like `adopt_unknown_copies`, for the objects of a shared store.
 
     An object that was looked up by name and not identified is incomplete.
     """
     found = {entry.copy: entry for entry in fact.found}
-    silent = [
+    unidentified = [
         InventoryEntry(
             copy,
             Condition.RESERVED if copy in sought else Condition.VERIFIED,
@@ -144,52 +149,59 @@ def take_objects(
         for copy in unknown
         if copy not in found
     ]
-    return take(
-        turn,
+    return adopt_unknown_copies(
+        ctx,
         fact.store,
-        [*(found[copy] for copy in unknown if copy in found), *silent],
+        [*(found[copy] for copy in unknown if copy in found), *unidentified],
         store=True,
         more=fact.more,
     )
 
 
-def _adopt(turn: Turn, place: NodeName, store: bool, entry: InventoryEntry) -> bool:
+def _adopt_copy(ctx: StepContext, location: NodeName, store: bool, entry: InventoryEntry) -> bool:
     """Add a complete copy to its group's record, and return whether it was adopted.
 
     A copy is rejected if it is invalid or purged, or if the record has newer content or the same
     content at that location.
     """
-    state, spec = turn.state, entry.spec
+    state, spec = ctx.state, entry.spec
     assert spec is not None
     if (
         entry.copy in state.group_of
         or not entry.manifest
-        or creation.check_spec(turn.config, spec) is not None
+        or creation.check_spec(ctx.config, spec) is not None
     ):
         return False
-    if purging.is_old(state, spec, entry.copy.revision):
+    if purging.is_copy_purged(state, spec, entry.copy.revision):
         return False
     group = state.groups.get(spec.group) or Group(spec.group, spec)
     role = (
         REPLICA if group.state in READABLE and group.manifest == entry.manifest else AUTHORITATIVE
     )
-    incarnation = 0 if store else state.nodes[place].incarnation
-    copy = Copy(entry.copy, place, store, entry.tier, role, spec.slots, incarnation)
-    listed = [
+    incarnation = 0 if store else state.nodes[location].incarnation
+    copy = Copy(entry.copy, location, store, entry.tier, role, spec.slots, incarnation)
+    revisions = [
         other.id.revision
         for other in state.copies.get(group.id, NO_COPIES)
         if other.role is not FREEING
     ]
-    there = bool(migration.already_there(turn, group, place))
-    known = read_off(
-        turn, group, copy, manifest=entry.manifest, newest=max(listed, default=0), at_target=there
+    at_target = bool(migration.current_copies_at(ctx, group, location))
+    facts = gather_facts(
+        ctx,
+        group,
+        copy,
+        manifest=entry.manifest,
+        newest=max(revisions, default=0),
+        at_target=at_target,
     )
     if (
-        creation.begin(turn, group, group.spec if role is REPLICA else spec, On.FOUND, copy, known)
+        creation.add_copy_with_spec(
+            ctx, group, group.spec if role is REPLICA else spec, On.FOUND, copy, facts
+        )
         is not None
     ):
         return False
-    turn.count("copies_adopted")
-    if state.used[place] > capacity.capacity_of(turn, place):
-        state.shrunk[place] = None
+    ctx.increment_counter("copies_adopted")
+    if state.used[location] > capacity.capacity_of(ctx, location):
+        state.shrunk[location] = None
     return True

@@ -12,16 +12,16 @@ from __future__ import annotations
 from typing import Final
 
 from pinfold.core import effects
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership, sessions
 from pinfold.core.directory.records import ledger, migration
-from pinfold.core.directory.records.ledger import copy_in
-from pinfold.core.directory.state import OWN, GroupRecord, Restored
+from pinfold.core.directory.records.ledger import find_copy
+from pinfold.core.directory.state import SELF_KEY, GroupRecord, Restored
 from pinfold.core.errors import WorldError
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import EVICTED, INCOMING, REVISION_BITS, Reason
 
-PER_SECOND: Final = 2**19
+REVISIONS_PER_SECOND: Final = 2**19
 """An upper bound on the changes, and on the starts, of a directory per second.
 
 At this rate, revisions fit into session IDs until 2106.
@@ -35,11 +35,11 @@ def beyond(seconds: int) -> int:
     `REVISIONS_PER_SECOND` per second, so no store overtakes the clock. Raise WorldError if the
     clock is too far in the future.
     """
-    if seconds * PER_SECOND >> REVISION_BITS:
+    if seconds * REVISIONS_PER_SECOND >> REVISION_BITS:
         raise WorldError(
             f"this host's clock reads {seconds} s since 1970: correct it and restore again"
         )
-    return seconds * PER_SECOND
+    return seconds * REVISIONS_PER_SECOND
 
 
 def floor_at(nanoseconds: int) -> int:
@@ -47,60 +47,58 @@ def floor_at(nanoseconds: int) -> int:
 
     This is `beyond` with sub-second precision.
     """
-    floor = nanoseconds * PER_SECOND // 10**9
+    floor = nanoseconds * REVISIONS_PER_SECOND // 10**9
     return 0 if floor >> REVISION_BITS else floor
 
 
-def forget(turn: Turn) -> None:
+def fence_sessions_and_nodes(ctx: StepContext) -> None:
     """End all sessions and registrations, which may have advanced since the backup."""
-    state = turn.state
+    state = ctx.state
     for session in tuple(state.sessions):
-        sessions.end_session(turn, session)
+        sessions.end_session(ctx, session)
     for name, node in tuple(state.nodes.items()):
         if node.alive:
-            membership.lapse(turn, node)
-        unknown = evolve(
+            membership.expire_node_lease(ctx, node)
+        fenced = evolve(
             state.nodes[name],
-            boot=membership.NOBODY,
-            incarnation=turn.next_revision(),
+            boot=membership.NO_BOOT,
+            incarnation=ctx.next_revision(),
             retired=False,
         )
-        state.nodes[name] = unknown
-        turn.persist.append((effects.NODES, name, unknown))
+        state.nodes[name] = fenced
+        ctx.persist.append((effects.NODES, name, fenced))
 
 
-def renew_epochs(turn: Turn) -> None:
+def renew_epochs(ctx: StepContext) -> None:
     """Give every group a new epoch, because clients may have seen later ones (EPOCH-1)."""
-    state = turn.state
+    state = ctx.state
     for group_id, group in tuple(state.groups.items()):
         renewed = state.groups[group_id] = evolve(
-            group, epoch=turn.next_revision(), version=group.version + 1
+            group, epoch=ctx.next_revision(), version=group.version + 1
         )
-        turn.persist.append(
-            (effects.GROUPS, group_id, GroupRecord(renewed, state.copies[group_id]))
-        )
+        ctx.persist.append((effects.GROUPS, group_id, GroupRecord(renewed, state.copies[group_id])))
     state.routes.clear()
 
 
-def await_all(turn: Turn) -> None:
+def enable_adoption(ctx: StepContext) -> None:
     """Record a restore, so that every node and shared store is awaited and its copies are adopted.
 
     Copies on nodes leave the records. So do INCOMING objects, which may by now be a group's only
     copy and can then be adopted.
     """
-    state = turn.state
+    state = ctx.state
     for group_id in tuple(state.groups):
         for listed in state.copies[group_id]:
-            copy = copy_in(state.copies[group_id], listed.id)
+            copy = find_copy(state.copies[group_id], listed.id)
             if copy is not None and (copy.role is INCOMING or not copy.store):
-                migration.gone(turn, state.groups[group_id], copy, Reason.LOST)
+                migration.on_copy_gone(ctx, state.groups[group_id], copy, Reason.LOST)
         if state.groups[group_id].state is EVICTED:
-            ledger.forget(turn, state.groups[group_id])
-    state.restored[OWN] = Restored(turn.revision)
-    turn.persist.append((effects.RESTORED, OWN, state.restored[OWN]))
+            ledger.delete_group_record(ctx, state.groups[group_id])
+    state.restored[SELF_KEY] = Restored(ctx.revision)
+    ctx.persist.append((effects.RESTORED, SELF_KEY, state.restored[SELF_KEY]))
 
 
-def await_nobody(turn: Turn) -> None:
+def disable_adoption(ctx: StepContext) -> None:
     """Await no node or store, so that unrecorded copies are freed as garbage."""
-    if turn.state.restored.pop(OWN, None) is not None:
-        turn.persist.append((effects.RESTORED, OWN, None))
+    if ctx.state.restored.pop(SELF_KEY, None) is not None:
+        ctx.persist.append((effects.RESTORED, SELF_KEY, None))

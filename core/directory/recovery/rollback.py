@@ -12,8 +12,8 @@ from bisect import bisect_left
 from typing import Final
 
 from pinfold.core import effects
-from pinfold.core.directory.context import Turn
-from pinfold.core.directory.state import OWN, DirectoryState, Mark, Restored
+from pinfold.core.directory.context import StepContext
+from pinfold.core.directory.state import SELF_KEY, DirectoryState, Mark, Restored
 from pinfold.core.evolve import evolve
 from pinfold.core.reports import Heartbeat
 
@@ -21,46 +21,50 @@ RANGES_MAX: Final = 1_000
 _UNMARKED: Final = Mark("")
 
 
-def skip_to(state: DirectoryState, floor: int) -> list[effects.Write]:
+def skip_to_revision(state: DirectoryState, floor: int) -> list[effects.Write]:
     """Skip ahead to revision `floor` at the start of a term, and return the writes that record it.
 
     Nothing changes if `floor` is not ahead, or if the directory has halted.
     """
-    own, last = state.marks.get(OWN, _UNMARKED), state.meta.revision
-    state.halted = state.halted or own.regressed
+    mark, last = state.marks.get(SELF_KEY, _UNMARKED), state.meta.revision
+    state.halted = state.halted or mark.regressed
     if floor <= last or state.halted:
         return []
     state.meta = evolve(state.meta, revision=floor)
     # A store that was just restored from nothing has no stale records, so record no skipped range.
-    if state.restored == {OWN: Restored(last)} and not state.groups:
-        state.restored[OWN] = Restored(floor)
-        return [(effects.RESTORED, OWN, state.restored[OWN])]
-    bounds = own.skipped[:-1] if own.skipped[-1:] == (last,) else (*own.skipped, last)
-    return [_mark(state, evolve(own, skipped=(*bounds, floor)[-2 * RANGES_MAX :]))]
+    if state.restored == {SELF_KEY: Restored(last)} and not state.groups:
+        state.restored[SELF_KEY] = Restored(floor)
+        return [(effects.RESTORED, SELF_KEY, state.restored[SELF_KEY])]
+    bounds = mark.skipped[:-1] if mark.skipped[-1:] == (last,) else (*mark.skipped, last)
+    return [_save_own_mark(state, evolve(mark, skipped=(*bounds, floor)[-2 * RANGES_MAX :]))]
 
 
-def clear(state: DirectoryState) -> list[effects.Write]:
+def clear_skipped_ranges(state: DirectoryState) -> list[effects.Write]:
     """Clear the skipped ranges, because a restore accepts the IDs of every earlier history."""
-    own = state.marks.get(OWN, _UNMARKED)
-    return [_mark(state, Mark(own.cluster))] if own.skipped else []
+    mark = state.marks.get(SELF_KEY, _UNMARKED)
+    return [_save_own_mark(state, Mark(mark.cluster))] if mark.skipped else []
 
 
 def was_never_issued(state: DirectoryState, revision: int) -> bool:
     return (
         revision > state.meta.revision
-        or bisect_left(state.marks.get(OWN, _UNMARKED).skipped, revision) % 2 == 1
+        or bisect_left(state.marks.get(SELF_KEY, _UNMARKED).skipped, revision) % 2 == 1
     )
 
 
-def halts_on(turn: Turn, event: Heartbeat) -> bool:
+def halt_if_node_is_ahead(ctx: StepContext, event: Heartbeat) -> bool:
     """Halt the directory if a heartbeat proves a rollback, and return whether it is halted.
 
     A node that kept running through a rollback may be ahead of this term, and would ignore the
     term's requests for an inventory.
     """
-    state = turn.state
+    state = ctx.state
     node = state.nodes.get(event.node)
-    if node is None or node.address != event.address or not state.marks.get(OWN, _UNMARKED).skipped:
+    if (
+        node is None
+        or node.address != event.address
+        or not state.marks.get(SELF_KEY, _UNMARKED).skipped
+    ):
         return False
     is_ahead = (event.term, event.number) > (state.meta.term, state.numbers.get(node.name, 0))
     if (
@@ -68,27 +72,29 @@ def halts_on(turn: Turn, event: Heartbeat) -> bool:
         if event.incarnation == node.incarnation
         else was_never_issued(state, event.incarnation)
     ):
-        halt(
-            turn,
+        halt_directory(
+            ctx,
             f"{node.name} has seen order {event.number} of term {event.term} as incarnation "
             f"{event.incarnation}",
         )
     return bool(state.halted)
 
 
-def halt(turn: Turn, evidence: str) -> None:
+def halt_directory(ctx: StepContext, evidence: str) -> None:
     """Stop the directory until it is restored.
 
     The reason is persisted, so that automatic restarts neither serve stale records nor age out a
     skipped range.
     """
-    state = turn.state
+    state = ctx.state
     remedy = "the metadata is out of date. Run `pinfold restore` to recover the newer groups"
     state.halted = f"StoreRegressed: {evidence}, which this store never issued: {remedy}"
-    if state.marks.get(OWN, _UNMARKED).skipped:
-        turn.persist.append(_mark(state, evolve(state.marks[OWN], regressed=state.halted)))
+    if state.marks.get(SELF_KEY, _UNMARKED).skipped:
+        ctx.persist.append(
+            _save_own_mark(state, evolve(state.marks[SELF_KEY], regressed=state.halted))
+        )
 
 
-def _mark(state: DirectoryState, own: Mark) -> effects.Write:
-    state.marks[OWN] = own
-    return effects.MARKS, OWN, own
+def _save_own_mark(state: DirectoryState, mark: Mark) -> effects.Write:
+    state.marks[SELF_KEY] = mark
+    return effects.MARKS, SELF_KEY, mark

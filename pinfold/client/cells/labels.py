@@ -14,79 +14,81 @@ import attrs
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, HoldId, in_cell
 
-NODES: Final = frozenset({"node", "nodes", "target", "near"})
-OPAQUE: Final = frozenset({"data", "spec", "checksums", "blocks", "counters", "missing"})
+NODE_FIELDS: Final = frozenset({"node", "nodes", "target", "near"})
+SKIPPED_FIELDS: Final = frozenset({"data", "spec", "checksums", "blocks", "counters", "missing"})
 """Large fields that contain no ID or node name."""
 
 
 @cache
-def _fields(kind: Any) -> tuple[str, ...]:
+def _rewritable_fields(kind: Any) -> tuple[str, ...]:
     return (
-        tuple(each.name for each in attrs.fields(kind) if each.name not in OPAQUE)
+        tuple(each.name for each in attrs.fields(kind) if each.name not in SKIPPED_FIELDS)
         if attrs.has(kind)
         else ()
     )
 
 
-def _rewrite(value: Any, change: Callable[[str, Any], Any], field: str = "") -> Any:
+def _rewrite_fields(value: Any, change: Callable[[str, Any], Any], field: str = "") -> Any:
     """Copy `value`, with `change` applied to its IDs and nonempty strings."""
     kind: Any = type(value)
     if kind in (CopyId, HoldId, str):
         return change(field, value) if value and value != NO_COPY else value
     if kind is tuple:
-        return tuple([_rewrite(item, change, field) for item in value])
-    names = _fields(kind)
+        return tuple([_rewrite_fields(item, change, field) for item in value])
+    names = _rewritable_fields(kind)
     return (
-        evolve(value, **{name: _rewrite(getattr(value, name), change, name) for name in names})
+        evolve(
+            value, **{name: _rewrite_fields(getattr(value, name), change, name) for name in names}
+        )
         if names
         else value
     )
 
 
-def label(value: Any, cell: str, addresses: set[str]) -> Any:
+def add_cell_labels(value: Any, cell: str, addresses: set[str]) -> Any:
     """Label the IDs and node names in a result, and add its node addresses to `addresses`."""
 
-    def change(field: str, part: Any) -> Any:
+    def label_value(field: str, part: Any) -> Any:
         if not isinstance(part, str):
             return in_cell(part, cell)
         if field == "address":
             addresses.add(part)
-        return f"{cell}/{part}" if field in NODES else part
+        return f"{cell}/{part}" if field in NODE_FIELDS else part
 
-    return _rewrite(value, change)
+    return _rewrite_fields(value, label_value)
 
 
-def split(node: str) -> tuple[str, str]:
+def split_node_name(node: str) -> tuple[str, str]:
     """Split `CELL/NODE` into the cell and the node. The cell is "" if there is none."""
     cell, slash, name = node.partition("/")
     return (cell.lower(), name) if slash and ":" not in cell else ("", node)
 
 
-def near_in(cell: str, near: str, home: str) -> str:
+def near_node_in_cell(cell: str, near: str, home: str) -> str:
     """Return the preferred node to use in `cell`, or "" if `near` belongs to another cell.
 
     A node name without a cell belongs to the home cell.
     """
-    named, node = split(near)
-    return node if (named or home or cell) == cell else ""
+    near_cell, node = split_node_name(near)
+    return node if (near_cell or home or cell) == cell else ""
 
 
-def strip(op: Any, cell: str = "", home: str = "") -> tuple[Any, set[str]]:
+def strip_cell_labels(op: Any, cell: str = "", home: str = "") -> tuple[Any, set[str]]:
     """Return the operation as `cell` receives it, and the cells that its labels name.
 
     An ID without a label contributes "".
     """
-    named = set[str]()
+    named_cells = set[str]()
 
-    def change(field: str, part: Any) -> Any:
+    def strip_value(field: str, part: Any) -> Any:
         if not isinstance(part, str):
-            named.add(part.cell)
+            named_cells.add(part.cell)
             return in_cell(part, "")
         if field == "near":
-            return near_in(cell, part, home)
-        if field in NODES and split(part)[0]:
-            named.add(split(part)[0])
-            return split(part)[1]
+            return near_node_in_cell(cell, part, home)
+        if field in NODE_FIELDS and split_node_name(part)[0]:
+            named_cells.add(split_node_name(part)[0])
+            return split_node_name(part)[1]
         return part
 
-    return _rewrite(op, change), named
+    return _rewrite_fields(op, strip_value), named_cells

@@ -14,23 +14,23 @@ from typing import Any, Final, TypeVar, cast
 
 from pinfold.client import calls
 from pinfold.client.cells import labels
-from pinfold.client.cells.plans import plan
+from pinfold.client.cells.plans import make_plan
 from pinfold.client.cells.routing import LOG, Cell, Router
-from pinfold.client.cells.running import Call, dispatch, probe
-from pinfold.client.loop import NOTHING, Loop, clock_ms
-from pinfold.client.shared_memory import Nearby
+from pinfold.client.cells.running import CellCall, dispatch_steps, probe_cell
+from pinfold.client.loop import NO_SHARED_MEMORY, Loop, clock_ms
+from pinfold.client.shared_memory import LocalReader
 from pinfold.core.client.calls import Done, GetGroup, GotGroup, Op
 from pinfold.core.client.state import ClientConfig, ClientState
 from pinfold.core.errors import WorldError
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NodeName, Peer
-from pinfold.loops.client import Answer, ConnectionEnded
+from pinfold.loops.client import CallFuture, ConnectionEnded
 from pinfold.settings import ClientSettings
-from pinfold.settings.cells import choose, read_cells
-from pinfold.transport.base import Shared
+from pinfold.settings.cells import find_cell, read_cells
+from pinfold.transport.base import SharedMappings
 
 T = TypeVar("T")
-CHORES_MS: Final = 250
+MAINTENANCE_MS: Final = 250
 
 
 class CellLoop(Loop):
@@ -46,55 +46,57 @@ class CellLoop(Loop):
         options: ClientSettings,
         open_loop: Callable[[ClientConfig], Loop],
     ) -> None:
-        self._prepare(config)
+        self._init_state(config)
         self._wire = cast(Any, None)
         self.router, self._open_loop = Router(options), open_loop
-        self._ready = SimpleQueue[Call | None]()
-        self._changing = threading.RLock()
+        self._ready = SimpleQueue[CellCall | None]()
+        self._cells_lock = threading.RLock()
         self._removed: dict[Cell, int] = {}
         """Removed cells, each with the time until which it stays open for calls in flight."""
-        self._probes: dict[Cell, Answer] = {}
-        self._complaint = ""
+        self._probes: dict[Cell, CallFuture] = {}
+        self._last_error = ""
         self.set_cells(entries)
         if self.router.needs_keys:
-            calls.KEY_LISTENERS.append(self.router.note_key)
-        self._thread = threading.Thread(target=self._work, name="pinfold-cells", daemon=True)
+            calls.KEY_LISTENERS.append(self.router.remember_key)
+        self._thread = threading.Thread(
+            target=self._run_dispatcher, name="pinfold-cells", daemon=True
+        )
         self._thread.start()
 
     def set_cells(self, entries: Sequence[str]) -> None:
         router = self.router
-        with self._changing:
-            self._check(False)
+        with self._cells_lock:
+            self._check_open(False)
             listed, cells = read_cells(entries), dict[str, Cell]()
-            for name in filter(None, (router.home, labels.split(self.config.near)[0])):
-                choose(listed, name)
-            known = {
-                (one.name, *sorted(one.loop.config.directories)): one
-                for one in (*router.cells.values(), *self._removed)
+            for name in filter(None, (router.home, labels.split_node_name(self.config.near)[0])):
+                find_cell(listed, name)
+            existing = {
+                (each_cell.name, *sorted(each_cell.loop.config.directories)): each_cell
+                for each_cell in (*router.cells.values(), *self._removed)
             }
             try:
                 for name, addresses in sorted(listed.items()):
-                    cells[name] = known.get((name, *sorted(map(Peer, addresses)))) or self._open(
-                        name, addresses
-                    )
+                    cells[name] = existing.get(
+                        (name, *sorted(map(Peer, addresses)))
+                    ) or self._open_cell(name, addresses)
             except BaseException:
-                self._close(
-                    [cell for cell in cells.values() if cell not in known.values()], False, 0
+                self._close_cells(
+                    [cell for cell in cells.values() if cell not in existing.values()], False, 0
                 )
                 raise
             until = clock_ms() + self.config.timeout_ms
             self._removed = {
                 cell: self._removed.get(cell, until)
-                for cell in known.values()
+                for cell in existing.values()
                 if cell not in cells.values()
             }
             router.cells, self._entries = cells, entries
 
-    def _open(self, name: str, addresses: Sequence[str]) -> Cell:
+    def _open_cell(self, name: str, addresses: Sequence[str]) -> Cell:
         # Use a new client ID, so that a cell that is removed and added again sees a new client.
         config, token = self.config, os.urandom(8).hex()
         near, client = (
-            labels.near_in(name, config.near, self.router.home),
+            labels.near_node_in_cell(name, config.near, self.router.home),
             config.client.replace(config.boot, token),
         )
         directories = tuple(map(Peer, addresses))
@@ -107,8 +109,8 @@ class CellLoop(Loop):
                 near=NodeName(near),
             )
         )
-        cell = Cell(name, loop, Nearby(loop))
-        self._probes[cell] = probe(cell, (), self.router.options.cell_wait_ms)
+        cell = Cell(name, loop, LocalReader(loop))
+        self._probes[cell] = probe_cell(cell, (), self.router.options.cell_wait_ms)
         return cell
 
     def submit_all(
@@ -117,7 +119,7 @@ class CellLoop(Loop):
         timeout_ms: int = 0,
         *,
         closing: bool = False,
-    ) -> list[Answer]:
+    ) -> list[CallFuture]:
         if (
             os.getpid() != self._process
             or not isinstance(cast(Any, timeout_ms), int)
@@ -125,77 +127,85 @@ class CellLoop(Loop):
         ):
             # Any cell's loop reports the misuse with the usual error.
             return next(iter(self.router.cells.values())).loop.submit_all(ops, timeout_ms)
-        self._check(closing)
+        self._check_open(closing)
         deadline_ms = clock_ms() + (timeout_ms or self.config.timeout_ms)
-        begun = [
-            Call(plan(self.router, op), finish, deadline_ms, self._proceed, self._release)
+        started = [
+            CellCall(
+                make_plan(self.router, op),
+                finish,
+                deadline_ms,
+                self._schedule_next_steps,
+                self._release_in_background,
+            )
             for op, finish in ops
         ]
-        dispatch(self.router, [call for call in begun if call.advance()], 1, closing=closing)
-        return [call.answer for call in begun]
+        dispatch_steps(
+            self.router, [call for call in started if call.advance_plan()], 1, closing=closing
+        )
+        return [call.answer for call in started]
 
-    def _release(self, op: Op) -> None:
+    def _release_in_background(self, op: Op) -> None:
         with suppress(ConnectionEnded):
             self.submit(op, closing=True)
 
-    def _proceed(self, call: Call) -> None:
+    def _schedule_next_steps(self, call: CellCall) -> None:
         with self._lock:
             if not self._closed:
                 self._ready.put(call)
                 return
-        dispatch(self.router, [call], 1)
+        dispatch_steps(self.router, [call], 1)
 
-    def _work(self) -> None:
-        chores_ms = 0
+    def _run_dispatcher(self) -> None:
+        maintenance_ms = 0
         while True:
             ready = []
             with suppress(Empty):
-                ready.append(self._ready.get(timeout=CHORES_MS / 1_000))
+                ready.append(self._ready.get(timeout=MAINTENANCE_MS / 1_000))
             ready += [self._ready.get() for _ in range(self._ready.qsize())]
-            dispatch(self.router, filter(None, ready), self.router.options.cell_wait_ms)
+            dispatch_steps(self.router, filter(None, ready), self.router.options.cell_wait_ms)
             if None in ready:
                 return
             ready.clear()
-            if clock_ms() >= chores_ms:
-                with self._changing, suppress(ConnectionEnded):
-                    self._chores()
-                chores_ms = clock_ms() + CHORES_MS
+            if clock_ms() >= maintenance_ms:
+                with self._cells_lock, suppress(ConnectionEnded):
+                    self._run_maintenance()
+                maintenance_ms = clock_ms() + MAINTENANCE_MS
 
-    def _chores(self) -> None:
-        self._check(False)
+    def _run_maintenance(self) -> None:
+        self._check_open(False)
         for cell in self.router.cells.values():
-            if cell.silent and self._probes[cell].done():
-                self._probes[cell] = probe(cell, (), self.router.options.cell_wait_ms)
+            if cell.unresponsive and self._probes[cell].done():
+                self._probes[cell] = probe_cell(cell, (), self.router.options.cell_wait_ms)
         for cell in [cell for cell, until in self._removed.items() if until <= clock_ms()]:
-            cell.loop.stop(end_session=not self.config.session_name, timeout_ms=CHORES_MS)
+            cell.loop.stop(end_session=not self.config.session_name, timeout_ms=MAINTENANCE_MS)
             del self._removed[cell], self._probes[cell]
         try:
             if self._entries[0].startswith("@"):
                 self.set_cells(self._entries)
-            self._complaint = ""
+            self._last_error = ""
         except (ValueError, WorldError) as error:
-            if self._complaint != str(error) and not self._closed:
+            if self._last_error != str(error) and not self._closed:
                 LOG.warning("pinfold: keeping the previous cell list: %s", error)
-            self._complaint = str(error)
+            self._last_error = str(error)
 
     def close(self, *, end_session: bool, timeout_ms: int) -> None:
         if os.getpid() != self._process:
             return
-        with self._changing, self._lock:
+        with self._cells_lock, self._lock:
             self._closed = True
             self._ready.put(None)
             cells = [*self.router.cells.values(), *self._removed]
         with suppress(ValueError):
-            calls.KEY_LISTENERS.remove(self.router.note_key)
-        self._close(cells, end_session, timeout_ms)
+            calls.KEY_LISTENERS.remove(self.router.remember_key)
+        self._close_cells(cells, end_session, timeout_ms)
         if not self._is_own_thread():
             self._thread.join(timeout_ms / 1_000)
 
-    def _close(self, cells: list[Cell], end_session: bool, timeout_ms: int) -> None:
+    def _close_cells(self, cells: list[Cell], end_session: bool, timeout_ms: int) -> None:
         for cell in cells:
             cell.loop.stop(
                 end_session=end_session,
-                timeout_ms=min(timeout_ms, CHORES_MS) if cell.silent else timeout_ms,
+                timeout_ms=min(timeout_ms, MAINTENANCE_MS) if cell.unresponsive else timeout_ms,
             )
         for cell in cells:
             cell.loop.close(end_session=end_session, timeout_ms=timeout_ms)
@@ -205,22 +215,23 @@ class CellLoop(Loop):
             cell.loop._is_own_thread() for cell in self.router.cells.values()
         )
 
-    def collect(self, read: Callable[[ClientState], tuple[T, ...]]) -> tuple[T, ...]:
+    def collect_state(self, read: Callable[[ClientState], tuple[T, ...]]) -> tuple[T, ...]:
         cells = self.router.cells.values()
         return tuple(
             item
             for cell in cells
-            for item in labels.label(cell.loop.collect(read), cell.name, set())
+            for item in labels.add_cell_labels(cell.loop.collect_state(read), cell.name, set())
         )
 
     @property
-    def shared(self) -> Shared:
+    def shared_memory(self) -> SharedMappings:
         return next(
-            filter(None, (cell.loop.shared for cell in self.router.cells.values())), NOTHING
+            filter(None, (cell.loop.shared_memory for cell in self.router.cells.values())),
+            NO_SHARED_MEMORY,
         )
 
 
-class CellNearby:
+class CellLocalReader:
     """A `LocalReader` that reads from the cell that a get would try first."""
 
     def __init__(self, router: Router) -> None:
@@ -229,23 +240,27 @@ class CellNearby:
     def read(self, request: calls.Request[T]) -> T | None:
         if (
             type(request.op) is not GetGroup
-            or (cell := self._router.first(request.op.group)) is None
+            or (cell := self._router.first_cell_to_try(request.op.group)) is None
         ):
             return None
-        got = cell.nearby.read(evolve(request, op=self._local(request.op, cell)))
-        return cast("T | None", labels.label(got, cell.name, cell.addresses))
+        got = cell.local_reader.read(evolve(request, op=self._localize_op(request.op, cell)))
+        return cast("T | None", labels.add_cell_labels(got, cell.name, cell.addresses))
 
     def view(self, op: GetGroup) -> tuple[GotGroup, Callable[[], bool]] | None:
-        cell = self._router.first(op.group)
+        cell = self._router.first_cell_to_try(op.group)
         return (
-            labels.label(cell.nearby.view(self._local(op, cell)), cell.name, cell.addresses)
+            labels.add_cell_labels(
+                cell.local_reader.view(self._localize_op(op, cell)), cell.name, cell.addresses
+            )
             if cell
             else None
         )
 
-    def _local(self, op: GetGroup, cell: Cell) -> GetGroup:
+    def _localize_op(self, op: GetGroup, cell: Cell) -> GetGroup:
         return (
-            evolve(op, near=NodeName(labels.near_in(cell.name, op.near, self._router.home)))
+            evolve(
+                op, near=NodeName(labels.near_node_in_cell(cell.name, op.near, self._router.home))
+            )
             if op.near
             else op
         )

@@ -8,13 +8,13 @@ from typing import Any
 import attrs
 from attrs import define
 
-from pinfold.core import answers as a
+from pinfold.core import answers
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import HoldId
 
 
 @define
-class SpanningPins(a.PrefixPinned):
+class SpanningPins(answers.PrefixPinned):
     """Pins in several cells, whose IDs are not consecutive."""
 
     listed: tuple[HoldId, ...] = ()
@@ -25,19 +25,19 @@ class SpanningPins(a.PrefixPinned):
 
 
 @define
-class FleetStatus(a.StatusReport):
+class FleetStatus(answers.StatusReport):
     """The status totals of all cells.
 
     `cells` has each cell's own report, or None if the cell is not responding.
     """
 
-    cells: Mapping[str, a.StatusReport | None] = attrs.Factory(dict)
+    cells: Mapping[str, answers.StatusReport | None] = attrs.Factory(dict)
 
 
-def status(cells: Mapping[str, a.StatusReport | None]) -> FleetStatus:
+def merge_status(cells: Mapping[str, answers.StatusReport | None]) -> FleetStatus:
     reports = {name: report for name, report in cells.items() if report}
     totals: dict[str, Any] = {}
-    for field in attrs.fields_dict(a.StatusReport):
+    for field in attrs.fields_dict(answers.StatusReport):
         values = [getattr(report, field) for report in reports.values()]
         totals[field] = (
             ",".join(dict.fromkeys(values))
@@ -57,17 +57,17 @@ def status(cells: Mapping[str, a.StatusReport | None]) -> FleetStatus:
     )
     totals["counters"], totals["clock_ms"] = (
         tuple(sorted(counters.items())),
-        max(one.clock_ms for one in reports.values()),
+        max(item.clock_ms for item in reports.values()),
     )
     totals["holders"] = tuple(sorted(totals["holders"], key=lambda holder: -holder.oldest_ms))
     totals["hottest"] = tuple(sorted(totals["hottest"], key=lambda chain: -chain.bytes_per_s)[:10])
     totals["limits"] = tuple(
-        one for at, one in enumerate(totals["limits"]) if one not in totals["limits"][:at]
+        item for at, item in enumerate(totals["limits"]) if item not in totals["limits"][:at]
     )
     return FleetStatus(**totals, cells=cells)
 
 
-def page(pages: Sequence[a.Listed], limit: int) -> a.Listed:
+def merge_pages(pages: Sequence[answers.Listed], limit: int) -> answers.Listed:
     """Merge one listing page from each cell.
 
     The merged page ends at the earliest point after which any cell has more groups. It exceeds
@@ -78,23 +78,23 @@ def page(pages: Sequence[a.Listed], limit: int) -> a.Listed:
         [lines[limit - 1].group] if len(lines) > limit else []
     )
     last = min(ends, default=max(each.last for each in pages))
-    return a.Listed(tuple(line for line in lines if line.group <= last), bool(ends), last)
+    return answers.Listed(tuple(line for line in lines if line.group <= last), bool(ends), last)
 
 
-def eviction(answers: Sequence[Any]) -> Any:
+def merge_evictions(responses: Sequence[Any]) -> Any:
     """Return the most significant of the cells' responses to an `Evict`.
 
     A cell that keeps the group outweighs one that evicts it, which outweighs one that lacks it.
     """
 
-    def weight(answer: Any) -> int:
-        if isinstance(answer, a.EvictAccepted):
+    def answer_priority(answer: Any) -> int:
+        if isinstance(answer, answers.EvictAccepted):
             return 2 + answer.waiting
         return {"UnknownGroup": 0, "AlreadyEvicting": 1}.get(answer.refusal.reason, 4)
 
-    return max(answers, key=weight)
+    return max(responses, key=answer_priority)
 
 
-def awaited(answers: Mapping[str, a.Awaited]) -> a.Awaited:
-    name, answer = max(answers.items(), key=lambda item: item[1].outcome == "timeout")
+def merge_awaited(responses: Mapping[str, answers.Awaited]) -> answers.Awaited:
+    name, answer = max(responses.items(), key=lambda item: item[1].outcome == "timeout")
     return evolve(answer, waiting_for=answer.waiting_for and f"{answer.waiting_for} in cell {name}")

@@ -17,7 +17,7 @@ from typing import Any, Final
 from attrs import define, field
 
 from pinfold.client.loop import CallFailed, Loop
-from pinfold.client.shared_memory import Nearby
+from pinfold.client.shared_memory import LocalReader
 from pinfold.core.ids import GroupId, Key
 from pinfold.settings import ClientSettings
 from pinfold.settings.cells import ROUTE_BY, ROUTINGS
@@ -27,7 +27,7 @@ WARN_S: Final = 60.0
 LOG: Final = logging.getLogger("pinfold.cells")
 
 
-def _hash(data: bytes) -> int:
+def _hash64(data: bytes) -> int:
     return int.from_bytes(blake2b(data, digest_size=8, person=b"pinfold-cell-1").digest(), "big")
 
 
@@ -38,7 +38,7 @@ def owner_of(token: bytes, names: Sequence[str], routing: str) -> str:
     `token` has at least two bytes. `names` is a sorted tuple.
     """
     if routing == "consistent":
-        return max(names, key=lambda name: _hash(token + name.encode()))
+        return max(names, key=lambda name: _hash64(token + name.encode()))
     number = int.from_bytes(token[:2], "big")
     return names[number % len(names) if routing == "modulo" else number * len(names) >> 16]
 
@@ -47,21 +47,21 @@ def owner_of(token: bytes, names: Sequence[str], routing: str) -> str:
 class Cell:
     name: str
     loop: Loop
-    nearby: Nearby
-    silent: bool = False
+    local_reader: LocalReader
+    unresponsive: bool = False
     """Whether a lookup in this cell has timed out.
 
     Until a background probe succeeds, only calls that need this cell use it.
     """
     addresses: set[str] = field(factory=set)
-    _quiet_until: float = 0.0
+    _next_warning_at: float = 0.0
 
-    def note(self, failed: CallFailed | None) -> None:
+    def record_probe(self, failed: CallFailed | None) -> None:
         """Record the outcome of a probe. `failed` is None if it succeeded."""
-        if failed and self.silent and monotonic() >= self._quiet_until:
-            self._quiet_until = monotonic() + WARN_S
+        if failed and self.unresponsive and monotonic() >= self._next_warning_at:
+            self._next_warning_at = monotonic() + WARN_S
             LOG.warning("pinfold: lookups skip cell %s until it responds (%s)", self.name, failed)
-        self.silent = failed is not None and failed.refusal.reason != "RateLimited"
+        self.unresponsive = failed is not None and failed.refusal.reason != "RateLimited"
 
 
 class Router:
@@ -85,9 +85,9 @@ class Router:
         """The cells, sorted by name. The dict is replaced, never modified."""
         self._lock = Lock()
         self._tokens = OrderedDict[GroupId, bytes]()
-        self._found = OrderedDict[GroupId, str]()
+        self._last_found = OrderedDict[GroupId, str]()
 
-    def _remember(self, table: OrderedDict[GroupId, Any], group: GroupId, value: Any) -> None:
+    def _insert_lru(self, table: OrderedDict[GroupId, Any], group: GroupId, value: Any) -> None:
         with self._lock:
             table[group] = value
             table.move_to_end(group)
@@ -98,45 +98,45 @@ class Router:
     def needs_keys(self) -> bool:
         return self.options.route_by in ("model", "layer")
 
-    def note_key(self, group: GroupId, key: Key) -> None:
+    def remember_key(self, group: GroupId, key: Key) -> None:
         """Remember a group's routing token, derived from the model or layers in its key.
 
         Operations carry only group IDs, which reveal neither.
         """
         fields = (key.tenant, key.model) if self.options.route_by == "model" else key.layers
-        self._remember(self._tokens, group, _hash(ascii(fields).encode()).to_bytes(8, "big"))
+        self._insert_lru(self._tokens, group, _hash64(ascii(fields).encode()).to_bytes(8, "big"))
 
-    def note_found(self, group: GroupId, cell: Cell) -> None:
-        if group in self._found or cell is not self.owner(group):
-            self._remember(self._found, group, cell.name)
+    def remember_cell(self, group: GroupId, cell: Cell) -> None:
+        if group in self._last_found or cell is not self.owner_cell(group):
+            self._insert_lru(self._last_found, group, cell.name)
 
-    def owner(self, group: GroupId) -> Cell | None:
+    def owner_cell(self, group: GroupId) -> Cell | None:
         """Return the cell that receives the group's writes.
 
         Return None if that depends on a key that the caller has not supplied.
         """
-        cells, by = self.cells, self.options.route_by
+        cells, route_by = self.cells, self.options.route_by
         if self.home:
             return cells[self.home]
         token = (
             self._tokens.get(group)
             if self.needs_keys
             else group[:2]
-            if by == "request"
+            if route_by == "request"
             else group[2:]
         )
         return None if token is None else cells[owner_of(token, tuple(cells), self.options.routing)]
 
-    def first(self, group: GroupId) -> Cell | None:
+    def first_cell_to_try(self, group: GroupId) -> Cell | None:
         """Return the cell to read from first: where the group was last found, or else its owner."""
-        found = self.cells.get(self._found.get(group, ""))
-        return found if found and not found.silent else self.owner(group)
+        found = self.cells.get(self._last_found.get(group, ""))
+        return found if found and not found.unresponsive else self.owner_cell(group)
 
-    def others(self, group: GroupId, asked: Cell | None) -> list[Cell]:
+    def fallback_cells(self, group: GroupId, asked: Cell | None) -> list[Cell]:
         """Return the cells to search after a miss in `asked`, the owner first."""
-        owner = self.owner(group)
+        owner = self.owner_cell(group)
         cells = self.cells.values() if self.options.ask_others or owner is None else [owner]
         return sorted(
-            (cell for cell in cells if cell is not asked and not cell.silent),
+            (cell for cell in cells if cell is not asked and not cell.unresponsive),
             key=lambda cell: cell is not owner,
         )

@@ -51,17 +51,17 @@ class PinfoldConnector(OffloadingConnector):
     """Shares KV through a pinfold cluster. `kv_connector_extra_config` needs only `endpoint`."""
 
     def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
-        config = _with_tier(vllm_config)
+        config = _add_pinfold_tier(vllm_config)
         offloading = build_offloading_config(config, kv_cache_config)
         if role == KVConnectorRole.WORKER:
             check_workers(gather_workers(offloading.worker_kv_bytes_per_block))
-        _set_sizes(config, offloading, kv_cache_config)
+        _set_chunk_and_pool_sizes(config, offloading, kv_cache_config)
         super().__init__(config, role, kv_cache_config)
         self._adapters = Adapters(config)
 
     @classmethod
     def build_prom_metrics(cls, vllm_config: Any, *args: Any, **kwargs: Any) -> Any:
-        return super().build_prom_metrics(_with_tier(vllm_config), *args, **kwargs)
+        return super().build_prom_metrics(_add_pinfold_tier(vllm_config), *args, **kwargs)
 
     @property
     def _tier(self) -> PinfoldTier:
@@ -74,7 +74,7 @@ class PinfoldConnector(OffloadingConnector):
             self._tier.set_adapter(
                 request.request_id, partial(self._adapters.fingerprint, request.lora_request)
             )
-        chains = self._chains(request)
+        chains = self._list_prompt_chains(request)
         for chain in chains:
             self._tier.use(request.request_id, chain)
         ticket = (request.kv_transfer_params or {}).get(TICKET)
@@ -86,7 +86,7 @@ class PinfoldConnector(OffloadingConnector):
                 "their logs"
             )
 
-    def _chains(self, request: Any) -> list[list[Any]]:
+    def _list_prompt_chains(self, request: Any) -> list[list[Any]]:
         """Return, for each KV cache group, the chunks that restore the prompt.
 
         A sliding window or a recurrent state needs only its last chunk.
@@ -100,12 +100,14 @@ class PinfoldConnector(OffloadingConnector):
         return chains
 
     def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, Any]:
-        return self._with_ticket(request, *super().request_finished(request, block_ids))
+        return self._add_handoff_ticket(request, *super().request_finished(request, block_ids))
 
     def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, Any]:
-        return self._with_ticket(request, *super().request_finished_all_groups(request, block_ids))
+        return self._add_handoff_ticket(
+            request, *super().request_finished_all_groups(request, block_ids)
+        )
 
-    def _with_ticket(self, request: Any, keep_blocks: bool, params: Any) -> tuple[bool, Any]:
+    def _add_handoff_ticket(self, request: Any, keep_blocks: bool, params: Any) -> tuple[bool, Any]:
         if (request.kv_transfer_params or {}).get("do_remote_decode"):
             params = (params or {}) | {TICKET: "@".join(self._tier.identity.name)}
         return keep_blocks, params
@@ -124,7 +126,7 @@ class PinfoldConnector(OffloadingConnector):
         return result
 
 
-def _with_tier(vllm_config: Any) -> Any:
+def _add_pinfold_tier(vllm_config: Any) -> Any:
     """Return a copy of the configuration with pinfold added as a secondary tier of vLLM."""
     extra = dict(vllm_config.kv_transfer_config.kv_connector_extra_config)
     options = {name: extra.pop(name) for name in OPTIONS if name in extra}
@@ -158,7 +160,7 @@ def _with_tier(vllm_config: Any) -> Any:
     return config
 
 
-def _set_sizes(config: Any, offloading: Any, kv_cache_config: Any) -> None:
+def _set_chunk_and_pool_sizes(config: Any, offloading: Any, kv_cache_config: Any) -> None:
     """Set the sizes of a chunk and of the staging pool.
 
     The scheduler and every worker compute the same values.

@@ -20,48 +20,48 @@ class Copies(OffloadingWorker):
     """
 
     def __init__(self, caches: Any, blocks_per_chunk: int, region: Any) -> None:
-        self._per_chunk, self._region, self._done = blocks_per_chunk, region, list[Any]()
+        self._blocks_per_chunk, self._region, self._finished = blocks_per_chunk, region, list[Any]()
         self._groups = caches.group_data_refs
-        self._pairs = [
+        self._cache_pool_pairs = [
             (cache.tensor, region.create_next_worker_view(cache.page_size_bytes * blocks_per_chunk))
             for cache in caches.tensors
         ]
 
-    def _copy(self, job: Any, blocks: Any, chunks: Any, *, store: bool) -> bool:
+    def _copy_blocks(self, job: Any, blocks: Any, chunks: Any, *, store: bool) -> bool:
         block_ids, chunk_ids = map(int, blocks.block_ids), map(int, chunks.block_ids)
         copied = chunk = 0
         for refs, count, first in zip(
             self._groups, blocks.group_sizes, blocks.block_indices, strict=True
         ):
             for index in range(first, first + count):
-                block, part = next(block_ids), index % self._per_chunk
+                block, part = next(block_ids), index % self._blocks_per_chunk
                 # A KV cache group can begin in the middle of a chunk.
                 if index == first or part == 0:
                     chunk = next(chunk_ids)
                 for ref in refs:
-                    cache, pool = self._pairs[ref.tensor_idx]
+                    cache, pool = self._cache_pool_pairs[ref.tensor_idx]
                     start, size = part * cache.shape[1], ref.page_size_bytes
                     staged, live = pool[chunk, start : start + size], cache[block, :size]
                     (staged if store else live).copy_(live if store else staged)
                     copied += size
-        self._done.append(TransferResult(job, True, copied, 0.0))
+        self._finished.append(TransferResult(job, True, copied, 0.0))
         return True
 
     def submit_store(self, job_id: Any, src_spec: Any, dst_spec: Any) -> bool:
-        return self._copy(job_id, src_spec, dst_spec, store=True)
+        return self._copy_blocks(job_id, src_spec, dst_spec, store=True)
 
     def submit_load(self, job_id: Any, src_spec: Any, dst_spec: Any) -> bool:
-        return self._copy(job_id, dst_spec, src_spec, store=False)
+        return self._copy_blocks(job_id, dst_spec, src_spec, store=False)
 
     def get_finished(self) -> list[Any]:
-        done, self._done = self._done, []
+        done, self._finished = self._finished, []
         return done
 
     def wait(self, job_ids: Any) -> None:
         """Return immediately, because every job completes during its submission."""
 
     def shutdown(self) -> None:
-        self._pairs = []
+        self._cache_pool_pairs = []
         # Skip the unlink if the file is already gone; otherwise vLLM logs a warning.
         self._region._creator &= Path(self._region.mmap_path).exists()
         self._region.cleanup()

@@ -33,7 +33,7 @@ def gather_workers(bytes_per_block: int) -> list[Worker]:
     carry this information, because `MultiConnector` forwards the handshake of only one of its
     connectors.
     """
-    workers = [Worker(_host(), get_pp_group().rank_in_group, bytes_per_block)]
+    workers = [Worker(_identify_host(), get_pp_group().rank_in_group, bytes_per_block)]
     for group in (get_tp_group(), get_pcp_group(), get_pp_group()):
         if group.world_size > 1:
             gathered: list[Any] = [None] * group.world_size
@@ -42,7 +42,7 @@ def gather_workers(bytes_per_block: int) -> list[Worker]:
     return workers
 
 
-def _host() -> str:
+def _identify_host() -> str:
     boot_id, shm = (
         Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip(),
         Path("/dev/shm").stat(),

@@ -67,7 +67,7 @@ def tier_identity(
     if revision_file:
         raise ValueError("pinfold: the option revision_file requires PinfoldConnector")
 
-    def find() -> Weights:
+    def identify_weights() -> Weights:
         log.warning(
             "pinfold: a secondary tier cannot identify the weights, overrides or LoRA adapters "
             "of %s, and may load another model's KV; use PinfoldConnector, or set the option "
@@ -79,7 +79,7 @@ def tier_identity(
         except Unidentified:
             return Weights(path, "unidentified")
 
-    return Identity(model or path, layout, find, revision=revision, log=log)
+    return Identity(model or path, layout, identify_weights, revision=revision, log=log)
 
 
 def engine_identity(
@@ -88,7 +88,7 @@ def engine_identity(
     """Return the identity for `PinfoldConnector`, which has the whole `VllmConfig`."""
     target, load = config.model_config, config.load_config
     parts = layout | {
-        "model": _model_parts(target),
+        "model": _model_identity_parts(target),
         "load": settings_of(load, "load_format", "model_loader_extra_config", "ignore_patterns"),
         "cache": settings_of(
             config.cache_config,
@@ -102,18 +102,18 @@ def engine_identity(
             "swa_bounded_replay",
             "prefix_caching_hash_algo",
         ),
-        "attention": _attention_parts(config),
-        "draft": _draft_parts(config),
+        "attention": _attention_identity_parts(config),
+        "draft": _draft_identity_parts(config),
         # Include the partition, because the layout lists only the first stage's layers.
         "VLLM_PP_LAYER_PARTITION": os.environ.get("VLLM_PP_LAYER_PARTITION"),
     }
     return Identity(
         model or name_of(target),
         parts,
-        lambda: _weights(config, target, load),
+        lambda: _identify_weights(config, target, load),
         revision=revision,
         revision_file=revision_file,
-        loaded_ns=_started_ns(config),
+        loaded_ns=_engine_start_ns(config),
         dummy=load.load_format == "dummy",
         log=log,
     )
@@ -127,7 +127,7 @@ def name_of(model_config: Any) -> str:
     return str(model_config.model_weights or model_config.model).rstrip("/")
 
 
-def _started_ns(config: Any) -> int:
+def _engine_start_ns(config: Any) -> int:
     """Return the time at which vLLM built its configuration, which is its instance ID.
 
     If the ID is not a number, return 1, so that every file counts as changed since the start.
@@ -135,14 +135,14 @@ def _started_ns(config: Any) -> int:
     return int(config.instance_id) if config.instance_id.isdigit() else 1
 
 
-def _weights(config: Any, model: Any, load: Any) -> Weights:
+def _identify_weights(config: Any, model: Any, load: Any) -> Weights:
     commit = None if model.model_weights else getattr(model.revision, "resolved", None)
     return find_weights(
-        name_of(model), commit, load_format=load.load_format, loaded_ns=_started_ns(config)
+        name_of(model), commit, load_format=load.load_format, loaded_ns=_engine_start_ns(config)
     )
 
 
-def _model_parts(model: Any) -> dict[str, Any]:
+def _model_identity_parts(model: Any) -> dict[str, Any]:
     fields = config_fields(model.hf_config)
     # With LongRoPE, the maximum model length selects the frequencies.
     by_length = ["max_model_len"] if "long_factor" in str(fields) else []
@@ -171,7 +171,7 @@ def _model_parts(model: Any) -> dict[str, Any]:
     )
 
 
-def _attention_parts(config: Any) -> dict[str, Any]:
+def _attention_identity_parts(config: Any) -> dict[str, Any]:
     parts = settings_of(
         config.attention_config, "backend_per_kind", "indexer_kv_dtype", "use_non_causal"
     )
@@ -185,7 +185,7 @@ def _attention_parts(config: Any) -> dict[str, Any]:
     return parts | settings_of(config, "use_v2_model_runner")
 
 
-def _draft_parts(config: Any) -> dict[str, Any] | None:
+def _draft_identity_parts(config: Any) -> dict[str, Any] | None:
     speculative = config.speculative_config
     if speculative is None:
         return None
@@ -194,9 +194,9 @@ def _draft_parts(config: Any) -> dict[str, Any] | None:
     )
     draft, target = speculative.draft_model_config, config.model_config
     if draft is not None and (name_of(draft), draft.revision) != (name_of(target), target.revision):
-        parts |= _model_parts(draft)
+        parts |= _model_identity_parts(draft)
         try:
-            parts["weights"] = _weights(
+            parts["weights"] = _identify_weights(
                 config, draft, speculative.draft_load_config or config.load_config
             )
         except Unidentified as error:
@@ -217,12 +217,12 @@ class Adapters:
     """
 
     def __init__(self, config: Any) -> None:
-        self._started_ns = _started_ns(config)
+        self._started_ns = _engine_start_ns(config)
         self._settings = settings_of(
             config.lora_config, "lora_dtype", "target_modules", "enable_tower_connector_lora"
         )
         self._paths: dict[int, str] = {}
-        self._weights: dict[str, Weights] = {}
+        self._weights_by_path: dict[str, Weights] = {}
         self._uncertain: set[str] = set()
 
     def fingerprint(self, lora: Any) -> str | None:
@@ -234,13 +234,13 @@ class Adapters:
             weights = find_weights(
                 path, cached_commit(path, file="adapter_config.json"), loaded_ns=self._started_ns
             )
-            first = self._paths.setdefault(lora.lora_int_id, path)
-            if first == path and self._weights.setdefault(path, weights) == weights:
+            first_path = self._paths.setdefault(lora.lora_int_id, path)
+            if first_path == path and self._weights_by_path.setdefault(path, weights) == weights:
                 return digest([weights, self._settings, lora.is_3d_lora_weight])
             reason = "its ID or name was used for other weights before"
         except Unidentified as error:
-            first, reason = self._paths.setdefault(lora.lora_int_id, path), str(error)
-        self._uncertain |= {first, path}
+            first_path, reason = self._paths.setdefault(lora.lora_int_id, path), str(error)
+        self._uncertain |= {first_path, path}
         log.warning(
             "pinfold: not caching requests with the LoRA adapter %s: %s", lora.lora_name, reason
         )

@@ -67,8 +67,8 @@ class Handoff:
 
     def __init__(self, poll: Callable[[], Future[list[bool] | None]], wait_s: float) -> None:
         self._poll, self._reply = poll, poll()
-        self._polled = time.monotonic()
-        self._deadline = self._polled + wait_s
+        self._last_poll_s = time.monotonic()
+        self._deadline = self._last_poll_s + wait_s
 
     def is_over(self) -> bool:
         """Return whether all chunks are readable, the cluster is unreachable, or time is up."""
@@ -78,8 +78,8 @@ class Handoff:
         if self._reply.done():
             if all(self._reply.result() or ()):
                 return True
-            if now - self._polled >= HANDOFF_POLL_S:
-                self._reply, self._polled = self._poll(), now
+            if now - self._last_poll_s >= HANDOFF_POLL_S:
+                self._reply, self._last_poll_s = self._poll(), now
         return False
 
 
@@ -170,10 +170,13 @@ class PinfoldTier(SecondaryTierManager):
         self._announced: Inventory | None = None
         if enable_kv_events and offloading_spec.kv_events_config.enable_kv_cache_events:
             self._announced = Inventory(
-                self._chunks, ANNOUNCED_MAX, partial(self._event, False), partial(self._event, True)
+                self._chunks,
+                ANNOUNCED_MAX,
+                partial(self._queue_kv_event, False),
+                partial(self._queue_kv_event, True),
             )
 
-    def _key(self, chunk: Any, adapter: str = "") -> Key:
+    def _make_key(self, chunk: Any, adapter: str = "") -> Key:
         return Key(
             self._tenant,
             *self.identity.name,
@@ -182,11 +185,11 @@ class PinfoldTier(SecondaryTierManager):
             block_count(self.block_size_bytes),
         )
 
-    def _keys(self, chunks: Iterable[Any], request: str) -> list[Key]:
+    def _make_request_keys(self, chunks: Iterable[Any], request: str) -> list[Key]:
         """Return the cache keys of a request's chunks, or none if the request bypasses pinfold."""
         fingerprint = self._adapters.get(request)
         adapter = "" if fingerprint is None else fingerprint()
-        return [] if adapter is None else [self._key(chunk, adapter) for chunk in chunks]
+        return [] if adapter is None else [self._make_key(chunk, adapter) for chunk in chunks]
 
     def set_adapter(self, request: str, fingerprint: Callable[[], str | None]) -> None:
         """Register a request's LoRA adapter.
@@ -201,20 +204,20 @@ class PinfoldTier(SecondaryTierManager):
         vLLM never looks up the chunks that it has itself, so they would otherwise be evicted as
         unused.
         """
-        if chain := self._keys(keys, request):
+        if chain := self._make_request_keys(keys, request):
             self._chunks.link(chain)
             self._poller.submit(self._chunks.use, chain)
 
     def expect(self, request: str, keys: Sequence[Any]) -> None:
         """Defer a request's lookups until these chunks are stored, for at most `handoff_wait`."""
-        groups: list[GroupId] = [group_id(key) for key in self._keys(keys, request)]
+        groups: list[GroupId] = [group_id(key) for key in self._make_request_keys(keys, request)]
         self._handoffs[request] = Handoff(
             lambda: self._poller.submit(self._chunks.peek, groups), self._handoff_s
         )
 
-    def _row(self, number: int) -> memoryview:
+    def _staging_row(self, index: int) -> memoryview:
         size = self.block_size_bytes
-        return self._memory[number * size : (number + 1) * size]
+        return self._memory[index * size : (index + 1) * size]
 
     def lookup(self, key: Any, req_context: Any) -> LookupResult:
         handoff = self._handoffs.get(req_context.req_id)
@@ -224,12 +227,12 @@ class PinfoldTier(SecondaryTierManager):
 
     def find(self, keys: Sequence[Any], request: str) -> list[bool]:
         """Return which chunks are readable. Runs in the thread of the `Finder`."""
-        named = self._keys(keys, request)
+        cache_keys = self._make_request_keys(keys, request)
         # With `PinfoldConnector`, the chain is reported through `use` instead.
         chain = self._standalone and len(self._offloading_spec.config.groups) == 1
         return (
-            self._chunks.find(named, len(keys) * self.block_size_bytes, request, chain=chain)
-            if named
+            self._chunks.find(cache_keys, len(keys) * self.block_size_bytes, request, chain=chain)
+            if cache_keys
             else [False] * len(keys)
         )
 
@@ -251,12 +254,12 @@ class PinfoldTier(SecondaryTierManager):
         self._handoffs.pop(req_context.req_id, None)
 
     def submit_store(self, job_metadata: Any) -> None:
-        self._begin(job_metadata, loads=False)
+        self._start_job(job_metadata, loads=False)
 
     def submit_load(self, job_metadata: Any) -> None:
-        self._begin(job_metadata, loads=True)
+        self._start_job(job_metadata, loads=True)
 
-    def _begin(self, job: Any, *, loads: bool) -> None:
+    def _start_job(self, job: Any, *, loads: bool) -> None:
         rows, request = dict(zip(job.keys, job.chunk_ids, strict=True)), job.req_context
         keys = sorted(
             rows,
@@ -265,51 +268,62 @@ class PinfoldTier(SecondaryTierManager):
                 request.get_offload_key_position(key) or 0,
             ),
         )
-        moved = Future[list[bool]]()
-        if named := self._keys(keys, request.req_id):
+        transferred = Future[list[bool]]()
+        if cache_keys := self._make_request_keys(keys, request.req_id):
             chunks = [
-                (name, [self._row(int(rows[key]))]) for name, key in zip(named, keys, strict=True)
+                (cache_key, [self._staging_row(int(rows[key]))])
+                for cache_key, key in zip(cache_keys, keys, strict=True)
             ]
-            moved = (
+            transferred = (
                 self._chunks.submit(self._chunks.load, chunks)
                 if loads
-                else self._chunks.submit(self._store, keys, chunks)
+                else self._chunks.submit(self._store_and_announce, keys, chunks)
             )
         else:
-            moved.set_result([False] * len(keys))
-        self._jobs[job.job_id] = Job(keys, loads, time.monotonic(), moved)
+            transferred.set_result([False] * len(keys))
+        self._jobs[job.job_id] = Job(keys, loads, time.monotonic(), transferred)
 
-    def _store(self, keys: list[Any], chunks: list[tuple[Key, list[memoryview]]]) -> list[bool]:
+    def _store_and_announce(
+        self, keys: list[Any], chunks: list[tuple[Key, list[memoryview]]]
+    ) -> list[bool]:
         stored = self._chunks.store_missing(chunks)
         if self._announced is not None:
             results = zip(keys, chunks, stored, strict=True)
             self._announced.add(
                 {
-                    key: Entry(group_id(name), self.block_size_bytes)
-                    for key, (name, _), ok in results
+                    key: Entry(group_id(cache_key), self.block_size_bytes)
+                    for key, (cache_key, _), ok in results
                     if ok
                 }
             )
         return stored
 
     def get_finished_jobs(self) -> Iterable[JobResult]:
-        return [self._end(number) for number, job in list(self._jobs.items()) if job.moved.done()]
+        return [
+            self._finish_job(job_id) for job_id, job in list(self._jobs.items()) if job.moved.done()
+        ]
 
-    def _end(self, number: int) -> JobResult:
-        job = self._jobs.pop(number)
+    def _finish_job(self, job_id: int) -> JobResult:
+        job = self._jobs.pop(job_id)
         error = job.moved.exception()
         if error is not None:
             log.error("pinfold: a transfer failed", exc_info=error)
-        there = [False] * len(job.keys) if error is not None else job.moved.result()
-        landed = [key for key, is_there in zip(job.keys, there, strict=True) if is_there]
+        results = [False] * len(job.keys) if error is not None else job.moved.result()
+        transferred = [key for key, ok in zip(job.keys, results, strict=True) if ok]
         if job.loads:
             self._finder.mark_miss(
-                [key for key, is_there in zip(job.keys, there, strict=True) if not is_there]
+                [key for key, ok in zip(job.keys, results, strict=True) if not ok]
             )
-        some = tuple(landed) if job.loads and 0 < len(landed) < len(job.keys) else None
-        took = time.monotonic() - job.begun
+        partial_keys = (
+            tuple(transferred) if job.loads and 0 < len(transferred) < len(job.keys) else None
+        )
+        elapsed_s = time.monotonic() - job.begun
         return JobResult(
-            number, len(landed) == len(job.keys), some, took, len(landed) * self.block_size_bytes
+            job_id,
+            len(transferred) == len(job.keys),
+            partial_keys,
+            elapsed_s,
+            len(transferred) * self.block_size_bytes,
         )
 
     def has_pending_work(self) -> bool:
@@ -327,7 +341,7 @@ class PinfoldTier(SecondaryTierManager):
             )
             self.retract_events()
 
-    def _event(self, removed: bool, keys: list[Any], _sizes: list[int]) -> None:
+    def _queue_kv_event(self, removed: bool, keys: list[Any], _sizes: list[int]) -> None:
         self._events.append(
             OffloadingEvent(keys, self.medium, removed, self.locality, removal_expected=not removed)
         )
@@ -342,19 +356,21 @@ class PinfoldTier(SecondaryTierManager):
 
     @classmethod
     def build_metric_definitions(cls, extra_config: dict[str, Any]) -> dict[str, Any]:
-        what = "Chunks looked up, stored and loaded through pinfold, by outcome or refusal reason."
-        how_long = "Total time of pinfold lookups, stores and loads, in seconds."
+        chunks_help = (
+            "Chunks looked up, stored and loaded through pinfold, by outcome or refusal reason."
+        )
+        times_help = "Total time of pinfold lookups, stores and loads, in seconds."
         return {
-            METRIC: OffloadingCounterMetadata(what, ("outcome",)),
-            TIMES: OffloadingCounterMetadata(how_long, ("work",)),
+            METRIC: OffloadingCounterMetadata(chunks_help, ("outcome",)),
+            TIMES: OffloadingCounterMetadata(times_help, ("work",)),
         }
 
     def get_stats(self) -> OffloadingConnectorStats | None:
         stats = OffloadingConnectorStats()
         for outcome, count in sorted(self._chunks.take_counts().items()):
             stats.increase_counter(METRIC, count, (outcome,))
-        for work, us in sorted(self._chunks.take_times_us().items()):
-            stats.increase_counter(TIMES, us / 1_000_000, (work,))
+        for operation, us in sorted(self._chunks.take_times_us().items()):
+            stats.increase_counter(TIMES, us / 1_000_000, (operation,))
         return stats
 
     def shutdown(self) -> None:

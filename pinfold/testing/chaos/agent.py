@@ -59,34 +59,34 @@ class Agent(Resolver):
         if os.getpid() in self._relays:
             self._relays.pop(os.getpid()).close()
 
-    def relayed(self, source: str, target: str, port: int) -> int:
+    def relay_port(self, source: str, target: str, port: int) -> int:
         with self._lock:
             if self._closed:
                 return port
             if os.getpid() not in self._relays:
                 self._relays[os.getpid()] = Relay(self._rules)
-            return self._relays[os.getpid()].port(source, target, port)
+            return self._relays[os.getpid()].port_for(source, target, port)
 
-    def lookup_for(self, address: str) -> Callable[[], str] | None:
-        route = self._route(address)
+    def make_lookup(self, address: str) -> Callable[[], str] | None:
+        route = self._find_route(address)
         if route is None:
-            return self._previous.lookup_for(address)
+            return self._previous.make_lookup(address)
 
         def resolve() -> str:
-            begun = time.monotonic()
-            while time.monotonic() < begun + sum(self._rules.values("dns", *route[:2])):
+            started = time.monotonic()
+            while time.monotonic() < started + sum(self._rules.matching_values("dns", *route[:2])):
                 time.sleep(POLL_S)
-            return f"tcp://{HOST}:{self.relayed(*route)}"
+            return f"tcp://{HOST}:{self.relay_port(*route)}"
 
         return resolve
 
-    def direct_sockets(self, address: str, name: str, port: str) -> tuple[str, str]:
-        route = self._route(address)
+    def choose_direct_sockets(self, address: str, name: str, port: str) -> tuple[str, str]:
+        route = self._find_route(address)
         if route is None:
-            return self._previous.direct_sockets(address, name, port)
-        return "", port and str(self.relayed(*route[:2], int(port)))
+            return self._previous.choose_direct_sockets(address, name, port)
+        return "", port and str(self.relay_port(*route[:2], int(port)))
 
-    def _route(self, address: str) -> tuple[str, str, int] | None:
+    def _find_route(self, address: str) -> tuple[str, str, int] | None:
         """Return an address's (source, target, port); None if exempt or outside the cluster."""
         actor = ACTOR.get()
         for target, port in self._rules.ports.items():
@@ -97,9 +97,9 @@ class Agent(Resolver):
 
 def install(folder: str) -> None:
     """Install the fault hooks at interpreter startup. `folder` is named after the process."""
-    own = Path(folder)
-    rules = Rules(own.parents[1])
-    Agent(rules, own.name)
-    StorageFaults(rules, own.name).install()
-    (own / "installed").touch()
+    agent_folder = Path(folder)
+    rules = Rules(agent_folder.parents[1])
+    Agent(rules, agent_folder.name)
+    StorageFaults(rules, agent_folder.name).install()
+    (agent_folder / "installed").touch()
     atexit.register(time.sleep, REFUSAL_S)  # let the relay forward the last messages

@@ -12,19 +12,25 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Self
 
-from pinfold.client import Connection, connect, zmq_wire
+from pinfold.client import Connection, connect, make_zmq_wire
 from pinfold.core.answers import StatusReport
 from pinfold.loops.client import LoopWire
 from pinfold.loops.roles import ADMIN
-from pinfold.metrics import Flat
+from pinfold.metrics import ProcessCounters
 from pinfold.processes import probe
-from pinfold.processes.cluster import ETCD, ClusterError, ClusterOptions, LocalCluster, Member
-from pinfold.settings.keys import client_key, file_of
+from pinfold.processes.cluster import (
+    ETCD,
+    ClusterError,
+    ClusterOptions,
+    ClusterProcess,
+    LocalCluster,
+)
+from pinfold.settings.keys import key_file_path, load_client_key
 from pinfold.settings.sources import Config
 from pinfold.testing.chaos.agent import ACTOR, SITECUSTOMIZE, Agent
 from pinfold.testing.chaos.relay import HOST
 from pinfold.testing.chaos.rules import ANY, POLL_S, Rule, Rules
-from pinfold.transport.keys import without_key
+from pinfold.transport.keys import strip_key
 
 CLIENT: Final = "client"
 Names = str | Iterable[str]
@@ -62,7 +68,7 @@ class ChaosCluster(LocalCluster):
         self._active: dict[object, list[Rule]] = {}
         self._ports: dict[str, int] = {}
         self._clients = {CLIENT}
-        self._spawned: dict[str, Member] = {}
+        self._spawned: dict[str, ClusterProcess] = {}
         self._connections: list[Connection] = []
         self._agent: Agent | None = None
 
@@ -72,7 +78,7 @@ class ChaosCluster(LocalCluster):
         With `one_way`, block only the connections that `a` opens to `b`, like a firewall; if `b` is
         a client, block the responses that it gets from `a`.
         """
-        return self._network("cut", a, b, 0, one_way)
+        return self._inject_network_fault("cut", a, b, 0, one_way)
 
     def latency(
         self, a: Names, b: Names = ANY, *, ms: float, one_way: bool = False
@@ -81,7 +87,9 @@ class ChaosCluster(LocalCluster):
 
         With `one_way`, delay only the traffic from `a` to `b`.
         """
-        return self._network("latency", a, b, _positive("ms", ms) / 1_000, one_way)
+        return self._inject_network_fault(
+            "latency", a, b, _check_positive("ms", ms) / 1_000, one_way
+        )
 
     def limit_bandwidth(
         self, a: Names, b: Names = ANY, *, bytes_per_s: float, one_way: bool = False
@@ -90,35 +98,37 @@ class ChaosCluster(LocalCluster):
 
         With `one_way`, limit only the traffic from `a` to `b`.
         """
-        return self._network("bandwidth", a, b, _positive("bytes_per_s", bytes_per_s), one_way)
+        return self._inject_network_fault(
+            "bandwidth", a, b, _check_positive("bytes_per_s", bytes_per_s), one_way
+        )
 
     def slow_dns(self, name: str, *, ms: float) -> InjectedFault:
         """Make each lookup of a server's address take `ms`.
 
         Established connections are not affected.
         """
-        return self._network("dns", ANY, name, _positive("ms", ms) / 1_000, True)
+        return self._inject_network_fault("dns", ANY, name, _check_positive("ms", ms) / 1_000, True)
 
     def slow_disk(self, name: str, *, ms: float, seen_by: Names = ANY) -> InjectedFault:
         """Slow down a process's disk or a shared store.
 
         Each read, write, sync and listing is delayed by `ms`.
         """
-        return self._storage("slow", name, seen_by, _positive("ms", ms) / 1_000)
+        return self._inject_storage_fault("slow", name, seen_by, _check_positive("ms", ms) / 1_000)
 
     def hang_disk(self, name: str, *, seen_by: Names = ANY) -> InjectedFault:
         """Block the file operations on a process's disk or a shared store.
 
         `seen_by` limits the fault to some nodes.
         """
-        return self._storage("hang", name, seen_by)
+        return self._inject_storage_fault("hang", name, seen_by)
 
     def fill_disk(self, name: str, *, seen_by: Names = ANY) -> InjectedFault:
         """Fail each write to a process's disk or a shared store with ENOSPC.
 
         Reads and deletes succeed.
         """
-        return self._storage("full", name, seen_by)
+        return self._inject_storage_fault("full", name, seen_by)
 
     def heal(self) -> None:
         """End all faults and wait until all nodes are ready.
@@ -126,7 +136,7 @@ class ChaosCluster(LocalCluster):
         Paused processes are resumed, and killed ones are restarted.
         """
         self._active.clear()
-        self._publish()
+        self._publish_rules()
         members = (self._spawned | self._members).values()
         for member in members:
             if member.alive and member.paused:
@@ -144,11 +154,11 @@ class ChaosCluster(LocalCluster):
         It is closed with the cluster. `config` is as for `pinfold.connect`.
         """
         self._add_client(name)
-        key = config.pop("key", file_of(self.keys_folder, ADMIN) if self.options.keys else "")
+        key = config.pop("key", key_file_path(self.keys_folder, ADMIN) if self.options.keys else "")
 
         def make_wire(identity: str) -> LoopWire:
             ACTOR.set(name)  # runs in the connection's own thread
-            return zmq_wire(identity, client_key(key) if key else None)
+            return make_zmq_wire(identity, load_client_key(key) if key else None)
 
         self._connections.append(
             connect(endpoints or self.endpoint, key=key, make_wire=make_wire, **config)
@@ -168,17 +178,17 @@ class ChaosCluster(LocalCluster):
         environment = super().environment(name)
         return environment | {"PYTHONPATH": f"{folder}{os.pathsep}{environment['PYTHONPATH']}"}
 
-    def spawn(self, name: str, command: Sequence[str | Path], *, port: int = 0) -> Member:
+    def spawn(self, name: str, command: Sequence[str | Path], *, port: int = 0) -> ClusterProcess:
         """Start any program as the process `name`, and wait until it listens on `port`, if given.
 
         The port is on loopback, and the process's disk is the folder `data / name`. May be called
         before `start`, for a service that the cluster needs.
         """
-        self._prepare()
+        self._prepare_cluster()
         if name in self._members or name in self._spawned:
             raise ValueError(f"a process named {name!r} already exists")
         self._add_client(name)
-        self._spawned[name] = Member(
+        self._spawned[name] = ClusterProcess(
             name, tuple(map(str, command)), self.data, f"tcp://{HOST}:{port}" if port else ""
         )
         return self.restart(name)
@@ -189,31 +199,31 @@ class ChaosCluster(LocalCluster):
         Use it for protocols other than pinfold's. `port` is needed for a second port of `target`,
         or before `target` is spawned.
         """
-        self._prepare()
+        self._prepare_cluster()
         assert self._agent is not None
         if not port and target not in self._ports:
             raise ValueError(f"{target!r} has no known port: pass port=")
         self._add_client(source)
         self._add_client(target)
         self._ports.setdefault(target, port)
-        self._publish()
-        return f"{HOST}:{self._agent.relayed(source, target, port or self._ports[target])}"
+        self._publish_rules()
+        return f"{HOST}:{self._agent.relay_port(source, target, port or self._ports[target])}"
 
     def status(self, timeout_ms: int = 5_000) -> StatusReport:
         """Return the directory's status report. Network faults do not apply to this query."""
-        with exempt():
-            return probe.status(self.endpoint, timeout_ms, self._key)
+        with exempt_from_faults():
+            return probe.fetch_status(self.endpoint, timeout_ms, self._key)
 
     def leader(self) -> str:
         """Return the name of the current leader directory, waiting for an election if necessary."""
-        with exempt():
+        with exempt_from_faults():
             return super().leader()
 
     def wait_until(self, condition: Callable[[], object], timeout_ms: int = 30_000) -> None:
         """Poll `condition` until it is true. Raises TimeoutError."""
-        until = time.monotonic() + timeout_ms / 1_000
+        deadline = time.monotonic() + timeout_ms / 1_000
         while not condition():
-            if time.monotonic() > until:
+            if time.monotonic() > deadline:
                 raise TimeoutError(f"the condition was not met within {timeout_ms} ms")
             time.sleep(5 * POLL_S)
 
@@ -222,18 +232,18 @@ class ChaosCluster(LocalCluster):
 
         Raises ClusterError.
         """
-        with exempt():
+        with exempt_from_faults():
             super().wait_ready(names, timeout_ms)
 
-    def figures(self) -> dict[str, Flat | None]:
+    def figures(self) -> dict[str, ProcessCounters | None]:
         """Return each server's counters, or None for a server that does not respond."""
-        with exempt():
+        with exempt_from_faults():
             return super().figures()
 
-    def member(self, name: str) -> Member:
+    def member(self, name: str) -> ClusterProcess:
         """Return the process `name`, with its `pid`, `endpoint`, `exit_code` and `log_file`."""
         members = self._members | self._spawned
-        return members[_known(name, members)]
+        return members[_check_known_name(name, members)]
 
     def stop(self) -> None:
         """End all faults, close the connections and stop all processes."""
@@ -246,27 +256,27 @@ class ChaosCluster(LocalCluster):
                 self._connections.pop().close()
         finally:
             for member in self._spawned.values():
-                self._signal(member, signal.SIGKILL)
-                self._end(member, self.options.stop_ms)
+                self._send_signal(member, signal.SIGKILL)
+                self._wait_for_exit(member, self.options.stop_ms)
             super().stop()
             if agent is not None:
                 agent.close()
 
-    def _prepare(self) -> None:
+    def _prepare_cluster(self) -> None:
         if self._agent is None:
-            super()._prepare()
+            super()._prepare_cluster()
             self._folder = self.data / "run" / "chaos"
             self._folder.mkdir(exist_ok=True)
             self._rules = Rules(self._folder)
             self._agent = Agent(self._rules, CLIENT)
-            self._publish()
+            self._publish_rules()
 
-    def _spawn(self, member: Member) -> None:
+    def _spawn(self, member: ClusterProcess) -> None:
         if member.name in self._members:
-            member.endpoint = member.endpoint or f"tcp://{HOST}:{probe.free_port()}"
+            member.endpoint = member.endpoint or f"tcp://{HOST}:{probe.find_free_port()}"
         if member.endpoint:
-            self._ports[member.name] = int(without_key(member.endpoint).rpartition(":")[2])
-            self._publish()
+            self._ports[member.name] = int(strip_key(member.endpoint).rpartition(":")[2])
+            self._publish_rules()
         if member.name not in self._spawned:
             super()._spawn(member)
             return
@@ -283,26 +293,26 @@ class ChaosCluster(LocalCluster):
 
     def _etcd_urls(self, source: str = "") -> tuple[str, ...]:
         return (
-            tuple(self.address(name, source=source) for name in self._of_kind(ETCD))
+            tuple(self.address(name, source=source) for name in self._members_of_kind(ETCD))
             if source
             else super()._etcd_urls()
         )
 
-    def _signal(self, member: Member, number: int) -> None:
+    def _send_signal(self, member: ClusterProcess, signal_number: int) -> None:
         if pid := member.pid:
             with suppress(ProcessLookupError):
                 # Each process leads its own process group, so the signal also reaches its children.
-                os.killpg(pid, number)
+                os.killpg(pid, signal_number)
 
-    def _await_up(self, member: Member) -> None:
+    def _wait_for_startup(self, member: ClusterProcess) -> None:
         if member.name not in self._spawned:
-            super()._await_up(member)
+            super()._wait_for_startup(member)
         elif member.endpoint:
             self.wait_until(
-                lambda: not member.alive or not probe.why_unreached(member.endpoint),
+                lambda: not member.alive or not probe.describe_connect_failure(member.endpoint),
                 self.options.start_ms,
             )
-            self._raise_for_ended([member.name])
+            self._check_still_running([member.name])
 
     def _add_client(self, name: str) -> None:
         if not re.fullmatch(r"\w[\w.-]{0,127}", name):
@@ -311,14 +321,16 @@ class ChaosCluster(LocalCluster):
             )
         self._clients.add(name)
 
-    def _names(self, names: Names) -> list[str]:
+    def _parse_names(self, names: Names) -> list[str]:
         return [
-            _known(name, {ANY, *self._clients})
+            _check_known_name(name, {ANY, *self._clients})
             for name in ([names] if isinstance(names, str) else names)
         ]
 
-    def _network(self, kind: str, a: Names, b: Names, value: float, one_way: bool) -> InjectedFault:
-        sources, targets = self._names(a), self._names(b)
+    def _inject_network_fault(
+        self, kind: str, a: Names, b: Names, value: float, one_way: bool
+    ) -> InjectedFault:
+        sources, targets = self._parse_names(a), self._parse_names(b)
         # Expand "*" to the unlisted processes only, so that those on one side stay connected to
         # each other.
         if ANY in sources + targets and len(sources + targets) > 2:
@@ -327,9 +339,11 @@ class ChaosCluster(LocalCluster):
         pairs = {(source, target) for source in sources for target in targets}
         if not one_way:
             pairs |= {(target, source) for source, target in pairs}
-        return self._inject([Rule(kind, *pair, value) for pair in sorted(pairs)])
+        return self._inject_rules([Rule(kind, *pair, value) for pair in sorted(pairs)])
 
-    def _storage(self, kind: str, name: str, seen_by: Names, value: float = 0) -> InjectedFault:
+    def _inject_storage_fault(
+        self, kind: str, name: str, seen_by: Names, value: float = 0
+    ) -> InjectedFault:
         folders = {each: self.data / each for each in self._members | self._spawned}
         folders |= {each: self.data / "stores" / each for each in self.options.stores}
         folders |= {
@@ -337,36 +351,39 @@ class ChaosCluster(LocalCluster):
             for each, store in self.config.settings.stores.items()
             if isinstance(store.path, Path)
         }
-        folder = folders[_known(name, folders)]
+        folder = folders[_check_known_name(name, folders)]
         if name in self._spawned and not (self._folder / "agents" / name / "installed").exists():
             raise ClusterError(
                 f"storage faults need a running Python process, and {name} is not one: pause it "
                 "instead"
             )
-        return self._inject(
-            [Rule(kind, source, str(folder.resolve()), value) for source in self._names(seen_by)]
+        return self._inject_rules(
+            [
+                Rule(kind, source, str(folder.resolve()), value)
+                for source in self._parse_names(seen_by)
+            ]
         )
 
-    def _inject(self, rules: list[Rule]) -> InjectedFault:
+    def _inject_rules(self, rules: list[Rule]) -> InjectedFault:
         if self._agent is None:
             raise ClusterError("the cluster is not running")
 
         def heal() -> None:
             if self._active.pop(heal, None):
-                self._publish()
+                self._publish_rules()
 
         self._active[heal] = rules
-        self._publish()
+        self._publish_rules()
         return InjectedFault(heal)
 
-    def _publish(self) -> None:
+    def _publish_rules(self) -> None:
         self._rules.publish(
             [rule for rules in self._active.values() for rule in rules], self._ports
         )
 
 
 @contextmanager
-def exempt() -> Iterator[None]:
+def exempt_from_faults() -> Iterator[None]:
     """Exempt the probes that this thread makes from network faults."""
     token = ACTOR.set("")
     try:
@@ -375,13 +392,13 @@ def exempt() -> Iterator[None]:
         ACTOR.reset(token)
 
 
-def _known(name: str, names: Iterable[str]) -> str:
+def _check_known_name(name: str, names: Iterable[str]) -> str:
     if name not in names:
         raise ValueError(f"unknown name {name!r}: expected one of {', '.join(sorted(names))}")
     return name
 
 
-def _positive(name: str, value: float) -> float:
+def _check_positive(name: str, value: float) -> float:
     if not 0 < value < float("inf"):
         raise ValueError(f"{name} must be a positive number, not {value!r}")
     return value

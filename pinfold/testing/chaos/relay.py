@@ -40,7 +40,7 @@ class Relay:
         self._thread = Thread(target=self._loop.run_forever, name="pinfold-relay", daemon=True)
         self._thread.start()
 
-    def port(self, source: str, target: str, port: int) -> int:
+    def port_for(self, source: str, target: str, port: int) -> int:
         """Return the relay port through which `source` reaches `port` of `target`."""
         with self._lock:
             if self._loop.is_closed():
@@ -50,7 +50,7 @@ class Relay:
                 listener = self._listeners[source, target, port] = socket.create_server((HOST, 0))
                 listener.setblocking(False)
                 asyncio.run_coroutine_threadsafe(
-                    self._accept(listener, source, target, port), self._loop
+                    self._accept_connections(listener, source, target, port), self._loop
                 )
             return int(listener.getsockname()[1])
 
@@ -72,47 +72,53 @@ class Relay:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _accept(self, listener: socket.socket, source: str, target: str, port: int) -> None:
+    async def _accept_connections(
+        self, listener: socket.socket, source: str, target: str, port: int
+    ) -> None:
         async with asyncio.TaskGroup() as connections:
             while True:
-                near, _ = await self._loop.sock_accept(listener)
-                connections.create_task(self._serve(near, source, target, port))
+                client_socket, _ = await self._loop.sock_accept(listener)
+                connections.create_task(self._relay_connection(client_socket, source, target, port))
 
-    async def _serve(self, near: socket.socket, source: str, target: str, port: int) -> None:
-        with suppress(OSError), near, socket.socket() as far:
-            for end in (near, far):
-                end.setblocking(False)
-                end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while self._rules.values("cut", source, target):
+    async def _relay_connection(
+        self, client_socket: socket.socket, source: str, target: str, port: int
+    ) -> None:
+        with suppress(OSError), client_socket, socket.socket() as server_socket:
+            for sock in (client_socket, server_socket):
+                sock.setblocking(False)
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            while self._rules.matching_values("cut", source, target):
                 # Give up if the connecting side's socket is no longer ESTABLISHED.
-                if near.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != b"\x01":
+                if client_socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1) != b"\x01":
                     return
                 await asyncio.sleep(POLL_S)
             try:
-                await self._loop.sock_connect(far, (HOST, port))
+                await self._loop.sock_connect(server_socket, (HOST, port))
             except OSError:
                 await asyncio.sleep(REFUSAL_S)
                 return
             async with asyncio.TaskGroup() as tasks:
                 for reader, writer, path in (
-                    (near, far, (source, target)),
-                    (far, near, (target, source)),
+                    (client_socket, server_socket, (source, target)),
+                    (server_socket, client_socket, (target, source)),
                 ):
                     chunks: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(CHUNKS_MAX)
-                    tasks.create_task(self._read(reader, chunks))
-                    tasks.create_task(self._write(writer, chunks, (source, target), path))
+                    tasks.create_task(self._read_chunks(reader, chunks))
+                    tasks.create_task(self._forward_chunks(writer, chunks, (source, target), path))
 
-    async def _read(self, end: socket.socket, chunks: asyncio.Queue[tuple[float, bytes]]) -> None:
+    async def _read_chunks(
+        self, sock: socket.socket, chunks: asyncio.Queue[tuple[float, bytes]]
+    ) -> None:
         # Reuse one buffer, because allocating one per read would fragment the heap.
         buffer = memoryview(bytearray(CHUNK_BYTES))
         with suppress(OSError):
-            while count := await self._loop.sock_recv_into(end, buffer):
+            while count := await self._loop.sock_recv_into(sock, buffer):
                 await chunks.put((time.monotonic(), bytes(buffer[:count])))
         await chunks.put((time.monotonic(), b""))
 
-    async def _write(
+    async def _forward_chunks(
         self,
-        end: socket.socket,
+        sock: socket.socket,
         chunks: asyncio.Queue[tuple[float, bytes]],
         connection: tuple[str, str],
         path: tuple[str, str],
@@ -124,38 +130,44 @@ class Relay:
         rules = self._rules
         while True:
             read_at, data = await chunks.get()
-            while (left := read_at + sum(rules.values("latency", *path)) - time.monotonic()) > 0:  # noqa: ASYNC110
-                await asyncio.sleep(min(left, POLL_S))
+            while (  # noqa: ASYNC110
+                remaining := read_at
+                + sum(rules.matching_values("latency", *path))
+                - time.monotonic()
+            ) > 0:
+                await asyncio.sleep(min(remaining, POLL_S))
             # Poll, because another process changes the rules.
-            while self._is_cut(connection, path):  # noqa: ASYNC110
+            while self._is_partitioned(connection, path):  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S)
             # Ignore a send error: this socket's reading task also sees and propagates it.
             with suppress(OSError):
-                await self._send(end, memoryview(data), path)
+                await self._send_throttled(sock, memoryview(data), path)
                 if not data:
-                    end.shutdown(socket.SHUT_WR)
+                    sock.shutdown(socket.SHUT_WR)
             if not data:
                 return
 
-    def _is_cut(self, connection: tuple[str, str], path: tuple[str, str]) -> bool:
+    def _is_partitioned(self, connection: tuple[str, str], path: tuple[str, str]) -> bool:
         """Return whether a partition blocks this direction of a connection.
 
         Clients never accept connections, so a partition toward a client blocks its responses.
         """
         rules = self._rules
         return bool(
-            rules.values("cut", *connection)
-            or (path[1] not in rules.ports and rules.values("cut", *path))
+            rules.matching_values("cut", *connection)
+            or (path[1] not in rules.ports and rules.matching_values("cut", *path))
         )
 
-    async def _send(self, end: socket.socket, data: memoryview, path: tuple[str, str]) -> None:
+    async def _send_throttled(
+        self, sock: socket.socket, data: memoryview, path: tuple[str, str]
+    ) -> None:
         while data:
             size = len(data)
-            if rates := self._rules.values("bandwidth", *path):
+            if rates := self._rules.matching_values("bandwidth", *path):
                 size, now = min(size, int(min(rates) * SLICE_S) + 1), time.monotonic()
                 until = self._busy_until[path] = max(
                     now, self._busy_until.get(path, 0)
                 ) + size / min(rates)
                 await asyncio.sleep(until - now)
-            await self._loop.sock_sendall(end, data[:size])
+            await self._loop.sock_sendall(sock, data[:size])
             data = data[size:]

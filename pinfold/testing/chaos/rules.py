@@ -47,7 +47,7 @@ class Rules:
         partial.rename(self._file)
         self._stamp[:] = os.urandom(_STAMP_BYTES)
 
-    def _load(self) -> tuple[bytes, list[Rule], dict[str, int]]:
+    def _load_if_changed(self) -> tuple[bytes, list[Rule], dict[str, int]]:
         stamp, loaded = self._stamp[:], self._loaded
         if stamp != loaded[0]:
             rules, ports = [], {}
@@ -59,15 +59,15 @@ class Rules:
     @property
     def ports(self) -> dict[str, int]:
         """The loopback port of each listening process."""
-        return self._load()[2]
+        return self._load_if_changed()[2]
 
-    def of(self, source: str) -> list[Rule]:
-        return [rule for rule in self._load()[1] if rule.source in (source, ANY)]
+    def rules_for(self, source: str) -> list[Rule]:
+        return [rule for rule in self._load_if_changed()[1] if rule.source in (source, ANY)]
 
-    def values(self, kind: str, source: str, target: str) -> list[float]:
+    def matching_values(self, kind: str, source: str, target: str) -> list[float]:
         """Return the value of each rule of `kind` that applies from `source` to `target`."""
         return [
             rule.value
-            for rule in self.of(source)
+            for rule in self.rules_for(source)
             if rule.kind == kind and rule.target in (target, ANY)
         ]

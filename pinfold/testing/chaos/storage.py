@@ -14,9 +14,9 @@ from pinfold.backends.base import StoreFull
 from pinfold.core.driver import Outcome
 from pinfold.testing.chaos.rules import POLL_S, Rule, Rules
 
-WRITES: Final = ("write", "writev", "pwrite", "pwritev", "posix_fallocate")
-TRANSFERS: Final = (
-    *WRITES,
+WRITE_CALLS: Final = ("write", "writev", "pwrite", "pwritev", "posix_fallocate")
+DATA_CALLS: Final = (
+    *WRITE_CALLS,
     "read",
     "readv",
     "pread",
@@ -27,7 +27,7 @@ TRANSFERS: Final = (
     "scandir",
 )
 """The `os` calls that slow storage delays. Hung storage also blocks `METADATA_CALLS`."""
-METADATA: Final = (
+METADATA_CALLS: Final = (
     "open",
     "stat",
     "lstat",
@@ -48,8 +48,8 @@ class StorageFaults:
         self._name = name
 
     def install(self) -> None:
-        for call in (*TRANSFERS, *METADATA):
-            setattr(os, call, self._wrap(call, getattr(os, call)))
+        for call in (*DATA_CALLS, *METADATA_CALLS):
+            setattr(os, call, self._wrap_os_call(call, getattr(os, call)))
         with suppress(ImportError):
             from pinfold.backends.metadata.lmdb_database import Database
 
@@ -57,7 +57,7 @@ class StorageFaults:
 
             def write(database: Database, *arguments: Any, **options: Any) -> Any:
                 try:
-                    self._apply("write", database.folder)
+                    self._apply_faults("write", database.folder)
                 except OSError as error:
                     return Outcome.NOT_DONE, StoreFull(
                         f"cannot write to the store in {database.folder}: {error.strerror}"
@@ -66,30 +66,34 @@ class StorageFaults:
 
             setattr(Database, "write", write)  # noqa: B010  type checkers reject the assignment
 
-    def _wrap(self, call: str, real: Callable[..., Any]) -> Callable[..., Any]:
+    def _wrap_os_call(self, call: str, real: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(real)
-        def faulty(*arguments: Any, **options: Any) -> Any:
+        def call_with_faults(*arguments: Any, **options: Any) -> Any:
             if arguments:
-                self._apply(call, arguments[0])
+                self._apply_faults(call, arguments[0])
             return real(*arguments, **options)
 
-        return faulty
+        return call_with_faults
 
-    def _apply(self, call: str, file: Any) -> None:
-        begun = time.monotonic()
-        while rules := self._matching(file):
+    def _apply_faults(self, call: str, file: Any) -> None:
+        started = time.monotonic()
+        while rules := self._matching_rules(file):
             kinds = {rule.kind for rule in rules}
-            left = begun + sum(rule.value for rule in rules if call in TRANSFERS) - time.monotonic()
-            if "hang" in kinds or left > 0:
-                time.sleep(min(left, POLL_S) if left > 0 else POLL_S)
-            elif "full" in kinds and call in WRITES:
+            remaining = (
+                started + sum(rule.value for rule in rules if call in DATA_CALLS) - time.monotonic()
+            )
+            if "hang" in kinds or remaining > 0:
+                time.sleep(min(remaining, POLL_S) if remaining > 0 else POLL_S)
+            elif "full" in kinds and call in WRITE_CALLS:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             else:
                 return
 
-    def _matching(self, file: Any) -> list[Rule]:
+    def _matching_rules(self, file: Any) -> list[Rule]:
         rules = [
-            rule for rule in self._rules.of(self._name) if rule.kind in ("slow", "hang", "full")
+            rule
+            for rule in self._rules.rules_for(self._name)
+            if rule.kind in ("slow", "hang", "full")
         ]
         if rules:
             with suppress(OSError, TypeError):  # the real call reports a bad argument

@@ -18,23 +18,29 @@ from attrs import asdict, define
 from pinfold.core.ids import Role, State
 from pinfold.core.reports import Condition
 from pinfold.verify.checker import counterexample, play
-from pinfold.verify.checker.directory_model import DirectorySite
-from pinfold.verify.checker.node_model import NodeSite
+from pinfold.verify.checker.directory_model import DirectoryModel
+from pinfold.verify.checker.node_model import NodeModel
 from pinfold.verify.checker.pool import collision_odds
-from pinfold.verify.checker.search import Found, Outcome, explore
-from pinfold.verify.checker.successors import HELD, LAST_WORDS, LOST_ANSWER
+from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
+from pinfold.verify.checker.successors import CRASH_BEFORE_SEND, CRASH_DURING_COMMIT, LOST_RESPONSE
 from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import STATES_MAX, WorldFile, load_world, world_names
-from pinfold.verify.coverage import Coverage, watched
+from pinfold.verify.coverage import Coverage, record_coverage
 from pinfold.verify.mutants import planted
-from pinfold.verify.workers import workers
+from pinfold.verify.workers import make_worker_pool
 
 MUTANT_STATES_MAX = 20_000
-SEVERITY = (Outcome.FINE, Outcome.INCOMPLETE, Outcome.DEADLOCK, Outcome.LIVENESS, Outcome.SAFETY)
+SEVERITY = (
+    CheckOutcome.FINE,
+    CheckOutcome.INCOMPLETE,
+    CheckOutcome.DEADLOCK,
+    CheckOutcome.LIVENESS,
+    CheckOutcome.SAFETY,
+)
 
 
 @define
-class Checked:
+class WorldResult:
     """The model checker's verdict on one world, with the bounds of the search."""
 
     world: str
@@ -80,55 +86,69 @@ def check_world(
     states_max: int = STATES_MAX,
     seconds_max: float = 0.0,
     progress: Callable[[int, int, int], None] | None = None,
-) -> Checked:
+) -> WorldResult:
     """Explore one world, with `mutant` injected unless it is ""."""
-    with planted(mutant) if mutant else nullcontext(), watched() as coverage:
+    with planted(mutant) if mutant else nullcontext(), record_coverage() as coverage:
         world = World(file)
-        found = explore(
+        search_result = explore(
             world.packed, states_max=states_max, seconds_max=seconds_max, progress=progress
         )
-        checked = _told(world, found, mutant, coverage, states_max)
-        script = play.script_of(world, found) if checked.transcript else []
+        result = _build_result(world, search_result, mutant, coverage, states_max)
+        script = play.counterexample_script(world, search_result) if result.transcript else []
     if script:
-        checked.scenario = play.scenario(file, script, found, mutant)
-    return checked
+        result.scenario = play.format_scenario(file, script, search_result, mutant)
+    return result
 
 
-def _told(world: World, found: Found, mutant: str, coverage: Coverage, states_max: int) -> Checked:
-    parties = world.parties
+def _build_result(
+    world: World, search_result: SearchResult, mutant: str, coverage: Coverage, states_max: int
+) -> WorldResult:
+    step_cache = world.step_cache
     pools = {
-        "directory": len(parties.directories),
-        "nodes": len(parties.nodes),
-        "clients": len(parties.actors),
-        "messages": len(world.cast.messages),
+        "directory": len(step_cache.directories),
+        "nodes": len(step_cache.nodes),
+        "clients": len(step_cache.clients),
+        "messages": len(world.participants.messages),
     }
-    wrong = found.outcome in (Outcome.DEADLOCK, Outcome.SAFETY, Outcome.LIVENESS)
+    violated = search_result.outcome in (
+        CheckOutcome.DEADLOCK,
+        CheckOutcome.SAFETY,
+        CheckOutcome.LIVENESS,
+    )
     file = world.file
-    return Checked(
+    return WorldResult(
         world=file.name,
         about=file.about,
         mutant=mutant,
-        outcome=found.outcome.name,
-        code=int(found.outcome),
-        invariant=found.invariant,
-        what=found.what,
+        outcome=search_result.outcome.name,
+        code=int(search_result.outcome),
+        invariant=search_result.invariant,
+        what=search_result.what,
         budgets={fault: limit for fault, limit in file.faults if limit},
-        states=found.states,
-        transitions=found.transitions,
-        depth=found.depth,
-        complete=found.complete,
-        limit=found.limit,
-        quiescent=found.quiescent,
-        seconds=round(found.seconds, 3),
-        states_per_second=int(found.states / found.seconds) if found.seconds else 0,
+        states=search_result.states,
+        transitions=search_result.transitions,
+        depth=search_result.depth,
+        complete=search_result.complete,
+        limit=search_result.limit,
+        quiescent=search_result.quiescent,
+        seconds=round(search_result.seconds, 3),
+        states_per_second=int(search_result.states / search_result.seconds)
+        if search_result.seconds
+        else 0,
         machine_states=pools,
         collision_odds=collision_odds(sum(pools.values())),
-        steps=len(found.path) if wrong else 0,
-        transcript=counterexample.transcript(world.cast, found) if wrong else [],
-        json_lines=counterexample.json_lines(world.cast, found) if wrong else [],
-        mermaid=counterexample.mermaid(world.cast, found) if wrong else [],
+        steps=len(search_result.path) if violated else 0,
+        transcript=counterexample.format_transcript(world.participants, search_result)
+        if violated
+        else [],
+        json_lines=counterexample.format_json_lines(world.participants, search_result)
+        if violated
+        else [],
+        mermaid=counterexample.format_mermaid(world.participants, search_result)
+        if violated
+        else [],
         scenario="",
-        itf=counterexample.trace(world, found) if wrong else {},
+        itf=counterexample.build_itf_trace(world, search_result) if violated else {},
         reproduce=(
             f"pinfold check --world {file.name}{f' --mutant {mutant}' if mutant else ''} "
             f"--max-states {states_max}"
@@ -137,72 +157,72 @@ def _told(world: World, found: Found, mutant: str, coverage: Coverage, states_ma
         checks_refused=sorted(coverage.refused),
         reasons_given=sorted(coverage.given),
         events_taken=sorted(coverage.events),
-        topics=topics_of(world),
+        topics=covered_topics(world),
     )
 
 
-def line(checked: Checked) -> str:
+def format_result(result: WorldResult) -> str:
     """Format a world's verdict and the bounds of its search as one line."""
     budgets = (
-        ", ".join(f"{limit} {fault}" for fault, limit in checked.budgets.items()) or "no faults"
+        ", ".join(f"{limit} {fault}" for fault, limit in result.budgets.items()) or "no faults"
     )
-    why = f"{checked.limit}; {checked.what}" if checked.what else checked.limit
-    seen = (
-        "complete" if checked.complete else f"NOT COMPLETE ({why})" if checked.limit else "stopped"
+    reason = f"{result.limit}; {result.what}" if result.what else result.limit
+    completeness = (
+        "complete" if result.complete else f"NOT COMPLETE ({reason})" if result.limit else "stopped"
     )
-    verdict = "fine" if checked.outcome == "FINE" else checked.outcome
+    verdict = "fine" if result.outcome == "FINE" else result.outcome
     return (
-        f"{checked.world}: {verdict}, {seen} for {budgets}: {checked.states:,} states, "
-        f"{checked.transitions:,} steps, depth {checked.depth}, {checked.quiescent:,} quiescent, "
-        f"{checked.seconds:.1f} s, {checked.states_per_second:,} states/s"
+        f"{result.world}: {verdict}, {completeness} for {budgets}: {result.states:,} states, "
+        f"{result.transitions:,} steps, depth {result.depth}, {result.quiescent:,} quiescent, "
+        f"{result.seconds:.1f} s, {result.states_per_second:,} states/s"
     )
 
 
-def check_all(
+def check_worlds(
     names: Sequence[str],
     *,
     mutant: str = "",
     states_max: int | None = None,
     jobs: int = 1,
     folder: Path | None = None,
-    tell: Callable[[Checked], None] | None = None,
-) -> list[Checked]:
+    on_result: Callable[[WorldResult], None] | None = None,
+) -> list[WorldResult]:
     """Check the named worlds on up to `jobs` processes, and return the results in the same order.
 
     Each world runs in a single process. If `states_max` is None, each world's own limit applies.
     """
     files = [load_world(name, folder) for name in names]
     limits = {file.name: file.states_max if states_max is None else states_max for file in files}
-    done: dict[str, Checked] = {}
+    done: dict[str, WorldResult] = {}
     if jobs > 1 and len(files) > 1:
-        with workers(jobs) as pool:
-            waiting = [
+        with make_worker_pool(jobs) as pool:
+            futures = [
                 pool.submit(check_world, file, mutant=mutant, states_max=limits[file.name])
                 for file in files
             ]
-            for future in as_completed(waiting):
-                checked = future.result()
-                done[checked.world] = checked
-                if tell is not None:
-                    tell(checked)
+            for future in as_completed(futures):
+                result = future.result()
+                done[result.world] = result
+                if on_result is not None:
+                    on_result(result)
     else:
         for file in files:
-            checked = done[file.name] = check_world(
+            result = done[file.name] = check_world(
                 file, mutant=mutant, states_max=limits[file.name]
             )
-            if tell is not None:
-                tell(checked)
+            if on_result is not None:
+                on_result(result)
     return [done[name] for name in names]
 
 
-def mutants_of(
+def check_mutants(
     names: Sequence[str],
     *,
     states_max: int = MUTANT_STATES_MAX,
     jobs: int = 1,
     folder: Path | None = None,
-    tell: Callable[[Checked], None] | None = None,
-) -> list[Checked]:
+    on_result: Callable[[WorldResult], None] | None = None,
+) -> list[WorldResult]:
     """Check each world with each mutant in its `kills` list, up to the first violation.
 
     Results are in the order of `names`.
@@ -212,98 +232,98 @@ def mutants_of(
         for file in [load_world(name, folder) for name in names]
         for mutant in file.kills
     ]
-    with workers(jobs) as pool:
-        waiting = [
+    with make_worker_pool(jobs) as pool:
+        futures = [
             pool.submit(check_world, file, mutant=mutant, states_max=states_max)
             for file, mutant in pairs
         ]
-        found = []
-        for future in waiting:
-            found.append(future.result())
-            if tell is not None:
-                tell(found[-1])
-    return found
+        results = []
+        for future in futures:
+            results.append(future.result())
+            if on_result is not None:
+                on_result(results[-1])
+    return results
 
 
-def lives(checked: Checked) -> bool:
+def mutant_survived(result: WorldResult) -> bool:
     """Return whether the search ended without detecting the injected mutant."""
-    return Outcome(checked.code) in (Outcome.FINE, Outcome.INCOMPLETE)
+    return CheckOutcome(result.code) in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE)
 
 
-def mutant_line(checked: Checked) -> str:
-    said = (
+def format_mutant_result(result: WorldResult) -> str:
+    verdict = (
         "SURVIVED"
-        if lives(checked)
-        else f"killed by {checked.outcome} {checked.invariant}".rstrip()
-        + f" in {checked.steps} steps"
+        if mutant_survived(result)
+        else f"killed by {result.outcome} {result.invariant}".rstrip() + f" in {result.steps} steps"
     )
     return (
-        f"{checked.world} with {checked.mutant}: {said}, {checked.states:,} states, "
-        f"{checked.seconds:.1f} s"
+        f"{result.world} with {result.mutant}: {verdict}, {result.states:,} states, "
+        f"{result.seconds:.1f} s"
     )
 
 
-def worst(results: Sequence[Checked]) -> int:
+def worst_exit_code(results: Sequence[WorldResult]) -> int:
     """Return the exit code of the most severe verdict."""
     return int(
         max(
-            (Outcome(checked.code) for checked in results), key=SEVERITY.index, default=Outcome.FINE
+            (CheckOutcome(result.code) for result in results),
+            key=SEVERITY.index,
+            default=CheckOutcome.FINE,
         )
     )
 
 
-def document(results: Sequence[Checked]) -> dict[str, Any]:
+def build_json_report(results: Sequence[WorldResult]) -> dict[str, Any]:
     """Return the results and their combined coverage as a JSON object."""
     coverage = Coverage()
-    for checked in results:
-        seen = (
-            checked.rows_taken,
-            checked.checks_refused,
-            checked.reasons_given,
-            checked.events_taken,
-        )
-        coverage.join(Coverage(*map(set, seen)))
+    for result in results:
+        seen = (result.rows_taken, result.checks_refused, result.reasons_given, result.events_taken)
+        coverage.merge(Coverage(*map(set, seen)))
     return {
-        "worlds": [asdict(checked) for checked in results],
-        "states": sum(checked.states for checked in results),
-        "transitions": sum(checked.transitions for checked in results),
-        "complete": all(checked.complete for checked in results),
-        "code": worst(results),
-        "rows_never_taken": coverage.rows_never_taken(),
-        "checks_never_refused": coverage.checks_never_refused(),
-        "reasons_never_given": coverage.reasons_never_given(),
-        "events_never_taken": coverage.events_never_taken(),
+        "worlds": [asdict(result) for result in results],
+        "states": sum(result.states for result in results),
+        "transitions": sum(result.transitions for result in results),
+        "complete": all(result.complete for result in results),
+        "code": worst_exit_code(results),
+        "rows_never_taken": coverage.untaken_transitions(),
+        "checks_never_refused": coverage.unfailed_preconditions(),
+        "reasons_never_given": coverage.unused_refusal_reasons(),
+        "events_never_taken": coverage.unreceived_events(),
         "topics_never_seen": [
-            topic for topic in TOPICS if not any(topic in checked.topics for checked in results)
+            topic for topic in TOPICS if not any(topic in result.topics for result in results)
         ],
     }
 
 
-def summary(results: Sequence[Checked]) -> list[str]:
-    said = document(results)
-    lines = [f"{len(results)} worlds, {said['states']:,} states, {said['transitions']:,} steps"]
+def format_summary(results: Sequence[WorldResult]) -> list[str]:
+    report = build_json_report(results)
+    lines = [f"{len(results)} worlds, {report['states']:,} states, {report['transitions']:,} steps"]
     if len(results) > 1:
-        rows, checks = said["rows_never_taken"], said["checks_never_refused"]
-        lines.append(f"transitions never taken ({len(rows)}): {', '.join(rows) or 'none'}")
+        transitions, checks = report["rows_never_taken"], report["checks_never_refused"]
+        lines.append(
+            f"transitions never taken ({len(transitions)}): {', '.join(transitions) or 'none'}"
+        )
         lines.append(f"checks that never refused ({len(checks)}): {', '.join(checks) or 'none'}")
-        topics = said["topics_never_seen"]
+        topics = report["topics_never_seen"]
         lines.append(f"topics not covered ({len(topics)}): {', '.join(topics) or 'none'}")
     mutant = results[0].mutant
-    if mutant and all(map(lives, results)):
-        finders = [name for name in world_names() if mutant in load_world(name).kills]
+    if mutant and all(map(mutant_survived, results)):
+        detecting_worlds = [name for name in world_names() if mutant in load_world(name).kills]
         lines.append(
             f"{mutant} causes no violation in this world. It is detected by "
-            f"{', '.join(finders) or '`pinfold simulate`'}"
+            f"{', '.join(detecting_worlds) or '`pinfold simulate`'}"
         )
     return lines
 
 
-def story_of(checked: Checked) -> list[str]:
+def format_counterexample(result: WorldResult) -> list[str]:
     """Return the counterexample and the command that reproduces it, or [] if there is none."""
-    return [*checked.transcript, f"REPRODUCE: {checked.reproduce}"] if checked.transcript else []
+    return [*result.transcript, f"REPRODUCE: {result.reproduce}"] if result.transcript else []
 
 
-def choose(worlds: Sequence[str], every: bool, deep: bool, folder: Path | None = None) -> list[str]:
+def select_worlds(
+    worlds: Sequence[str], every: bool, deep: bool, folder: Path | None = None
+) -> list[str]:
     """Return the named worlds, or with `every` all fast worlds, plus the deep ones with `deep`."""
     if worlds:
         return list(worlds)
@@ -314,96 +334,116 @@ def choose(worlds: Sequence[str], every: bool, deep: bool, folder: Path | None =
     ]
 
 
-Happened = tuple[str, bool]
+StepKind = tuple[str, bool]
 """`(kind of step, whether it was a fault)`."""
 
 
-def _fault(world: World, *whats: str) -> bool:
-    return any((what, True) in world.possible.happened for what in whats)
+def _has_fault_occurred(world: World, *kinds: str) -> bool:
+    return any((kind, True) in world.generator.seen_kinds for kind in kinds)
 
 
-def _directory(world: World, seen: Callable[[DirectorySite], bool]) -> bool:
-    return any(site.machine is not None and seen(site) for site in world.parties.directories.items)
+def _any_directory_matches(world: World, predicate: Callable[[DirectoryModel], bool]) -> bool:
+    return any(
+        model.machine is not None and predicate(model)
+        for model in world.step_cache.directories.items
+    )
 
 
-def _node(world: World, seen: Callable[[NodeSite], bool]) -> bool:
-    return any(site.machine is not None and seen(site) for site in world.parties.nodes.items)
+def _any_node_matches(world: World, predicate: Callable[[NodeModel], bool]) -> bool:
+    return any(
+        model.machine is not None and predicate(model) for model in world.step_cache.nodes.items
+    )
 
 
-def _state(site: Any) -> Any:
-    return site.machine.state
+def _machine_state(model: Any) -> Any:
+    return model.machine.state
 
 
-def _returned(world: World) -> bool:
+def _has_node_rejoined(world: World) -> bool:
     """Return whether a node process registered twice, under different incarnations."""
     incarnations: dict[str, set[int]] = {}
-    for site in world.parties.directories.items:
-        if site.machine is not None:
-            for node in site.machine.state.nodes.values():
+    for model in world.step_cache.directories.items:
+        if model.machine is not None:
+            for node in model.machine.state.nodes.values():
                 incarnations.setdefault(node.boot, set()).add(node.incarnation)
     return any(len(seen) > 1 for seen in incarnations.values())
 
 
-def _defers_a_free(site: NodeSite) -> bool:
-    state = _state(site)
+def _has_deferred_free(model: NodeModel) -> bool:
+    state = _machine_state(model)
     freeing = {
         copy_id for copy_id, copy in state.copies.items() if copy.condition is Condition.FREEING
     }
     return any(guard.copy in freeing for guard in state.guards.values())
 
 
-def _has_role(role: Role) -> Callable[[DirectorySite], bool]:
-    return lambda site: any(
-        copy.role is role for copies in _state(site).copies.values() for copy in copies
+def _has_role(role: Role) -> Callable[[DirectoryModel], bool]:
+    return lambda model: any(
+        copy.role is role for copies in _machine_state(model).copies.values() for copy in copies
     )
 
 
-def _is_remote(site: DirectorySite) -> bool:
+def _has_remote_group(model: DirectoryModel) -> bool:
     return any(
-        group.state in (State.REMOTE, State.MIGRATING_IN) for group in _state(site).groups.values()
+        group.state in (State.REMOTE, State.MIGRATING_IN)
+        for group in _machine_state(model).groups.values()
     )
 
 
-_OWN: Final = ("due lease over", "due session over")
+_BUDGETED_TIMERS: Final = ("due lease over", "due session over")
 """Timers that have their own fault budget, and so do not count as `early timers`."""
 
 TOPICS: Final[dict[str, Callable[[World], bool]]] = {
-    "loss": lambda w: _fault(w, "drop", LOST_ANSWER),
-    "duplication": lambda w: _fault(w, "duplicate"),
-    "reordering": lambda w: any(len(set(messages)) > 1 for messages in w.possible.under_way.items),
-    "crash of a node": lambda w: _fault(w, "crash node"),
-    "crash of the directory": lambda w: _fault(w, "crash directory"),
-    "crash of a client": lambda w: _fault(w, "client dies"),
-    "crash between persist and send": lambda w: _fault(w, LAST_WORDS),
-    "unsynced writes lost": lambda w: _fault(w, "crash in a commit that did not happen", HELD),
-    "commit outcome unknown": lambda w: _fault(w, "crash after the commit"),
-    "restart": lambda w: ("restart", False) in w.possible.happened,
-    "lapse": lambda w: _fault(w, "due lease over"),
-    "return in the same boot": lambda w: _fault(w, "due lease over") and _returned(w),
-    "a deposed directory still sending": lambda w: (
-        _directory(w, lambda site: site.deposed) and w.possible.deposed_spoke
+    "loss": lambda world: _has_fault_occurred(world, "drop", LOST_RESPONSE),
+    "duplication": lambda world: _has_fault_occurred(world, "duplicate"),
+    "reordering": lambda world: any(
+        len(set(messages)) > 1 for messages in world.generator.message_sets.items
     ),
-    "session expiry": lambda w: _fault(w, "due session over"),
-    "readers inside": lambda w: _node(w, lambda site: bool(_state(site).guards)),
-    "pipelined commits": lambda w: _directory(w, lambda site: len(site.held) > 1),
-    "deferred frees": lambda w: _node(w, _defers_a_free),
-    "two groups sharing capacity": lambda w: (
-        len(w.cast.groups) > 1 and _directory(w, lambda site: bool(_state(site).pressure))
+    "crash of a node": lambda world: _has_fault_occurred(world, "crash node"),
+    "crash of the directory": lambda world: _has_fault_occurred(world, "crash directory"),
+    "crash of a client": lambda world: _has_fault_occurred(world, "client dies"),
+    "crash between persist and send": lambda world: _has_fault_occurred(world, CRASH_BEFORE_SEND),
+    "unsynced writes lost": lambda world: _has_fault_occurred(
+        world, "crash in a commit that did not happen", CRASH_DURING_COMMIT
     ),
-    "replicas": lambda w: _directory(w, _has_role(Role.REPLICA)),
-    "REMOTE states": lambda w: _directory(w, _is_remote),
-    "node-local instances": lambda w: _node(w, lambda site: bool(_state(site).moves)),
-    "early timers": lambda w: any(
-        fault and what.startswith("due ") and what not in _OWN
-        for what, fault in w.possible.happened
+    "commit outcome unknown": lambda world: _has_fault_occurred(world, "crash after the commit"),
+    "restart": lambda world: ("restart", False) in world.generator.seen_kinds,
+    "lapse": lambda world: _has_fault_occurred(world, "due lease over"),
+    "return in the same boot": lambda world: (
+        _has_fault_occurred(world, "due lease over") and _has_node_rejoined(world)
     ),
-    "byte work fails": lambda w: any(
-        fault and what == "work" for what, fault in w.possible.happened
+    "a deposed directory still sending": lambda world: (
+        _any_directory_matches(world, lambda model: model.deposed)
+        and world.generator.deposed_has_sent
+    ),
+    "session expiry": lambda world: _has_fault_occurred(world, "due session over"),
+    "readers inside": lambda world: _any_node_matches(
+        world, lambda model: bool(_machine_state(model).guards)
+    ),
+    "pipelined commits": lambda world: _any_directory_matches(
+        world, lambda model: len(model.held) > 1
+    ),
+    "deferred frees": lambda world: _any_node_matches(world, _has_deferred_free),
+    "two groups sharing capacity": lambda world: (
+        len(world.participants.groups) > 1
+        and _any_directory_matches(world, lambda model: bool(_machine_state(model).pressure))
+    ),
+    "replicas": lambda world: _any_directory_matches(world, _has_role(Role.REPLICA)),
+    "REMOTE states": lambda world: _any_directory_matches(world, _has_remote_group),
+    "node-local instances": lambda world: _any_node_matches(
+        world, lambda model: bool(_machine_state(model).moves)
+    ),
+    "early timers": lambda world: any(
+        fault and what.startswith("due ") and what not in _BUDGETED_TIMERS
+        for what, fault in world.generator.seen_kinds
+    ),
+    "byte work fails": lambda world: any(
+        fault and what == "work" for what, fault in world.generator.seen_kinds
     ),
 }
 """Behaviors that the worlds should cover, each with a predicate that detects it in a world."""
 
 
-def topics_of(world: World) -> list[str]:
+def covered_topics(world: World) -> list[str]:
     """Return the names of the `TOPICS` that the search of this world has covered so far."""
     return [name for name, seen in TOPICS.items() if seen(world)]

@@ -9,8 +9,8 @@ from typing import Any
 from attrs import define
 
 from pinfold.core.directory import Directory
-from pinfold.core.directory.records.indexes import settle
-from pinfold.core.directory.records.ledger import copy_in
+from pinfold.core.directory.records.indexes import index_pending_work
+from pinfold.core.directory.records.ledger import find_copy
 from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.effects import Ready, Write
@@ -19,17 +19,17 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, NodeName, Role, SessionId
 from pinfold.core.reports import Heartbeat
 from pinfold.verify.checker import properties
-from pinfold.verify.checker.keys import Key, directory_key, facts_key, message_key
-from pinfold.verify.checker.node_model import BEAT, FREE, QUIET
-from pinfold.verify.checker.participants import NOW, Cast, said
+from pinfold.verify.checker.keys import Key, directory_key, durable_state_key, message_key
+from pinfold.verify.checker.node_model import ANY_TIME, FOR_REPAIR, WHEN_IDLE
+from pinfold.verify.checker.participants import NOW, Participants, outgoing_messages
 
 Tables = dict[str, dict[Any, Any]]
 
-PATIENCE = 1
+DEPOSED_MESSAGES_MAX = 1
 
 
 @define
-class DirectorySite:
+class DirectoryModel:
     """One state of a directory process. Treat it as immutable.
 
     - `machine`: None while the process is down. `durable_state` is then what a restart would load.
@@ -41,27 +41,30 @@ class DirectorySite:
     tables: Tables
     held: tuple[Ready, ...] = ()
     deposed: bool = False
-    patience: int = 0
+    messages_left: int = 0
     """How many more messages a deposed directory accepts.
 
     A deposed directory eventually learns that it was replaced, and the limit keeps worlds bounded.
     """
-    asleep: DirectoryState | None = None
+    durable_state: DirectoryState | None = None
 
     @property
     def key(self) -> Key:
         if self.machine is None:
-            return ("down", None if self.asleep is None else facts_key(self.asleep))
+            return (
+                "down",
+                None if self.durable_state is None else durable_state_key(self.durable_state),
+            )
         running = directory_key(self.machine.state)
         if not self.held:
-            return (self.deposed, self.patience, running)
-        durable = facts_key(Directory.load(self.tables))
+            return (self.deposed, self.messages_left, running)
+        durable = durable_state_key(Directory.load(self.tables))
         return (self.deposed, running, durable, tuple([_ready_key(ready) for ready in self.held]))
 
 
 def _ready_key(ready: Ready) -> Key:
     return (
-        tuple([message_key(one.target, one.message) for one in said(ready)]),
+        tuple([message_key(output.target, output.message) for output in outgoing_messages(ready)]),
         tuple(
             [
                 (table, key if not isinstance(key, tuple) else tuple(key))
@@ -72,16 +75,16 @@ def _ready_key(ready: Ready) -> Key:
 
 
 @define
-class Step:
+class DirectoryResult:
     """A directory after one step. `readies` holds the outputs that are released now."""
 
-    site: DirectorySite
+    model: DirectoryModel
     readies: tuple[Ready, ...]
     persisted: bool
 
 
 @define
-class Move:
+class DirectoryAction:
     """A step that a directory can take without receiving a message.
 
     `subject` is "session", "node", "repair", "scan" or "". `subject_id` is the session's ID or the
@@ -89,25 +92,25 @@ class Move:
     """
 
     label: tuple[Any, ...]
-    when: str
-    take: Callable[[], Step]
-    about: str = ""
-    who: int = -1
-    done: Any = None
+    trigger: str
+    execute: Callable[[], DirectoryResult]
+    subject: str = ""
+    subject_id: int = -1
+    cached_step: Any = None
     """The cached `step_cache.DirectoryStep`, or None until the action is first executed."""
 
 
-NOBODY = DirectorySite(None, {})
+NO_DIRECTORY = DirectoryModel(None, {})
 """The placeholder for the deposed directory while there is none."""
 
 
-def written(tables: Tables, writes: tuple[Write, ...]) -> Tables:
+def apply_writes(tables: Tables, writes: tuple[Write, ...]) -> Tables:
     """Return the tables after one commit, without modifying `tables`."""
     after = dict(tables)
-    fresh: set[str] = set()
+    copied: set[str] = set()
     for table, key, record in writes:
-        if table not in fresh:
-            fresh.add(table)
+        if table not in copied:
+            copied.add(table)
             after[table] = dict(after.get(table, {}))
         if record is None:
             after[table].pop(key, None)
@@ -116,37 +119,41 @@ def written(tables: Tables, writes: tuple[Write, ...]) -> Tables:
     return after
 
 
-def takes(cast: Cast, site: DirectorySite, event: Any, prepared: Directory | None = None) -> Step:
+def step_directory(
+    participants: Participants, model: DirectoryModel, event: Any, prepared: Directory | None = None
+) -> DirectoryResult:
     """Apply one event to a copy of the directory, and check the step's properties.
 
     Without pipelining, the writes are committed and the outputs released immediately.
     """
-    machine = site.machine
+    machine = model.machine
     assert machine is not None
     before = prepared or machine
     if type(event) is Heartbeat:
-        before = _since_long(before, event)
+        before = _backdate_last_heartbeat(before, event)
     after = before.copy()
     ready = after.step(event, NOW)
-    properties.after_directory_step(before, after, event, ready)
-    if site.deposed:
+    properties.check_directory_step(before, after, event, ready)
+    if model.deposed:
         if ready.persist:
             # The commit is refused because the term has ended, so no output is sent.
-            return Step(NOBODY, (), False)
-        return Step(
-            DirectorySite(after, site.tables, (), True, site.patience - (type(event) is not Tick)),
+            return DirectoryResult(NO_DIRECTORY, (), False)
+        return DirectoryResult(
+            DirectoryModel(
+                after, model.tables, (), True, model.messages_left - (type(event) is not Tick)
+            ),
             (ready,),
             False,
         )
-    if cast.file.pipelined:
-        held = (*site.held, ready) if ready.persist or ready.send or ready.reply else site.held
-        return Step(DirectorySite(after, site.tables, held), (), bool(ready.persist))
-    tables = written(site.tables, ready.persist) if ready.persist else site.tables
-    properties.durable_before_said(after, tables, (ready,))
-    return Step(DirectorySite(after, tables), (ready,), bool(ready.persist))
+    if participants.file.pipelined:
+        held = (*model.held, ready) if ready.persist or ready.send or ready.reply else model.held
+        return DirectoryResult(DirectoryModel(after, model.tables, held), (), bool(ready.persist))
+    tables = apply_writes(model.tables, ready.persist) if ready.persist else model.tables
+    properties.check_durable_before_send(after, tables, (ready,))
+    return DirectoryResult(DirectoryModel(after, tables), (ready,), bool(ready.persist))
 
 
-def _since_long(machine: Directory, event: Heartbeat) -> Directory:
+def _backdate_last_heartbeat(machine: Directory, event: Heartbeat) -> Directory:
     """Return a directory that last heard from the heartbeat's node one repair interval ago.
 
     An order that the node has not acknowledged by this heartbeat then counts as lost.
@@ -154,139 +161,168 @@ def _since_long(machine: Directory, event: Heartbeat) -> Directory:
     link = machine.state.links.get(event.node)
     if link is None:
         return machine
-    later = machine.copy()
-    later.state.links[event.node] = evolve(
+    backdated = machine.copy()
+    backdated.state.links[event.node] = evolve(
         link, seen_at=machine.state.meta.clock_ms - machine.config.repair_ms
     )
-    return later
+    return backdated
 
 
-def flushed(cast: Cast, site: DirectorySite) -> Step:
+def commit_held_steps(participants: Participants, model: DirectoryModel) -> DirectoryResult:
     """Commit the writes of all held steps, and release their outputs in order."""
-    writes = tuple([write for ready in site.held for write in ready.persist])
-    tables = written(site.tables, writes)
-    assert site.machine is not None
-    properties.durable_before_said(site.machine, tables, site.held)
-    return Step(DirectorySite(site.machine, tables), site.held, False)
+    writes = tuple([write for ready in model.held for write in ready.persist])
+    tables = apply_writes(model.tables, writes)
+    assert model.machine is not None
+    properties.check_durable_before_send(model.machine, tables, model.held)
+    return DirectoryResult(DirectoryModel(model.machine, tables), model.held, False)
 
 
-def born(cast: Cast) -> DirectorySite:
+def make_directory(participants: Participants) -> DirectoryModel:
     """Return a directory in its first term, with an empty metadata store."""
-    machine = Directory(cast.directory_config, Directory.blank("world"))
-    tables = written({}, machine.start(NOW).persist)
-    return DirectorySite(machine, tables)
+    machine = Directory(participants.directory_config, Directory.blank("world"))
+    tables = apply_writes({}, machine.start(NOW).persist)
+    return DirectoryModel(machine, tables)
 
 
-def restored(cast: Cast) -> DirectorySite:
+def make_restored_directory(participants: Participants) -> DirectoryModel:
     """Return a directory that replaces one whose metadata was lost. Nodes and stores survive."""
-    machine = Directory(cast.directory_config, Directory.blank("world"))
-    return DirectorySite(machine, written({}, machine.restore(NOW, restoration.beyond(1)).persist))
+    machine = Directory(participants.directory_config, Directory.blank("world"))
+    return DirectoryModel(
+        machine, apply_writes({}, machine.restore(NOW, restoration.beyond(1)).persist)
+    )
 
 
-def crashed(site: DirectorySite, *, committed: bool) -> DirectorySite:
+def crash_directory(model: DirectoryModel, *, committed: bool) -> DirectoryModel:
     """Return the directory after its process has crashed.
 
     `committed` chooses whether a commit in flight reached the metadata store. The other
     participants cannot tell.
     """
-    tables = site.tables
-    if committed and site.held:
-        tables = written(tables, tuple([write for ready in site.held for write in ready.persist]))
+    tables = model.tables
+    if committed and model.held:
+        tables = apply_writes(
+            tables, tuple([write for ready in model.held for write in ready.persist])
+        )
     ordered = {
-        table: {key: rows[key] for key in sorted(rows)} for table, rows in sorted(tables.items())
+        table: {key: records[key] for key in sorted(records)}
+        for table, records in sorted(tables.items())
     }
-    return DirectorySite(None, ordered, asleep=Directory.load(ordered))
+    return DirectoryModel(None, ordered, durable_state=Directory.load(ordered))
 
 
-def restarted(cast: Cast, site: DirectorySite) -> Step:
+def restart_directory(participants: Participants, model: DirectoryModel) -> DirectoryResult:
     """Start a new term from the durable tables."""
-    state = Directory.load(site.tables)
+    state = Directory.load(model.tables)
     before = state.copy()
-    machine = Directory(cast.directory_config, state)
+    machine = Directory(participants.directory_config, state)
     ready = machine.start(NOW)
-    properties.after_restart(before, machine)
-    return Step(DirectorySite(machine, written(site.tables, ready.persist)), (ready,), True)
+    properties.check_restart(before, machine)
+    return DirectoryResult(
+        DirectoryModel(machine, apply_writes(model.tables, ready.persist)), (ready,), True
+    )
 
 
-def deposed(site: DirectorySite) -> DirectorySite:
-    return DirectorySite(site.machine, site.tables, (), True, PATIENCE)
+def depose_directory(model: DirectoryModel) -> DirectoryModel:
+    return DirectoryModel(model.machine, model.tables, (), True, DEPOSED_MESSAGES_MAX)
 
 
-def moves(cast: Cast, site: DirectorySite) -> Iterator[Move]:
+def directory_actions(
+    participants: Participants, model: DirectoryModel
+) -> Iterator[DirectoryAction]:
     """Yield the directory's internal actions: a commit, a plain tick, and one tick per timer."""
-    machine = site.machine
+    machine = model.machine
     if machine is None:
         return
-    if site.held:
-        yield Move(("commit",), FREE, lambda: flushed(cast, site))
+    if model.held:
+        yield DirectoryAction(("commit",), ANY_TIME, lambda: commit_held_steps(participants, model))
     if machine.state.halted:
         return
-    yield Move(("tick",), FREE, lambda: takes(cast, site, Tick()))
+    yield DirectoryAction(("tick",), ANY_TIME, lambda: step_directory(participants, model, Tick()))
     state = machine.state
     for session in state.session_due:
-        yield _due(
-            cast,
-            site,
+        yield _make_timer_action(
+            participants,
+            model,
             ("session over", session),
             "expire",
-            partial(_session_due, session),
+            partial(_expire_session, session),
             "session",
             session,
         )
     for name in state.node_due:
-        at = cast.node_at[name]
-        yield _due(cast, site, ("lease over", name), "lapse", partial(_lease_due, name), "node", at)
+        index = participants.node_index[name]
+        yield _make_timer_action(
+            participants,
+            model,
+            ("lease over", name),
+            "lapse",
+            partial(_expire_node_lease, name),
+            "node",
+            index,
+        )
     for copy_id, group in sorted(
-        [one for copies in state.timed.values() for one in copies.items()]
+        [entry for copies in state.timed.values() for entry in copies.items()]
     ):
-        copy = copy_in(state.copies[group], copy_id)
+        copy = find_copy(state.copies[group], copy_id)
         if copy is None or copy.due <= state.meta.clock_ms:
             continue
         if copy.absent:
-            label, when = ("absent too long", str(copy_id)), QUIET
+            label, trigger = ("absent too long", str(copy_id)), WHEN_IDLE
         elif copy.role is Role.INCOMING:
-            label, when = ("deadline", str(copy_id)), QUIET
+            label, trigger = ("deadline", str(copy_id)), WHEN_IDLE
         else:
-            label, when = ("grace over", str(copy_id)), FREE
-        yield _due(cast, site, label, when, partial(_copy_due, group, copy_id))
+            label, trigger = ("grace over", str(copy_id)), ANY_TIME
+        yield _make_timer_action(
+            participants, model, label, trigger, partial(_expire_copy_deadline, group, copy_id)
+        )
     for session in state.deferred:
-        yield _due(cast, site, ("wait over", session), FREE, partial(_wait_due, session))
-    if cast.stores:
-        yield _due(cast, site, ("repair",), BEAT, _repair_due, "repair")
-        yield _due(cast, site, ("scan",), BEAT, _scan_due, "scan")
+        yield _make_timer_action(
+            participants,
+            model,
+            ("wait over", session),
+            ANY_TIME,
+            partial(_expire_deferred_command, session),
+        )
+    if participants.stores:
+        yield _make_timer_action(
+            participants, model, ("repair",), FOR_REPAIR, _make_repair_due, "repair"
+        )
+        yield _make_timer_action(
+            participants, model, ("scan",), FOR_REPAIR, _make_scans_due, "scan"
+        )
 
 
-def _due(
-    cast: Cast,
-    site: DirectorySite,
+def _make_timer_action(
+    participants: Participants,
+    model: DirectoryModel,
     label: tuple[Any, ...],
-    when: str,
-    change: Callable[[DirectoryState], None],
-    about: str = "",
-    who: int = -1,
-) -> Move:
-    def take() -> Step:
-        assert site.machine is not None
-        later = site.machine.copy()
-        change(later.state)
-        return takes(cast, site, Tick(), later)
+    trigger: str,
+    expire_timer: Callable[[DirectoryState], None],
+    subject: str = "",
+    subject_id: int = -1,
+) -> DirectoryAction:
+    def fire_timer() -> DirectoryResult:
+        assert model.machine is not None
+        advanced = model.machine.copy()
+        expire_timer(advanced.state)
+        return step_directory(participants, model, Tick(), advanced)
 
-    return Move(("due", *label), when, take, about, who)
+    return DirectoryAction(("due", *label), trigger, fire_timer, subject, subject_id)
 
 
-def _session_due(session: SessionId, state: DirectoryState) -> None:
+def _expire_session(session: SessionId, state: DirectoryState) -> None:
     state.session_due[session] = state.meta.clock_ms
 
 
-def _wait_due(session: SessionId, state: DirectoryState) -> None:
+def _expire_deferred_command(session: SessionId, state: DirectoryState) -> None:
     state.deferred[session] = evolve(state.deferred[session], due=state.meta.clock_ms)
 
 
-def _lease_due(node: NodeName, state: DirectoryState) -> None:
+def _expire_node_lease(node: NodeName, state: DirectoryState) -> None:
     state.node_due[node] = state.meta.clock_ms
 
 
-def _copy_due(group: GroupId, copy_id: CopyId, state: DirectoryState) -> None:
+def _expire_copy_deadline(group: GroupId, copy_id: CopyId, state: DirectoryState) -> None:
     """Make a copy's deadline expire now.
 
     The Tick that follows changes the copy, so no stored state keeps this timestamp.
@@ -297,14 +333,14 @@ def _copy_due(group: GroupId, copy_id: CopyId, state: DirectoryState) -> None:
             for copy in state.copies[group]
         ]
     )
-    settle(state, group)
+    index_pending_work(state, group)
 
 
-def _repair_due(state: DirectoryState) -> None:
+def _make_repair_due(state: DirectoryState) -> None:
     state.repair_at = state.meta.clock_ms
 
 
-def _scan_due(state: DirectoryState) -> None:
-    _repair_due(state)
-    for name, note in list(state.scans.items()):
-        state.scans[name] = evolve(note, due=state.meta.clock_ms)
+def _make_scans_due(state: DirectoryState) -> None:
+    _make_repair_due(state)
+    for name, scan in list(state.scans.items()):
+        state.scans[name] = evolve(scan, due=state.meta.clock_ms)

@@ -12,9 +12,9 @@ from pinfold.core.commands import Command, Spec
 from pinfold.core.ids import CopyId, HoldId
 from pinfold.core.orders import Order
 from pinfold.core.reports import Heartbeat, Inventory, Register, Report
-from pinfold.verify.checker.participants import Cast, Out
+from pinfold.verify.checker.participants import Outputs, Participants
 
-BORING = {
+OMITTED_FIELDS = {
     "client",
     "shard",
     "spec",
@@ -33,31 +33,34 @@ BORING = {
 """Message fields that traces omit for brevity."""
 
 
-def value(cast: Cast, thing: Any) -> str:
+def format_value(participants: Participants, value: Any) -> str:
     """Format one value: a group by its name, a copy or hold by its ID, other bytes by a prefix."""
-    if isinstance(thing, bytes):
-        at = cast.group_at.get(thing)  # type: ignore[call-overload]
-        return cast.groups[at] if at is not None else thing.hex()[:6]
-    if isinstance(thing, Spec):
-        return value(cast, thing.group)
-    if isinstance(thing, CopyId | HoldId):
-        return str(thing)
-    if isinstance(thing, IntEnum):
-        return thing.name
-    if isinstance(thing, tuple):
-        return "[" + ", ".join(value(cast, one) for one in thing) + "]"
-    if attrs.has(type(thing)):
-        return message(cast, thing)
-    return str(thing)
+    if isinstance(value, bytes):
+        index = participants.group_index.get(value)  # type: ignore[call-overload]
+        return participants.groups[index] if index is not None else value.hex()[:6]
+    if isinstance(value, Spec):
+        return format_value(participants, value.group)
+    if isinstance(value, CopyId | HoldId):
+        return str(value)
+    if isinstance(value, IntEnum):
+        return value.name
+    if isinstance(value, tuple):
+        return "[" + ", ".join(format_value(participants, each) for each in value) + "]"
+    if attrs.has(type(value)):
+        return format_message(participants, value)
+    return str(value)
 
 
-def message(cast: Cast, body: Any) -> str:
+def format_message(participants: Participants, body: Any) -> str:
     """Format a message as its type name and the fields that differ from their defaults."""
     name = type(body).__name__
     if isinstance(body, Command):
-        return f"{message(cast, body.body)} #{body.sequence}"
+        return f"{format_message(participants, body.body)} #{body.sequence}"
     if isinstance(body, Order):
-        return f"{message(cast, body.body)} (order {body.term}.{body.incarnation}.{body.number})"
+        return (
+            f"{format_message(participants, body.body)} (order "
+            f"{body.term}.{body.incarnation}.{body.number})"
+        )
     if isinstance(body, Inventory):
         entries = ", ".join(f"{entry.copy} {entry.condition.name}" for entry in body.entries)
         return (
@@ -67,7 +70,7 @@ def message(cast: Cast, body: Any) -> str:
     if isinstance(body, Report):
         return (
             f"Report({body.node}/{body.incarnation}: "
-            f"{', '.join(message(cast, fact) for fact in body.facts)})"
+            f"{', '.join(format_message(participants, fact) for fact in body.facts)})"
         )
     if isinstance(body, Heartbeat):
         last = ", the last" if body.last else ""
@@ -80,7 +83,7 @@ def message(cast: Cast, body: Any) -> str:
     for field in attrs.fields(type(body)):
         inner = getattr(body, field.name)
         if (
-            field.name in BORING
+            field.name in OMITTED_FIELDS
             or inner in ((), "", False, None)
             or (field.name == "token" and "/" not in str(inner))
         ):
@@ -88,46 +91,46 @@ def message(cast: Cast, body: Any) -> str:
         if field.default is not attrs.NOTHING and inner == field.default:
             continue
         parts.append(
-            value(cast, inner)
+            format_value(participants, inner)
             if isinstance(inner, CopyId | HoldId | bytes)
-            else f"{field.name}={value(cast, inner)}"
+            else f"{field.name}={format_value(participants, inner)}"
         )
     return f"{name}({', '.join(parts)})" if parts else name
 
 
-def what_happened(cast: Cast, words: Sequence[Any]) -> str:
+def format_step(participants: Participants, description: Sequence[Any]) -> str:
     """Format a step's description as a line of text."""
-    messages = cast.messages.items
-    head = words[0] if words else "begin"
-    said = [
-        f"{messages[word].target} receives {message(cast, messages[word].body)}"
-        if is_message(words, at)
-        else str(word)
-        for at, word in enumerate(words)
-        if word != ""
+    messages = participants.messages.items
+    verb = description[0] if description else "begin"
+    texts = [
+        f"{messages[part].target} receives {format_message(participants, messages[part].body)}"
+        if is_message_id(description, index)
+        else str(part)
+        for index, part in enumerate(description)
+        if part != ""
     ]
-    if head in ("deliver", "duplicate", "drop", "nobody is there") or str(head).startswith(
+    if verb in ("deliver", "duplicate", "drop", "nobody is there") or str(verb).startswith(
         ("deliver to", "crash in")
     ):
-        number = words[1]
-        body = message(cast, messages[number].body)
-        target = messages[number].target
-        rest = " ".join(said[2:])
+        message_id = description[1]
+        body = format_message(participants, messages[message_id].body)
+        target = messages[message_id].target
+        suffix = " ".join(texts[2:])
         text = {
             "deliver": f"{target} receives {body}",
             "duplicate": f"{target} receives {body} (a duplicate will follow)",
             "drop": f"lost on the way to {target}: {body}",
             "nobody is there": f"lost, {target} is down: {body}",
-        }.get(head, f"{head}: {body}")
-        return f"{text} {rest}".rstrip()
-    return " ".join(said)
+        }.get(verb, f"{verb}: {body}")
+        return f"{text} {suffix}".rstrip()
+    return " ".join(texts)
 
 
-def is_message(words: Sequence[Any], at: int) -> bool:
+def is_message_id(description: Sequence[Any], index: int) -> bool:
     """Return whether the element at `index` of a step's description is a message ID."""
-    if type(words[at]) is not int or at == 0:
+    if type(description[index]) is not int or index == 0:
         return False
-    before = words[at - 1]
+    before = description[index - 1]
     return before in (
         "deliver",
         "duplicate",
@@ -137,12 +140,17 @@ def is_message(words: Sequence[Any], at: int) -> bool:
     ) or (type(before) is str and before.startswith(("deliver to", "crash in")))
 
 
-def let_out(cast: Cast, label: tuple[Any, Out]) -> list[str]:
+def format_outputs(participants: Participants, label: tuple[Any, Outputs]) -> list[str]:
     """Format the messages and responses that a step sends, one per line."""
-    sent, heard = label[1]
-    ways = [("->", number) for number in sent] + [("=>", number) for _, number in heard]
-    messages = cast.messages.items
+    sent, received = label[1]
+    outputs = [("->", message_id) for message_id in sent] + [
+        ("=>", message_id) for _, message_id in received
+    ]
+    messages = participants.messages.items
     return [
-        f"{way} {messages[number].target}  {message(cast, messages[number].body)}"
-        for way, number in ways
+        (
+            f"{arrow} {messages[message_id].target}  "
+            f"{format_message(participants, messages[message_id].body)}"
+        )
+        for arrow, message_id in outputs
     ]

@@ -31,60 +31,74 @@ from pinfold.core.reports import Inventory
 Key = tuple[Any, ...]
 
 
-def _when(due: int, clock: int) -> int:
+def _deadline_key(due: int, clock: int) -> int:
     """Return 0 if there is no deadline, 1 if it has passed, or 2 if it is in the future."""
     return 0 if due == 0 else 1 if due <= clock else 2
 
 
-def _group(g: Group, clock: int) -> Key:
+def _group_key(group: Group, clock: int) -> Key:
     return (
-        g.id,
-        int(g.state),
-        g.epoch,
-        int(g.reason),
-        g.manifest,
-        *g.target,
-        *g.source,
-        int(g.cause),
-        g.leaving,
-        g.writer,
-        g.created,
-        g.failures,
-        g.move_after > clock,
-        g.spec.request,
-        g.spec.parent,
+        group.id,
+        int(group.state),
+        group.epoch,
+        int(group.reason),
+        group.manifest,
+        *group.target,
+        *group.source,
+        int(group.cause),
+        group.leaving,
+        group.writer,
+        group.created,
+        group.failures,
+        group.move_after > clock,
+        group.spec.request,
+        group.spec.parent,
     )
 
 
-def _copy(c: Copy, clock: int) -> Key:
+def _copy_key(copy: Copy, clock: int) -> Key:
     return (
-        *c.id,
-        c.node,
-        int(c.tier),
-        int(c.role),
-        c.slots,
-        c.incarnation,
-        _when(c.due, clock),
-        c.absent,
+        *copy.id,
+        copy.node,
+        int(copy.tier),
+        int(copy.role),
+        copy.slots,
+        copy.incarnation,
+        _deadline_key(copy.due, clock),
+        copy.absent,
     )
 
 
-def _hold(h: Hold) -> Key:
-    return (*h.id, int(h.kind), h.group, *h.copy, h.request, h.lost, *h.run, *h.deaf)
+def _hold_key(hold: Hold) -> Key:
+    return (
+        *hold.id,
+        int(hold.kind),
+        hold.group,
+        *hold.copy,
+        hold.request,
+        hold.lost,
+        *hold.run,
+        *hold.deaf,
+    )
 
 
-def facts_key(state: DirectoryState) -> Key:
+def durable_state_key(state: DirectoryState) -> Key:
     """Return the canonical key of a directory's durable state."""
     meta = state.meta
     clock = meta.clock_ms
     return (
         meta.term,
         meta.revision,
-        tuple([_group(state.groups[g], clock) for g in sorted(state.groups)]),
-        tuple([tuple([_copy(c, clock) for c in state.copies[g]]) for g in sorted(state.groups)]),
-        tuple([_hold(state.holds[h]) for h in sorted(state.holds)]),
-        tuple([plain.pack(state.sessions[s]) for s in sorted(state.sessions)]),
-        tuple([plain.pack(state.answers[a]) for a in sorted(state.answers)]),
+        tuple([_group_key(state.groups[group_id], clock) for group_id in sorted(state.groups)]),
+        tuple(
+            [
+                tuple([_copy_key(copy, clock) for copy in state.copies[group_id]])
+                for group_id in sorted(state.groups)
+            ]
+        ),
+        tuple([_hold_key(state.holds[hold_id]) for hold_id in sorted(state.holds)]),
+        tuple([plain.pack(state.sessions[session]) for session in sorted(state.sessions)]),
+        tuple([plain.pack(state.answers[answer_id]) for answer_id in sorted(state.answers)]),
         tuple([plain.pack(node) for node in state.nodes.values()]),
         tuple(sorted(state.session_leases)),
         tuple(sorted(state.node_leases)),
@@ -95,69 +109,82 @@ def facts_key(state: DirectoryState) -> Key:
 def directory_key(state: DirectoryState) -> Key:
     """Return the canonical key of a running directory, including its volatile state."""
     clock = state.meta.clock_ms
-    touched = sorted(state.access, key=state.access.__getitem__)
+    access_order = sorted(state.access, key=state.access.__getitem__)
     return (
-        facts_key(state),
+        durable_state_key(state),
         tuple(
-            [(place, tuple([tuple(c) for c in there])) for place, there in state.copies_at.items()]
+            [
+                (place, tuple([tuple(copy_id) for copy_id in copies]))
+                for place, copies in state.copies_at.items()
+            ]
         ),
         tuple(state.ending),
         state.halted,
         tuple(
             [
-                (name, k.seen, k.ready, tuple(map(plain.pack, k.tiers)), k.stuck, k.asked)
-                for name, k in state.links.items()
+                (
+                    name,
+                    link.seen,
+                    link.ready,
+                    tuple(map(plain.pack, link.tiers)),
+                    link.stuck,
+                    link.identify_numbers,
+                )
+                for name, link in state.links.items()
             ]
         ),
         tuple(sorted(state.numbers.items())),
-        tuple(sorted([(*c, number) for c, number in state.ordered.items()])),
-        tuple(sorted([(*c, int(tier)) for c, tier in state.hints.items()])),
+        tuple(sorted([(*copy_id, number) for copy_id, number in state.ordered.items()])),
+        tuple(sorted([(*copy_id, int(tier)) for copy_id, tier in state.hints.items()])),
         tuple(
             [
-                (name, s.node, s.number, s.revision, s.due > clock, s.sought)
-                for name, s in state.scans.items()
+                (name, scan.node, scan.number, scan.revision, scan.due > clock, scan.sought)
+                for name, scan in state.scans.items()
             ]
         ),
-        tuple(sorted(state.tidy.items())) if state.purges else (),
+        tuple(sorted(state.clean_scans.items())) if state.purges else (),
         tuple(state.waiters),
         tuple(sorted(state.pressure.items())),
         tuple(state.shrunk),
-        tuple(state.easing.items()),
+        tuple(state.evicting_to_low.items()),
         tuple(
-            [(tuple(map(plain.pack, one.commands)), one.claims) for one in state.deferred.values()]
+            [
+                (tuple(map(plain.pack, deferred.commands)), deferred.claims)
+                for deferred in state.deferred.values()
+            ]
         ),
-        (tuple(state.slow_to_free), tuple(state.common_heads), tuple(state.prefetches.items())),
-        tuple(sorted(state.crowding.items())),
-        tuple(sorted(state.in_vain.items())),
-        state.short_of_room,
+        (tuple(state.slow_to_free), tuple(state.shared_prefixes), tuple(state.prefetches.items())),
+        tuple(sorted(state.quota_pressure.items())),
+        tuple(sorted(state.futile_visits.items())),
+        state.eviction_blocked,
         state.repair_at > clock,
-        tuple(touched),
+        tuple(access_order),
         tuple(state.session_due),
         tuple(state.node_due),
     )
 
 
-def _place(p: Place) -> Key:
-    return (int(p.instance.tier), p.slots, int(p.stage))
+def _instance_key(place: Place) -> Key:
+    return (int(place.instance.tier), place.slots, int(place.stage))
 
 
-def _node_copy(c: NodeCopy) -> Key:
-    ending = c.ending
+def _node_copy_key(copy: NodeCopy) -> Key:
+    ending = copy.pending_seal
     return (
-        *c.id,
-        c.spec.group,
-        int(c.condition),
-        tuple([_place(p) for p in c.places]),
-        c.manifest,
-        c.writer,
-        c.store,
-        c.stored,
-        c.checksums,
-        c.mapped,
+        *copy.id,
+        copy.spec.group,
+        int(copy.condition),
+        tuple([_instance_key(place) for place in copy.places]),
+        copy.manifest,
+        copy.writer,
+        copy.store,
+        copy.stored_mask,
+        copy.checksums,
+        copy.mapped,
         ending and (ending.client, ending.token, ending.manifest),
-        int(c.failed),
-        c.uncertain,
-        c.wanted,
+        int(copy.failed),
+        copy.needs_quarantine,
+        copy.free_ordered,
     )
 
 
@@ -165,62 +192,103 @@ def node_key(state: NodeState) -> Key:
     """Return the canonical key of a running node."""
     return (
         tuple(
-            [(k.term, k.incarnation, k.number, k.registered, k.over) for k in state.links.values()]
-        ),
-        tuple([s.free for s in state.slots.values()]),
-        tuple([tuple([tuple(c) for c in order]) for order in state.warmth.values()]),
-        tuple([tuple([tuple(c) for c in order]) for order in state.spares.values()]),
-        tuple([_node_copy(c) for c in state.copies.values()]),
-        tuple(
             [
-                (g.guard, *g.copy, int(g.tier), g.owner, g.client, g.token, g.write, g.stay)
-                for g in state.guards.values()
+                (link.term, link.incarnation, link.number, link.registered, link.over)
+                for link in state.links.values()
             ]
         ),
+        tuple([slots.free_bitmap for slots in state.slots.values()]),
+        tuple([tuple([tuple(copy) for copy in order]) for order in state.lru.values()]),
+        tuple([tuple([tuple(copy) for copy in order]) for order in state.spares.values()]),
+        tuple([_node_copy_key(copy) for copy in state.copies.values()]),
         tuple(
             [
-                (w.job, int(w.kind), *w.copy, int(w.tier), w.client, w.token, w.blocks, w.order)
-                for w in state.works.values()
+                (
+                    guard.guard,
+                    *guard.copy,
+                    int(guard.tier),
+                    guard.owner,
+                    guard.client,
+                    guard.token,
+                    guard.write,
+                    guard.stay,
+                )
+                for guard in state.guards.values()
             ]
         ),
         tuple(
             [
                 (
-                    *j.copy,
-                    j.manifest,
-                    *j.source_copy,
-                    j.source_address,
-                    j.token,
-                    j.storing,
-                    j.asked,
-                    j.ask_at > 0,
-                    j.tries,
+                    pending.job,
+                    int(pending.kind),
+                    *pending.copy,
+                    int(pending.tier),
+                    pending.client,
+                    pending.token,
+                    pending.blocks,
+                    pending.order,
                 )
-                for j in state.jobs.values()
+                for pending in state.ops.values()
             ]
         ),
-        tuple([(*m.copy, int(m.source), int(m.target), m.extra) for m in state.moves.values()]),
-        tuple(state.pressed.values()),
         tuple(
             [
-                (plain.pack(w.order), tuple([(r.token, r.blocks) for r in w.writes]))
-                for w in state.waiting.values()
+                (
+                    *job.copy,
+                    job.manifest,
+                    *job.source_copy,
+                    job.source_address,
+                    job.token,
+                    job.storing_mask,
+                    job.requested_mask,
+                    job.retry_at > 0,
+                    job.tries,
+                )
+                for job in state.jobs.values()
             ]
         ),
-        tuple([tuple(c) for c in state.promotions]),
-        tuple([(*c, int(tier), u.tries) for (c, tier), u in state.unreleased.items()]),
         tuple(
-            [(*c, tuple([(int(t), n) for t, n in parts])) for c, parts in state.quarantine.items()]
+            [
+                (*move.copy, int(move.source), int(move.target), move.exempt)
+                for move in state.moves.values()
+            ]
         ),
-        tuple([(*c, int(reason)) for c, reason in state.failed_spills.items()]),
-        tuple([(int(tier), slots) for tier, slots in state.short.items()]),
-        tuple([tuple(c) for c in state.uncompared]),
-        tuple(sorted([(type(fact).__name__, plain.pack(fact)) for fact in state.unheard.values()])),
-        tuple([tuple(c) for c in state.reads]),
-        state.next_number,
-        state.move_again_at > 0,
-        tuple(map(int, state.withdrawn)),
-        None if state.unwritten is None else tuple([tuple(c) for c in state.unwritten]),
+        tuple(state.under_pressure.values()),
+        tuple(
+            [
+                (
+                    plain.pack(pending.order),
+                    tuple([(write.token, write.blocks) for write in pending.writes]),
+                )
+                for pending in state.admission_queue.values()
+            ]
+        ),
+        tuple([tuple(copy) for copy in state.promotions]),
+        tuple(
+            [
+                (*copy, int(tier), unreleased.tries)
+                for (copy, tier), unreleased in state.release_retries.items()
+            ]
+        ),
+        tuple(
+            [
+                (*copy, tuple([(int(part_tier), n) for part_tier, n in parts]))
+                for copy, parts in state.quarantine.items()
+            ]
+        ),
+        tuple([(*copy, int(reason)) for copy, reason in state.failed_spills.items()]),
+        tuple([(int(tier), slots) for tier, slots in state.shortfall.items()]),
+        tuple([tuple(copy) for copy in state.scrub_queue]),
+        tuple(
+            sorted(
+                [(type(fact).__name__, plain.pack(fact)) for fact in state.unacked_facts.values()]
+            )
+        ),
+        tuple([tuple(copy) for copy in state.reads]),
+        state.next_id,
+        state.move_retry_at > 0,
+        tuple(map(int, state.lost_tiers)),
+        None if state.flush_queue is None else tuple([tuple(copy) for copy in state.flush_queue]),
         state.started,
         state.fenced,
     )

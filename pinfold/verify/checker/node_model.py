@@ -24,29 +24,29 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, GroupId, Reason, Tier
 from pinfold.core.node import Node
-from pinfold.core.node.state import NO_SPEC, CopyJob, NodeState, Unreleased
+from pinfold.core.node.state import NO_SPEC, CopyJob, NodeState, ReleaseRetry
 from pinfold.core.plain import pack
 from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.verify.checker import properties, storage_model
 from pinfold.verify.checker.keys import Key, node_key
-from pinfold.verify.checker.participants import NOW, Cast
+from pinfold.verify.checker.participants import NOW, Participants
 from pinfold.verify.checker.storage_model import (
-    ROTTEN,
-    SOILED,
+    CORRUPTED,
+    DIRTY,
     Cells,
-    cells_of,
-    cells_of_file,
-    found,
-    manifest_of,
-    put,
-    without,
+    clear_cells,
+    compute_manifest,
+    file_cells,
+    fill_cells,
+    instance_cells,
+    read_cells,
 )
 
-FREE: Final = "free"
+ANY_TIME: Final = "free"
 """The trigger of an action that can run at any time, without using a fault budget."""
-QUIET: Final = "quiet"
+WHEN_IDLE: Final = "quiet"
 """The trigger of an action that runs when nothing is in flight, or earlier as an `early` fault."""
-BEAT: Final = "beat"
+FOR_REPAIR: Final = "beat"
 """The trigger of an action that runs when nothing is in flight and something needs repair.
 
 At any other time, the action counts as a `beat` fault.
@@ -54,268 +54,345 @@ At any other time, the action counts as a `beat` fault.
 
 
 @define
-class NodeSite:
+class NodeModel:
     """One state of a node process and its storage. Treat it as immutable.
 
     `machine` is None while the process is down. `had_io_fault` means that an injected fault hit
     this node's storage I/O, so copies may have been lost.
     """
 
-    at: int
+    index: int
     boot: int
     machine: Node | None
-    works: tuple[Transfer, ...]
+    operations: tuple[Transfer, ...]
     cells: Cells
     files: Files
-    injured: bool = False
+    had_io_fault: bool = False
 
     @property
     def key(self) -> Key:
         return (
-            self.at,
+            self.index,
             self.boot,
             None if self.machine is None else node_key(self.machine.state),
-            tuple([_work_key(work) for work in self.works]),
+            tuple([_operation_key(operation) for operation in self.operations]),
             tuple(sorted(self.cells.items())),
-            tuple(sorted([(place, *copy, *what) for (place, copy), what in self.files.items()])),
-            self.injured,
+            tuple(
+                sorted(
+                    [(place, *copy, *contents) for (place, copy), contents in self.files.items()]
+                )
+            ),
+            self.had_io_fault,
         )
 
 
-def _work_key(work: Transfer) -> Key:
-    if isinstance(work, effects.ReleaseInstance | effects.ListStore):
-        return (type(work).__name__, *pack(work))
-    return (type(work).__name__, *pack(evolve(work, spec=NO_SPEC)))
+def _operation_key(operation: Transfer) -> Key:
+    if isinstance(operation, effects.ReleaseInstance | effects.ListStore):
+        return (type(operation).__name__, *pack(operation))
+    return (type(operation).__name__, *pack(evolve(operation, spec=NO_SPEC)))
 
 
 @define
-class Step:
+class NodeResult:
     """A node after one step. `store` holds the contents of the shared stores after that step."""
 
-    site: NodeSite
+    model: NodeModel
     store: Cells
     ready: Ready
 
 
 @define
-class Move:
+class NodeAction:
     """A step that a node can take without receiving a message.
 
     `dead_client` is the index of a client that must have died first, or -1.
     """
 
     label: tuple[Any, ...]
-    when: str
-    take: Callable[[], Step]
-    who: int = -1
-    done: Any = None
+    trigger: str
+    execute: Callable[[], NodeResult]
+    dead_client: int = -1
+    cached_step: Any = None
     """The cached `step_cache.NodeStep`, or None until the action is first executed."""
 
 
-def takes(cast: Cast, site: NodeSite, store: Cells, event: Any) -> Step:
+def step_node(participants: Participants, model: NodeModel, store: Cells, event: Any) -> NodeResult:
     """Apply one event to a copy of the node, and check the step's properties."""
-    machine = site.machine
+    machine = model.machine
     assert machine is not None
     after = machine.copy()
     ready = after.step(event, NOW)
-    properties.after_node_step(machine, after, event, ready)
-    cells = begun(site.cells, ready.transfer)
-    next_site = NodeSite(
-        site.at, site.boot, after, (*site.works, *ready.transfer), cells, site.files, site.injured
+    properties.check_node_step(machine, after, event, ready)
+    cells = apply_io_start(model.cells, ready.transfer)
+    next_model = NodeModel(
+        model.index,
+        model.boot,
+        after,
+        (*model.operations, *ready.transfer),
+        cells,
+        model.files,
+        model.had_io_fault,
     )
-    properties.bytes_are_there(next_site.machine, next_site.cells, next_site.injured)
-    return Step(next_site, store, ready)
+    properties.check_stored_data(next_model.machine, next_model.cells, next_model.had_io_fault)
+    return NodeResult(next_model, store, ready)
 
 
-def moves(cast: Cast, site: NodeSite, store: Cells) -> Iterator[Move]:
+def node_actions(
+    participants: Participants, model: NodeModel, store: Cells
+) -> Iterator[NodeAction]:
     """Yield the node's internal actions: I/O completions, timers, reader exits, crashes, restarts.
 
     Each action's label is available without executing the action.
     """
-    if site.machine is None:
-        if cast.file.restarts:
-            yield from _restart(cast, site, store)
+    if model.machine is None:
+        if participants.file.restarts:
+            yield from _restart_actions(participants, model, store)
         return
-    name = cast.nodes[site.at]
-    for at, work in enumerate(site.works):
-        yield from _completions(cast, site, store, at, work)
-    yield from _timers(cast, site, store)
-    owners = {guard.owner for guard in site.machine.state.guards.values()}
-    for who, client in enumerate(cast.clients):
+    name = participants.nodes[model.index]
+    for index, operation in enumerate(model.operations):
+        yield from _completion_actions(participants, model, store, index, operation)
+    yield from _timer_actions(participants, model, store)
+    owners = {guard.owner for guard in model.machine.state.guards.values()}
+    for client_index, client in enumerate(participants.clients):
         owner = f"process:{client}"
         if owner in owners:
             label = ("exit", name, client)
-            yield Move(
-                label, FREE, partial(takes, cast, site, store, events.ProcessExited(owner)), who
+            yield NodeAction(
+                label,
+                ANY_TIME,
+                partial(step_node, participants, model, store, events.ProcessExited(owner)),
+                client_index,
             )
-    if site.machine.state.fenced:
-        yield Move(("ends", name), FREE, lambda: crashed(site, store, done=False))
-    if cast.file.budget("crash_node"):
-        yield Move(("crash", name), "crash_node", lambda: crashed(site, store, done=False))
-        late = crashed(site, store, done=True)
-        if (late.site.files, late.store) != (site.files, store):
-            yield Move(("crash", name, "its last byte work lands"), "crash_node", lambda: late)
-        if site.machine.state.links[0].registered:
-            yield Move(("ends", name), "crash_node", lambda: _ended(site, store))
+    if model.machine.state.fenced:
+        yield NodeAction(("ends", name), ANY_TIME, lambda: crash_node(model, store, io_lands=False))
+    if participants.file.budget("crash_node"):
+        yield NodeAction(
+            ("crash", name), "crash_node", lambda: crash_node(model, store, io_lands=False)
+        )
+        late = crash_node(model, store, io_lands=True)
+        if (late.model.files, late.store) != (model.files, store):
+            yield NodeAction(
+                ("crash", name, "its last byte work lands"), "crash_node", lambda: late
+            )
+        if model.machine.state.links[0].registered:
+            yield NodeAction(("ends", name), "crash_node", lambda: _stop_node(model, store))
 
 
-def first(cast: Cast, at: int) -> NodeSite:
+def make_unstarted_node(participants: Participants, index: int) -> NodeModel:
     """Return a node that has never been started."""
-    return NodeSite(at, 0, None, (), {}, {})
+    return NodeModel(index, 0, None, (), {}, {})
 
 
-def start(cast: Cast, site: NodeSite, store: Cells) -> Step:
+def start_node(participants: Participants, model: NodeModel, store: Cells) -> NodeResult:
     """Boot a node: deliver the files found on its disk, then a Tick that registers it."""
-    boot = site.boot + 1
-    config = cast.node_configs[site.at]
-    born = NodeSite(
-        site.at,
+    boot = model.boot + 1
+    config = participants.node_configs[model.index]
+    booted = NodeModel(
+        model.index,
         boot,
         Node(config, f"{config.name}-{boot}"),
         (),
-        site.cells,
-        site.files,
-        site.injured,
+        model.cells,
+        model.files,
+        model.had_io_fault,
     )
-    for (place, copy), (group, manifest) in sorted(site.files.items()):
-        found = events.InstanceFound(copy, cast.specs[group], manifest, Tier[place])
-        born = takes(cast, born, store, found).site
-    return takes(cast, born, store, events.Tick())
+    for (place, copy), (group, manifest) in sorted(model.files.items()):
+        event = events.InstanceFound(copy, participants.specs[group], manifest, Tier[place])
+        booted = step_node(participants, booted, store, event).model
+    return step_node(participants, booted, store, events.Tick())
 
 
-def _restart(cast: Cast, site: NodeSite, store: Cells) -> Iterator[Move]:
-    yield Move(("restart", cast.nodes[site.at]), FREE, lambda: start(cast, site, store))
+def _restart_actions(
+    participants: Participants, model: NodeModel, store: Cells
+) -> Iterator[NodeAction]:
+    yield NodeAction(
+        ("restart", participants.nodes[model.index]),
+        ANY_TIME,
+        lambda: start_node(participants, model, store),
+    )
 
 
-def crashed(site: NodeSite, store: Cells, *, done: bool) -> Step:
+def crash_node(model: NodeModel, store: Cells, *, io_lands: bool) -> NodeResult:
     """Return the node after a crash, which loses everything volatile.
 
     `io_lands` chooses whether I/O in flight on files and shared stores still takes effect.
     """
-    cells, files = site.cells, site.files
-    if done:
-        for work in site.works:
-            cells, files, store = landed(work, cells, files, store)
+    cells, files = model.cells, model.files
+    if io_lands:
+        for operation in model.operations:
+            cells, files, store = apply_orphaned_io(operation, cells, files, store)
     kept = {(place, copy.revision, copy.ordinal) for place, copy in files}
     cells = {cell: value for cell, value in cells.items() if cell[:3] in kept}
-    return Step(
-        NodeSite(site.at, site.boot, None, (), cells, files, site.injured), store, effects.NOTHING
+    return NodeResult(
+        NodeModel(model.index, model.boot, None, (), cells, files, model.had_io_fault),
+        store,
+        effects.NOTHING,
     )
 
 
-def _ended(site: NodeSite, store: Cells) -> Step:
+def _stop_node(model: NodeModel, store: Cells) -> NodeResult:
     """Stop the node as `crash_node` does, but send a final message to the directory."""
-    assert site.machine is not None
-    return evolve(crashed(site, store, done=False), ready=site.machine.end(NOW))
+    assert model.machine is not None
+    return evolve(crash_node(model, store, io_lands=False), ready=model.machine.end(NOW))
 
 
-def _completions(
-    cast: Cast, site: NodeSite, store: Cells, at: int, work: Transfer
-) -> Iterator[Move]:
-    name = cast.nodes[site.at]
-    kind = type(work).__name__
-    ways = [("", FREE)]
-    if cast.file.budget("fail"):
-        ways.append(("fails", "fail"))
-    if cast.file.budget("rot") and isinstance(work, effects.StoreBlocks | effects.LoadBlocks):
-        ways.append(("rots", "rot"))
-    for way, when in ways:
-        label = ("work", name, kind, work.job, way)
-        yield Move(label, when, partial(_finish, cast, site, store, at, work, way))
+def _completion_actions(
+    participants: Participants, model: NodeModel, store: Cells, index: int, operation: Transfer
+) -> Iterator[NodeAction]:
+    name = participants.nodes[model.index]
+    kind = type(operation).__name__
+    variants = [("", ANY_TIME)]
+    if participants.file.budget("fail"):
+        variants.append(("fails", "fail"))
+    if participants.file.budget("rot") and isinstance(
+        operation, effects.StoreBlocks | effects.LoadBlocks
+    ):
+        variants.append(("rots", "rot"))
+    for failure, trigger in variants:
+        label = ("work", name, kind, operation.job, failure)
+        yield NodeAction(
+            label,
+            trigger,
+            partial(_deliver_completion, participants, model, store, index, operation, failure),
+        )
 
 
-def _whole(cast: Cast, work: ListStore, store: Cells) -> tuple[InventoryEntry, ...]:
+def _describe_sought_objects(
+    participants: Participants, operation: ListStore, store: Cells
+) -> tuple[InventoryEntry, ...]:
     """Return the inventory entries of the sought objects that are complete in the shared store.
 
     An object's group is derived from its block checksums (see `Participants.block_checksums`).
     """
-    told = []
-    for copy in work.sought:
-        values = found(store, cells_of_file(store, work.store, copy)) or ()
-        spec = cast.specs[values[0] // 1_000 - 1] if values else None
+    entries = []
+    for copy in operation.sought:
+        values = read_cells(store, file_cells(store, operation.store, copy)) or ()
+        spec = participants.specs[values[0] // 1_000 - 1] if values else None
         if spec is not None and len(values) == len(spec.sizes):
-            manifest = manifest_of(spec, values)
-            told.append(
+            manifest = compute_manifest(spec, values)
+            entries.append(
                 InventoryEntry(
                     copy, Condition.VERIFIED, manifest, Tier.REMOTE_SSD, len(values), spec
                 )
             )
-    return tuple(told)
+    return tuple(entries)
 
 
-def _finish(cast: Cast, site: NodeSite, store: Cells, at: int, work: Transfer, way: str) -> Step:
-    done = finish(work, way, site.cells, site.files, store, cast.group_at, site.injured)
-    if isinstance(work, ListStore) and isinstance(done.event, events.StoreListed):
-        done.event = evolve(done.event, found=_whole(cast, work, store))
-    works = (*site.works[:at], *site.works[at + 1 :])
-    injured = site.injured or way != ""
-    before = NodeSite(site.at, site.boot, site.machine, works, done.cells, done.files, injured)
-    return takes(cast, before, done.store, done.event)
+def _deliver_completion(
+    participants: Participants,
+    model: NodeModel,
+    store: Cells,
+    index: int,
+    operation: Transfer,
+    failure: str,
+) -> NodeResult:
+    done = complete_io(
+        operation,
+        failure,
+        model.cells,
+        model.files,
+        store,
+        participants.group_index,
+        model.had_io_fault,
+    )
+    if isinstance(operation, ListStore) and isinstance(done.event, events.StoreListed):
+        done.event = evolve(
+            done.event, found=_describe_sought_objects(participants, operation, store)
+        )
+    operations = (*model.operations[:index], *model.operations[index + 1 :])
+    had_io_fault = model.had_io_fault or failure != ""
+    before = NodeModel(
+        model.index, model.boot, model.machine, operations, done.cells, done.files, had_io_fault
+    )
+    return step_node(participants, before, done.store, done.event)
 
 
-def _timers(cast: Cast, site: NodeSite, store: Cells) -> Iterator[Move]:
+def _timer_actions(
+    participants: Participants, model: NodeModel, store: Cells
+) -> Iterator[NodeAction]:
     """Yield one action per timer, which makes only that timer due and sends the node a Tick."""
-    name = cast.nodes[site.at]
-    machine = site.machine
+    name = participants.nodes[model.index]
+    machine = model.machine
     assert machine is not None
     state = machine.state
     if state.fenced:
         return
 
-    def due(label: tuple[Any, ...], when: str, change: Any) -> Move:
-        def take() -> Step:
-            later = machine.copy()
-            change(later.state)
-            woken = NodeSite(
-                site.at, site.boot, later, site.works, site.cells, site.files, site.injured
+    def make_timer_action(label: tuple[Any, ...], trigger: str, expire_timer: Any) -> NodeAction:
+        def fire_timer() -> NodeResult:
+            advanced = machine.copy()
+            expire_timer(advanced.state)
+            woken = NodeModel(
+                model.index,
+                model.boot,
+                advanced,
+                model.operations,
+                model.cells,
+                model.files,
+                model.had_io_fault,
             )
-            return takes(cast, woken, store, events.Tick())
+            return step_node(participants, woken, store, events.Tick())
 
-        return Move(("due", name, *label), when, take)
+        return NodeAction(("due", name, *label), trigger, fire_timer)
 
     link = state.links[0]
     if not link.registered:
-        yield due(
-            ("register",), QUIET, lambda s: s.links.update({0: evolve(link, register_at=NOW)})
+        yield make_timer_action(
+            ("register",),
+            WHEN_IDLE,
+            lambda node_state: node_state.links.update({0: evolve(link, register_at=NOW)}),
         )
     else:
-        yield due(
-            ("heartbeat",), BEAT, lambda s: s.links.update({0: evolve(link, heartbeat_at=NOW)})
+        yield make_timer_action(
+            ("heartbeat",),
+            FOR_REPAIR,
+            lambda node_state: node_state.links.update({0: evolve(link, heartbeat_at=NOW)}),
         )
-        yield due(
-            ("inventory",), BEAT, lambda s: s.links.update({0: evolve(link, inventory_at=NOW)})
+        yield make_timer_action(
+            ("inventory",),
+            FOR_REPAIR,
+            lambda node_state: node_state.links.update({0: evolve(link, inventory_at=NOW)}),
         )
     for copy, job in state.jobs.items():
-        yield due(("deadline", str(copy)), QUIET, partial(_job_due, evolve(job, deadline=NOW)))
-        if job.ask_at > NOW:
-            yield due(("ask again", str(copy)), QUIET, partial(_job_due, evolve(job, ask_at=NOW)))
-    for key, unreleased in state.unreleased.items():
+        yield make_timer_action(
+            ("deadline", str(copy)), WHEN_IDLE, partial(_replace_job, evolve(job, deadline=NOW))
+        )
+        if job.retry_at > NOW:
+            yield make_timer_action(
+                ("ask again", str(copy)),
+                WHEN_IDLE,
+                partial(_replace_job, evolve(job, retry_at=NOW)),
+            )
+    for key, unreleased in state.release_retries.items():
         if not any(
-            isinstance(w, effects.ReleaseInstance) and w.instance.copy == key[0] for w in site.works
+            isinstance(operation, effects.ReleaseInstance) and operation.instance.copy == key[0]
+            for operation in model.operations
         ):
-            yield due(
+            yield make_timer_action(
                 ("release again", str(key[0])),
-                QUIET,
-                partial(_release_due, key, evolve(unreleased, at=NOW)),
+                WHEN_IDLE,
+                partial(_replace_unreleased, key, evolve(unreleased, at=NOW)),
             )
 
 
-def _job_due(job: CopyJob, state: NodeState) -> None:
+def _replace_job(job: CopyJob, state: NodeState) -> None:
     state.jobs[job.copy] = job
 
 
-def _release_due(key: tuple[CopyId, Tier], unreleased: Unreleased, state: NodeState) -> None:
-    state.unreleased[key] = unreleased
+def _replace_unreleased(
+    key: tuple[CopyId, Tier], unreleased: ReleaseRetry, state: NodeState
+) -> None:
+    state.release_retries[key] = unreleased
 
 
 Files = dict[tuple[str, CopyId], tuple[int, bytes]]
 """Complete files in tiers that survive a restart: `(tier, copy)` -> `(group, manifest)`."""
 
-LASTING = Tier.SSD
+DURABLE_TIER = Tier.SSD
 
 
 @define
-class Done:
+class IoResult:
     """The completion event of a storage operation, and the storage contents after it."""
 
     event: events.Completion
@@ -324,143 +401,177 @@ class Done:
     store: Cells
 
 
-def begun(cells: Cells, works: Iterable[Transfer]) -> Cells:
+def apply_io_start(cells: Cells, operations: Iterable[Transfer]) -> Cells:
     """Return the cells after the operations start: writes mark them dirty, releases clear them."""
-    for work in works:
-        if isinstance(work, StoreBlocks):
-            where = cells_of(work.instance, len(work.spec.sizes))
-            cells = put(cells, [where[block] for block in work.blocks], SOILED)
-        elif isinstance(work, CloneInstance) and not work.target.place:
-            cells = put(cells, cells_of(work.target, len(work.spec.sizes)), SOILED)
-        elif isinstance(work, ReleaseInstance) and work.instance.slots:
-            cells = without(cells, cells_of(work.instance, 0))
+    for operation in operations:
+        if isinstance(operation, StoreBlocks):
+            target_cells = instance_cells(operation.instance, len(operation.spec.sizes))
+            cells = fill_cells(cells, [target_cells[block] for block in operation.blocks], DIRTY)
+        elif isinstance(operation, CloneInstance) and not operation.target.place:
+            cells = fill_cells(
+                cells, instance_cells(operation.target, len(operation.spec.sizes)), DIRTY
+            )
+        elif isinstance(operation, ReleaseInstance) and operation.instance.slots:
+            cells = clear_cells(cells, instance_cells(operation.instance, 0))
     return cells
 
 
-def finish(
-    work: Transfer,
-    way: str,
+def complete_io(
+    operation: Transfer,
+    failure: str,
     cells: Cells,
     files: Files,
     store: Cells,
     group_at: Mapping[GroupId, int],
-    injured: bool,
-) -> Done:
+    had_io_fault: bool,
+) -> IoResult:
     """Complete a storage operation. `failure` is "" (success), "fails" or "rots" (corruption)."""
     copy = NO_COPY
-    if isinstance(work, CloneInstance):
-        copy = work.target.copy
-    elif not isinstance(work, ListStore):
-        copy = work.instance.copy
-    if way == "fails":
-        return Done(events.WorkFailed(work.job, copy, Reason.FAILED), cells, files, store)
-    if isinstance(work, StoreBlocks):
-        where = cells_of(work.instance, len(work.spec.sizes))
+    if isinstance(operation, CloneInstance):
+        copy = operation.target.copy
+    elif not isinstance(operation, ListStore):
+        copy = operation.instance.copy
+    if failure == "fails":
+        return IoResult(events.WorkFailed(operation.job, copy, Reason.FAILED), cells, files, store)
+    if isinstance(operation, StoreBlocks):
+        target_cells = instance_cells(operation.instance, len(operation.spec.sizes))
         after = dict(cells)
-        for block, checksum in zip(work.blocks, work.checksums, strict=True):
-            after[where[block]] = ROTTEN if way else checksum
-        return Done(events.BlocksStored(work.job, copy), after, files, store)
-    if isinstance(work, VerifyInstance):
-        return _verified(work, cells, files, store, group_at)
-    if isinstance(work, LoadBlocks):
-        return _loaded(work, way, cells, files, store, injured)
-    if isinstance(work, CloneInstance):
-        return _cloned(work, cells, files, store, group_at, injured)
-    if isinstance(work, ReleaseInstance):
-        return _released(work, cells, files, store)
-    assert isinstance(work, ListStore)
+        for block, checksum in zip(operation.blocks, operation.checksums, strict=True):
+            after[target_cells[block]] = CORRUPTED if failure else checksum
+        return IoResult(events.BlocksStored(operation.job, copy), after, files, store)
+    if isinstance(operation, VerifyInstance):
+        return _complete_verify(operation, cells, files, store, group_at)
+    if isinstance(operation, LoadBlocks):
+        return _complete_load(operation, failure, cells, files, store, had_io_fault)
+    if isinstance(operation, CloneInstance):
+        return _complete_clone(operation, cells, files, store, group_at, had_io_fault)
+    if isinstance(operation, ReleaseInstance):
+        return _complete_release(operation, cells, files, store)
+    assert isinstance(operation, ListStore)
     objects = sorted(
         {
             CopyId(0, revision, ordinal)
             for place, revision, ordinal, _ in store
-            if place == work.store
+            if place == operation.store
         }
     )
-    return Done(events.StoreListed(work.job, work.store, tuple(objects)), cells, files, store)
+    return IoResult(
+        events.StoreListed(operation.job, operation.store, tuple(objects)), cells, files, store
+    )
 
 
-def _publish(files: Files, instance: Instance, group: int, manifest: bytes) -> Files:
-    if instance.tier is not LASTING:
+def _publish_file(files: Files, instance: Instance, group: int, manifest: bytes) -> Files:
+    if instance.tier is not DURABLE_TIER:
         return files
     return {**files, (instance.tier.name, instance.copy): (group, manifest)}
 
 
-def _verified(
-    work: VerifyInstance, cells: Cells, files: Files, store: Cells, group_at: Mapping[GroupId, int]
-) -> Done:
-    values = found(cells, cells_of(work.instance, len(work.spec.sizes)))
-    copy = work.instance.copy
-    if values is None or storage_model.manifest_of(work.spec, values) != work.manifest:
-        return Done(events.WorkFailed(work.job, copy, Reason.CORRUPT), cells, files, store)
-    files = _publish(files, work.instance, group_at[work.spec.group], work.manifest)
-    return Done(events.InstanceVerified(work.job, copy, work.manifest), cells, files, store)
-
-
-def _loaded(
-    work: LoadBlocks, way: str, cells: Cells, files: Files, store: Cells, injured: bool
-) -> Done:
-    where = cells_of(work.instance, len(work.spec.sizes))
-    wanted = [where[block] for block in work.blocks]
-    if way:
-        cells = put(cells, wanted, ROTTEN)
-    values = found(cells, wanted)
-    if values is None or (SOILED in values and not injured):
-        raise InvariantViolation("USE-1", f"{work.instance.copy} was freed during a read")
-    return Done(events.BlocksLoaded(work.job, work.instance.copy, values), cells, files, store)
-
-
-def _cloned(
-    work: CloneInstance,
+def _complete_verify(
+    operation: VerifyInstance,
     cells: Cells,
     files: Files,
     store: Cells,
     group_at: Mapping[GroupId, int],
-    injured: bool,
-) -> Done:
-    blocks = len(work.spec.sizes)
-    copy = work.target.copy
-    values = found(store if work.source.place else cells, cells_of(work.source, blocks))
+) -> IoResult:
+    values = read_cells(cells, instance_cells(operation.instance, len(operation.spec.sizes)))
+    copy = operation.instance.copy
+    if (
+        values is None
+        or storage_model.compute_manifest(operation.spec, values) != operation.manifest
+    ):
+        return IoResult(events.WorkFailed(operation.job, copy, Reason.CORRUPT), cells, files, store)
+    files = _publish_file(
+        files, operation.instance, group_at[operation.spec.group], operation.manifest
+    )
+    return IoResult(
+        events.InstanceVerified(operation.job, copy, operation.manifest), cells, files, store
+    )
+
+
+def _complete_load(
+    operation: LoadBlocks,
+    failure: str,
+    cells: Cells,
+    files: Files,
+    store: Cells,
+    had_io_fault: bool,
+) -> IoResult:
+    source_cells = instance_cells(operation.instance, len(operation.spec.sizes))
+    wanted = [source_cells[block] for block in operation.blocks]
+    if failure:
+        cells = fill_cells(cells, wanted, CORRUPTED)
+    values = read_cells(cells, wanted)
+    if values is None or (DIRTY in values and not had_io_fault):
+        raise InvariantViolation("USE-1", f"{operation.instance.copy} was freed during a read")
+    return IoResult(
+        events.BlocksLoaded(operation.job, operation.instance.copy, values), cells, files, store
+    )
+
+
+def _complete_clone(
+    operation: CloneInstance,
+    cells: Cells,
+    files: Files,
+    store: Cells,
+    group_at: Mapping[GroupId, int],
+    had_io_fault: bool,
+) -> IoResult:
+    blocks = len(operation.spec.sizes)
+    copy = operation.target.copy
+    values = read_cells(
+        store if operation.source.place else cells, instance_cells(operation.source, blocks)
+    )
     if values is None:
-        if not work.source.place and not injured:
-            raise InvariantViolation("USE-1", f"{work.source.copy} was freed during a clone")
-        return Done(events.WorkFailed(work.job, copy, Reason.LOST), cells, files, store)
-    cells, store = _copied(work, values, cells, store)
-    if storage_model.manifest_of(work.spec, values) != work.manifest:
-        return Done(events.WorkFailed(work.job, copy, Reason.CORRUPT), cells, files, store)
-    if not work.target.place:
-        files = _publish(files, work.target, group_at[work.spec.group], work.manifest)
-    return Done(events.InstanceCloned(work.job, copy, work.manifest), cells, files, store)
+        if not operation.source.place and not had_io_fault:
+            raise InvariantViolation("USE-1", f"{operation.source.copy} was freed during a clone")
+        return IoResult(events.WorkFailed(operation.job, copy, Reason.LOST), cells, files, store)
+    cells, store = _write_clone_target(operation, values, cells, store)
+    if storage_model.compute_manifest(operation.spec, values) != operation.manifest:
+        return IoResult(events.WorkFailed(operation.job, copy, Reason.CORRUPT), cells, files, store)
+    if not operation.target.place:
+        files = _publish_file(
+            files, operation.target, group_at[operation.spec.group], operation.manifest
+        )
+    return IoResult(
+        events.InstanceCloned(operation.job, copy, operation.manifest), cells, files, store
+    )
 
 
-def _copied(
-    work: CloneInstance, values: tuple[int, ...], cells: Cells, store: Cells
+def _write_clone_target(
+    operation: CloneInstance, values: tuple[int, ...], cells: Cells, store: Cells
 ) -> tuple[Cells, Cells]:
-    where = cells_of(work.target, len(values))
-    after = dict(store if work.target.place else cells)
-    after.update(zip(where, values, strict=True))
-    return (cells, after) if work.target.place else (after, store)
+    target_cells = instance_cells(operation.target, len(values))
+    after = dict(store if operation.target.place else cells)
+    after.update(zip(target_cells, values, strict=True))
+    return (cells, after) if operation.target.place else (after, store)
 
 
-def _released(work: ReleaseInstance, cells: Cells, files: Files, store: Cells) -> Done:
-    instance = work.instance
+def _complete_release(
+    operation: ReleaseInstance, cells: Cells, files: Files, store: Cells
+) -> IoResult:
+    instance = operation.instance
     copy = instance.copy
     if instance.place:
-        store = without(store, cells_of_file(store, str(instance.place), copy))
+        store = clear_cells(store, file_cells(store, str(instance.place), copy))
     elif instance.slots:
-        cells = without(cells, cells_of(instance, 0))
+        cells = clear_cells(cells, instance_cells(instance, 0))
     else:
-        cells = without(cells, cells_of_file(cells, instance.tier.name, copy))
-        files = {key: what for key, what in files.items() if key != (instance.tier.name, copy)}
-    return Done(events.InstanceReleased(work.job, copy), cells, files, store)
+        cells = clear_cells(cells, file_cells(cells, instance.tier.name, copy))
+        files = {
+            key: contents for key, contents in files.items() if key != (instance.tier.name, copy)
+        }
+    return IoResult(events.InstanceReleased(operation.job, copy), cells, files, store)
 
 
-def landed(work: Transfer, cells: Cells, files: Files, store: Cells) -> tuple[Cells, Files, Cells]:
+def apply_orphaned_io(
+    operation: Transfer, cells: Cells, files: Files, store: Cells
+) -> tuple[Cells, Files, Cells]:
     """Apply I/O that can take effect after its process died: an upload, or a file's deletion."""
-    if isinstance(work, ReleaseInstance) and not work.instance.slots:
-        done = _released(work, cells, files, store)
+    if isinstance(operation, ReleaseInstance) and not operation.instance.slots:
+        done = _complete_release(operation, cells, files, store)
         return done.cells, done.files, done.store
-    if isinstance(work, CloneInstance) and work.target.place:
-        values = found(cells, cells_of(work.source, len(work.spec.sizes)))
+    if isinstance(operation, CloneInstance) and operation.target.place:
+        values = read_cells(cells, instance_cells(operation.source, len(operation.spec.sizes)))
         if values is not None:
-            return cells, files, _copied(work, values, cells, store)[1]
+            return cells, files, _write_clone_target(operation, values, cells, store)[1]
     return cells, files, store

@@ -14,8 +14,8 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import Key, Layout, NodeName, Peer, group_id
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.verify.checker.keys import message_key
-from pinfold.verify.checker.pool import Pool, digest_of
-from pinfold.verify.checker.storage_model import manifest_of
+from pinfold.verify.checker.pool import Pool, digest_key
+from pinfold.verify.checker.storage_model import compute_manifest
 from pinfold.verify.checker.world_file import BLOCK_BYTES, WorldFile
 
 NOW: Final = 1
@@ -24,81 +24,83 @@ NOW: Final = 1
 DIRECTORY: Final = Peer("directory/0")
 TO_DIRECTORY, TO_NODE, TO_CLIENT = 0, 1, 2
 
-Heard = tuple[tuple[int, int], ...]
+Responses = tuple[tuple[int, int], ...]
 """`(client index, message ID)` of each response, which its client receives immediately."""
 
-Out = tuple[tuple[int, ...], Heard]
+Outputs = tuple[tuple[int, ...], Responses]
 """A step's outputs: the IDs of the messages put in flight, and the responses to clients."""
 
-SILENCE: Final[Out] = ((), ())
+NO_OUTPUTS: Final[Outputs] = ((), ())
 
 
-def said(ready: Ready) -> list[Send | Reply]:
+def outgoing_messages(ready: Ready) -> list[Send | Reply]:
     """Return a step's outgoing messages, followed by its replies."""
     return [*ready.send, *ready.reply]
 
 
 @define
-class Message:
+class AddressedMessage:
     """A message in flight, with its recipient."""
 
     kind: int
-    at: int
+    index: int
     """The index of the receiving node or client."""
     target: str
     body: Any
 
 
-class Cast:
+class Participants:
     """The nodes, clients, stores and groups of one world by index, and its interned messages."""
 
     def __init__(self, file: WorldFile) -> None:
         self.file = file
-        self.nodes = [shape.name for shape in file.nodes]
+        self.nodes = [declared.name for declared in file.nodes]
         self.clients = [name for name, _ in file.clients]
         self.stores = [name for name, _ in file.stores]
-        self.groups = [shape.name for shape in file.groups]
+        self.groups = [declared.name for declared in file.groups]
         self.specs: list[Spec] = []
-        for shape in file.groups:
-            key = Key("t", "m", "1", Layout(), shape.name, shape.blocks)
-            parent = self.specs[self.groups.index(shape.parent)].group if shape.parent else None
-            self.specs.append(
-                Spec(group_id(key), key, (BLOCK_BYTES,) * shape.blocks, parent=parent)
+        for declared in file.groups:
+            key = Key("t", "m", "1", Layout(), declared.name, declared.blocks)
+            parent = (
+                self.specs[self.groups.index(declared.parent)].group if declared.parent else None
             )
-        self.group_at = {spec.group: at for at, spec in enumerate(self.specs)}
-        self.node_at = {NodeName(name): at for at, name in enumerate(self.nodes)}
-        self.messages: Pool[Message] = Pool()
+            self.specs.append(
+                Spec(group_id(key), key, (BLOCK_BYTES,) * declared.blocks, parent=parent)
+            )
+        self.group_index = {spec.group: index for index, spec in enumerate(self.specs)}
+        self.node_index = {NodeName(name): index for index, name in enumerate(self.nodes)}
+        self.messages: Pool[AddressedMessage] = Pool()
         stores = tuple(StoreSpec(NodeName(name), slots) for name, slots in file.stores)
         quotas = (("t", file.quota),) if file.quota else ()
         shipped = DirectoryConfig(stores=stores, spill=file.spill, quotas=quotas)
         self.directory_config = (
             shipped if file.shipped else evolve(shipped, backoff_ms=0, high=1000, low=1000)
         )
-        self.node_configs = [self._node_config(at) for at in range(len(self.nodes))]
+        self.node_configs = [self._make_node_config(index) for index in range(len(self.nodes))]
 
-    def _node_config(self, at: int) -> NodeConfig:
-        shape = self.file.nodes[at]
-        rooms = tuple(
+    def _make_node_config(self, index: int) -> NodeConfig:
+        declared = self.file.nodes[index]
+        tiers = tuple(
             TierRoom(
                 tier,
                 slots,
                 slab=tier.name != "SSD",
-                high_percent=shape.high_percent,
-                low_percent=shape.low_percent,
+                high_percent=declared.high_percent,
+                low_percent=declared.low_percent,
             )
-            for tier, slots in shape.tiers
+            for tier, slots in declared.tiers
         )
         return NodeConfig(
-            NodeName(shape.name),
-            Peer(f"node/{shape.name}"),
+            NodeName(declared.name),
+            Peer(f"node/{declared.name}"),
             (DIRECTORY,),
-            rooms,
+            tiers,
             tuple(NodeName(name) for name in self.stores),
             group_slots=max(group.blocks for group in self.file.groups),
             fetch_tries_max=self.file.fetch_tries,
         )
 
-    def content(self, group: int, writer: int) -> tuple[int, ...]:
+    def block_checksums(self, group: int, writer: int) -> tuple[int, ...]:
         """Return the block checksums that a client writes for a group.
 
         They differ for each writer, because recomputing KV data yields different bytes.
@@ -106,39 +108,39 @@ class Cast:
         blocks = len(self.specs[group].sizes)
         return tuple([1_000 * (group + 1) + 100 * (writer + 1) + block for block in range(blocks)])
 
-    def manifest(self, group: int, writer: int) -> bytes:
-        return manifest_of(self.specs[group], self.content(group, writer))
+    def manifest_for(self, group: int, writer: int) -> bytes:
+        return compute_manifest(self.specs[group], self.block_checksums(group, writer))
 
-    def post(self, target: str, body: Any) -> int:
+    def intern_message(self, target: str, body: Any) -> int:
         """Return the ID of a message to `target`, adding the message to the pool if it is new."""
-        digest = digest_of(message_key(target, body))
-        known = self.messages.find(digest)
-        if known is not None:
-            return known
+        digest = digest_key(message_key(target, body))
+        existing = self.messages.find(digest)
+        if existing is not None:
+            return existing
         kind, _, name = target.partition("/")
         if kind == "directory":
-            message = Message(TO_DIRECTORY, 0, target, body)
+            message = AddressedMessage(TO_DIRECTORY, 0, target, body)
         elif kind == "node":
-            message = Message(TO_NODE, self.nodes.index(name), target, body)
+            message = AddressedMessage(TO_NODE, self.nodes.index(name), target, body)
         else:
-            message = Message(
+            message = AddressedMessage(
                 TO_CLIENT, self.clients.index(name) if name in self.clients else -1, target, body
             )
-        return self.messages.put(digest, message)
+        return self.messages.intern(digest, message)
 
-    def let_out(self, ready: Ready) -> Out:
+    def intern_outputs(self, ready: Ready) -> Outputs:
         """Intern the messages and replies of one `Ready`, and return their IDs."""
-        return self.let_all_out((ready,))
+        return self.intern_all_outputs((ready,))
 
-    def let_all_out(self, readies: Iterable[Ready]) -> Out:
-        under_way: list[int] = []
-        heard: list[tuple[int, int]] = []
+    def intern_all_outputs(self, readies: Iterable[Ready]) -> Outputs:
+        in_flight: list[int] = []
+        received: list[tuple[int, int]] = []
         for ready in readies:
-            for one in said(ready):
-                number = self.post(one.target, one.message)
-                message = self.messages.items[number]
+            for output in outgoing_messages(ready):
+                message_id = self.intern_message(output.target, output.message)
+                message = self.messages.items[message_id]
                 if message.kind != TO_CLIENT:
-                    under_way.append(number)
-                elif 0 <= message.at < len(self.clients):
-                    heard.append((message.at, number))
-        return tuple(under_way), tuple(heard)
+                    in_flight.append(message_id)
+                elif 0 <= message.index < len(self.clients):
+                    received.append((message.index, message_id))
+        return tuple(in_flight), tuple(received)

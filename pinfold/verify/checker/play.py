@@ -23,12 +23,12 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from pinfold.core.errors import InvariantViolation
-from pinfold.verify.checker.formatting import is_message, message
+from pinfold.verify.checker.formatting import format_message, is_message_id
 from pinfold.verify.checker.keys import message_key
-from pinfold.verify.checker.participants import Cast
-from pinfold.verify.checker.pool import digest_of
-from pinfold.verify.checker.search import Found, Outcome
-from pinfold.verify.checker.step_cache import Words
+from pinfold.verify.checker.participants import Participants
+from pinfold.verify.checker.pool import digest_key
+from pinfold.verify.checker.search import CheckOutcome, SearchResult
+from pinfold.verify.checker.step_cache import Description
 from pinfold.verify.checker.world import DIR, NODES, State, World
 from pinfold.verify.checker.world_file import WorldFile
 
@@ -53,9 +53,9 @@ VERBS: Final = (
 """The keywords that can start a line. Any other line starts with a client's name."""
 
 IMPOSSIBLE: Final = "(this can't happen here)"
-REST_STATES_MAX: Final = 200_000
+QUIESCENCE_STATES_MAX: Final = 200_000
 
-_MESSAGES: Final = {
+_MESSAGE_VERBS: Final = {
     "deliver": "deliver",
     "nobody is there": "deliver",
     "deliver to the deposed": "deposed",
@@ -63,78 +63,108 @@ _MESSAGES: Final = {
     "drop": "drop",
     "crash in a commit that did not happen": "deliver",
 }
-_BESIDE: Final = {
+_SIDE_EFFECTS: Final = {
     "crash in a commit that did not happen": "dies before the commit",
     "and it dies after the commit, before it speaks": "dies before it speaks",
     "its last byte work lands": "its last byte work lands",
     "crash after the commit": "after the commit",
 }
-_LOST: Final = "and the answer is lost:"
-_LIVES: Final = {"restart": "start", "ends": "end"}
-_WAYS: Final = {"": "finish", "fails": "fail", "rots": "rot"}
+_LOST_RESPONSE: Final = "and the answer is lost:"
+_LIFECYCLE_VERBS: Final = {"restart": "start", "ends": "end"}
+_IO_VERBS: Final = {"": "finish", "fails": "fail", "rots": "rot"}
 
 
-def line_of(cast: Cast, words: Words, net: Sequence[int]) -> str:
+def format_scenario_line(
+    participants: Participants, description: Description, in_flight: Sequence[int]
+) -> str:
     """Format a step as a scenario line. `in_flight` holds the message IDs before the step."""
-    beside = [_BESIDE[word] for word in words if isinstance(word, str) and word in _BESIDE]
-    if _LOST in words:
-        lost = words.index(_LOST)
-        beside.append(f"lost: {message(cast, cast.messages.items[words[lost + 1]].body)}")
-        words = words[:lost]
-    plain = " ".join(_plain(cast, words, net).split())
-    return " ".join([plain, *(f"({one})" for one in beside)])
+    side_effects = [
+        _SIDE_EFFECTS[part]
+        for part in description
+        if isinstance(part, str) and part in _SIDE_EFFECTS
+    ]
+    if _LOST_RESPONSE in description:
+        lost = description.index(_LOST_RESPONSE)
+        side_effects.append(
+            "lost: "
+            + format_message(participants, participants.messages.items[description[lost + 1]].body)
+        )
+        description = description[:lost]
+    plain = " ".join(_format_base_line(participants, description, in_flight).split())
+    return " ".join([plain, *(f"({effect})" for effect in side_effects)])
 
 
-def _plain(cast: Cast, words: Words, net: Sequence[int]) -> str:
-    if words[0] in _MESSAGES and is_message(words, 1):
-        return f"{_MESSAGES[words[0]]} {_letter(cast, words[1], net)}"
-    match words:
-        case ("work", node, kind, job, way):
-            return f"{_WAYS[way]} {node} {kind} {job}"
-        case ("due", party, *what):
+def _format_base_line(
+    participants: Participants, description: Description, in_flight: Sequence[int]
+) -> str:
+    if description[0] in _MESSAGE_VERBS and is_message_id(description, 1):
+        return (
+            f"{_MESSAGE_VERBS[description[0]]} "
+            f"{_format_message_ref(participants, description[1], in_flight)}"
+        )
+    match description:
+        case ("work", node, kind, job, failure):
+            return f"{_IO_VERBS[failure]} {node} {kind} {job}"
+        case ("due", party, *details):
             return " ".join(
-                map(str, ("due", *(() if party in cast.nodes else ("directory",)), party, *what))
+                map(
+                    str,
+                    (
+                        "due",
+                        *(() if party in participants.nodes else ("directory",)),
+                        party,
+                        *details,
+                    ),
+                )
             )
-        case ("again" | "gives up", client, what):
-            return f"{client} {words[0]} {what}"
+        case ("again" | "gives up", client, details):
+            return f"{client} {description[0]} {details}"
         case ("tick",) | ("tick of the deposed",):
-            return "tick deposed" if words[0] != "tick" else "tick directory"
+            return "tick deposed" if description[0] != "tick" else "tick directory"
         case ("the deposed directory ends",):
             return "end deposed"
         case ("crash" | "crash after the commit" | "client dies" | "restart" | "ends", party, *_):
-            return f"{_LIVES.get(words[0], 'crash')} {party}"
-    return " ".join(map(str, words))
+            return f"{_LIFECYCLE_VERBS.get(description[0], 'crash')} {party}"
+    return " ".join(map(str, description))
 
 
-def _letter(cast: Cast, number: int, net: Sequence[int]) -> str:
+def _format_message_ref(
+    participants: Participants, message_id: int, in_flight: Sequence[int]
+) -> str:
     """Format a message's target and text, with an ordinal to tell look-alikes apart."""
 
-    def text(one: int) -> str:
-        letter = cast.messages.items[one]
-        return f"{short(letter.target)} {message(cast, letter.body)}"
+    def message_text(candidate: int) -> str:
+        envelope = participants.messages.items[candidate]
+        return f"{short_peer_name(envelope.target)} {format_message(participants, envelope.body)}"
 
-    def digest(one: int) -> bytes:
-        letter = cast.messages.items[one]
-        return digest_of(message_key(letter.target, letter.body))
+    def message_digest(candidate: int) -> bytes:
+        envelope = participants.messages.items[candidate]
+        return digest_key(message_key(envelope.target, envelope.body))
 
-    mine = text(number)
-    alike = sorted(
-        {one for one in net if one != number and text(one) == mine} | {number}, key=digest
+    own_text = message_text(message_id)
+    same_text = sorted(
+        {
+            candidate
+            for candidate in in_flight
+            if candidate != message_id and message_text(candidate) == own_text
+        }
+        | {message_id},
+        key=message_digest,
     )
-    place = alike.index(number) + 1
-    return mine if place == 1 else f"{mine} ({place})"
+    ordinal = same_text.index(message_id) + 1
+    return own_text if ordinal == 1 else f"{own_text} ({ordinal})"
 
 
-def _bare(line: str) -> str:
+def _mask_numbers(line: str) -> str:
     """Replace each number in a line with `N`, except digits that are part of a name."""
     return re.sub(r"(?<![a-zA-Z\d])\d+", "N", line)
 
 
-def short(peer: str) -> str:
+def short_peer_name(peer: str) -> str:
     return "directory" if peer == "directory/0" else peer.partition("/")[2]
 
 
-class Play:
+class Replay:
     """A world that is stepped one scenario line at a time.
 
     `lines` collects the steps' output until the caller clears it. Each step is checked as in the
@@ -146,42 +176,44 @@ class Play:
         self.state: State = self.world.initial()
         self.lines: list[str] = []
 
-    def do(self, words: Sequence[str]) -> None:
+    def execute_line(self, args: Sequence[str]) -> None:
         """Execute one scenario line.
 
         If the step is not enabled but exactly one enabled step differs only in its numbers, execute
         and print that step. Otherwise print `IMPOSSIBLE` and change nothing.
         """
-        if list(words) == ["rest"]:
-            self.rest()
+        if list(args) == ["rest"]:
+            self.run_to_quiescence()
             return
-        line, world = " ".join(words), self.world
-        net = self.state[world.fixed :]
+        line, world = " ".join(args), self.world
+        in_flight = self.state[world.fixed :]
         steps: dict[str, tuple[State, Any]] = {}
         for after, _, label in world.successors(self.state):
-            steps.setdefault(line_of(world.cast, label[0], net), (after, label))
+            steps.setdefault(
+                format_scenario_line(world.participants, label[0], in_flight), (after, label)
+            )
         if line not in steps:
-            alike = [other for other in steps if _bare(other) == _bare(line)]
-            if len(alike) != 1:
+            similar = [other for other in steps if _mask_numbers(other) == _mask_numbers(line)]
+            if len(similar) != 1:
                 self.lines.append(IMPOSSIBLE)
                 return
-            line = alike[0]
+            line = similar[0]
             self.lines.append(f"({line})")
         after, label = steps[line]
         world.trying = label
         world.check(after)
-        self._tell(after, label[1])
+        self._append_output(after, label[1])
         self.state = after
 
-    def rest(self) -> None:
+    def run_to_quiescence(self) -> None:
         """Advance to the first quiescent state that a search without faults finds.
 
         Raises `InvariantViolation` (LIVE-1) if there is none.
         """
         world = self.world
-        seen, work = {self.state}, [self.state]
-        while work and len(seen) <= REST_STATES_MAX:
-            state = work.pop()
+        seen, stack = {self.state}, [self.state]
+        while stack and len(seen) <= QUIESCENCE_STATES_MAX:
+            state = stack.pop()
             if not world.why_not_quiescent(state):
                 self.state = state
                 self.lines.append("at rest")
@@ -191,74 +223,88 @@ class Play:
                     seen.add(after)
                     world.trying = label
                     world.check(after)
-                    work.append(after)
-        why = world.why_not_quiescent(self.state)
+                    stack.append(after)
+        reason = world.why_not_quiescent(self.state)
         raise InvariantViolation(
-            "LIVE-1", f"quiescence is unreachable in {len(seen):,} states from here: {why}"
+            "LIVE-1", f"quiescence is unreachable in {len(seen):,} states from here: {reason}"
         )
 
-    def _tell(self, after: State, out: Any) -> None:
+    def _append_output(self, after: State, outputs: Any) -> None:
         """Append a step's output in `Ready` order: records, messages, storage I/O, replies."""
-        cast = self.world.cast
-        sent, heard = out
-        self.lines += self._records(after)
-        letters = [("send", number) for number in sent] + [("reply", number) for _, number in heard]
-        shown = [(way, cast.messages.items[number]) for way, number in letters]
-        told = [f"  {way} {short(one.target)}: {message(cast, one.body)}" for way, one in shown]
-        self.lines += told[: len(sent)] + self._works(after) + told[len(sent) :]
+        participants = self.world.participants
+        sent, received = outputs
+        self.lines += self._format_changed_records(after)
+        messages = [("send", message_id) for message_id in sent] + [
+            ("reply", message_id) for _, message_id in received
+        ]
+        shown = [(verb, participants.messages.items[message_id]) for verb, message_id in messages]
+        texts = [
+            (
+                f"  {verb} {short_peer_name(envelope.target)}: "
+                f"{format_message(participants, envelope.body)}"
+            )
+            for verb, envelope in shown
+        ]
+        self.lines += texts[: len(sent)] + self._format_started_io(after) + texts[len(sent) :]
 
-    def _records(self, after: State) -> list[str]:
+    def _format_changed_records(self, after: State) -> list[str]:
         """Format the group records that the step changed."""
-        directories = self.world.parties.directories.items
+        directories = self.world.step_cache.directories.items
         before, now = directories[self.state[DIR]].machine, directories[after[DIR]].machine
         if before is None or now is None:
             return []
-        cast, lines = self.world.cast, []
-        for at, spec in enumerate(cast.specs):
-            was = (before.state.groups.get(spec.group), before.state.copies.get(spec.group, ()))
+        participants, lines = self.world.participants, []
+        for index, spec in enumerate(participants.specs):
+            previous = (
+                before.state.groups.get(spec.group),
+                before.state.copies.get(spec.group, ()),
+            )
             group, copies = now.state.groups.get(spec.group), now.state.copies.get(spec.group, ())
-            if group is not None and (group, copies) != was:
+            if group is not None and (group, copies) != previous:
                 listed = ", ".join(
-                    f"{one.id} {one.role.name}{' absent' * one.absent} at {one.node}"
-                    for one in copies
+                    f"{copy.id} {copy.role.name}{' absent' * copy.absent} at {copy.node}"
+                    for copy in copies
                 )
                 lines.append(
-                    f"  record {cast.groups[at]} {group.state.name} e{group.epoch} [{listed}]"
+                    f"  record {participants.groups[index]} {group.state.name} e{group.epoch} "
+                    f"[{listed}]"
                 )
-            elif group is None and was[0] is not None:
-                lines.append(f"  record {cast.groups[at]} deleted")
+            elif group is None and previous[0] is not None:
+                lines.append(f"  record {participants.groups[index]} deleted")
         return lines
 
-    def _works(self, after: State) -> list[str]:
+    def _format_started_io(self, after: State) -> list[str]:
         """Format the storage operations that the step started."""
-        nodes, lines = self.world.parties.nodes.items, []
-        for place in range(NODES, self.world.clients):
-            known = {work.job for work in nodes[self.state[place]].works}
-            for work in nodes[after[place]].works:
-                if work.job not in known:
-                    target = getattr(work, "target", None) or getattr(work, "instance", None)
-                    what = (
+        nodes, lines = self.world.step_cache.nodes.items, []
+        for position in range(NODES, self.world.clients):
+            earlier_jobs = {operation.job for operation in nodes[self.state[position]].operations}
+            for operation in nodes[after[position]].operations:
+                if operation.job not in earlier_jobs:
+                    target = getattr(operation, "target", None) or getattr(
+                        operation, "instance", None
+                    )
+                    location = (
                         ""
                         if target is None
                         else f" {target.copy} in {target.place or target.tier.name}"
                     )
                     lines.append(
-                        f"  work {self.world.cast.nodes[place - NODES]}: {type(work).__name__} "
-                        f"{work.job}{what}"
+                        f"  work {self.world.participants.nodes[position - NODES]}: "
+                        f"{type(operation).__name__} {operation.job}{location}"
                     )
         return lines
 
 
-def script_of(world: World, found: Found) -> list[str]:
+def counterexample_script(world: World, result: SearchResult) -> list[str]:
     """Return the steps of a counterexample as scenario lines."""
     return [
-        line_of(world.cast, label[0], state[world.fixed :])
-        for state, label in found.path
+        format_scenario_line(world.participants, label[0], state[world.fixed :])
+        for state, label in result.path
         if label[0]
     ]
 
 
-def scenario(file: WorldFile, script: list[str], found: Found, mutant: str) -> str:
+def format_scenario(file: WorldFile, script: list[str], result: SearchResult, mutant: str) -> str:
     """Return the text of a scenario file that replays a counterexample.
 
     Without a mutant, the last step of a safety violation fails in the production code, so that step
@@ -266,17 +312,17 @@ def scenario(file: WorldFile, script: list[str], found: Found, mutant: str) -> s
     """
     command = f"pinfold check --world {file.name}" + (f" --mutant {mutant}" if mutant else "")
     blocks = [
-        [f"# Found by `{command}`.", f"# {found.outcome.name}: {found.what.splitlines()[0]}."]
+        [f"# Found by `{command}`.", f"# {result.outcome.name}: {result.what.splitlines()[0]}."]
     ]
-    play = Play(file)
+    replay = Replay(file)
     blocks.append([f"explore {file.name}"])
-    told = script if mutant or found.outcome is not Outcome.SAFETY else script[:-1]
-    silent: list[str] = []
-    for line in told:
-        play.do(line.split())
-        silent.append(line)
-        if play.lines:
-            blocks.append([*silent, "----", *play.lines])
-            silent, play.lines = [], []
-    blocks.append([*silent, *script[len(told) :], "rest", "----", "at rest"])
+    replayed = script if mutant or result.outcome is not CheckOutcome.SAFETY else script[:-1]
+    without_output: list[str] = []
+    for line in replayed:
+        replay.execute_line(line.split())
+        without_output.append(line)
+        if replay.lines:
+            blocks.append([*without_output, "----", *replay.lines])
+            without_output, replay.lines = [], []
+    blocks.append([*without_output, *script[len(replayed) :], "rest", "----", "at rest"])
     return "\n\n".join("\n".join(line.rstrip() for line in block) for block in blocks) + "\n"

@@ -20,7 +20,7 @@ from pinfold.core.errors import WorldError
 T = TypeVar("T")
 
 
-def digest_of(key: object) -> bytes:
+def digest_key(key: object) -> bytes:
     """Return the 128-bit digest of a canonical key.
 
     A key consists of nested tuples of int, str, bytes, bool and None, whose `repr` is unambiguous.
@@ -38,18 +38,18 @@ class Pool(Generic[T]):
     def __init__(self, bits: int = 32) -> None:
         self.bits = bits
         self.items: list[T] = []
-        self._numbers: dict[bytes, int] = {}
+        self._ids: dict[bytes, int] = {}
 
     def __len__(self) -> int:
         return len(self.items)
 
     def find(self, digest: bytes) -> int | None:
         """Return the ID of the value with this digest, or None if there is none."""
-        return self._numbers.get(digest)
+        return self._ids.get(digest)
 
-    def put(self, digest: bytes, item: T) -> int:
+    def intern(self, digest: bytes, item: T) -> int:
         """Return the ID of the value with this digest, adding `item` if the digest is new."""
-        number = self._numbers.setdefault(digest, len(self.items))
+        number = self._ids.setdefault(digest, len(self.items))
         if number == len(self.items):
             if number >> self.bits:
                 raise PoolFull(
@@ -71,7 +71,7 @@ NODE_BITS: Final = 18
 CLIENT_BITS: Final = 16
 
 
-class Fields:
+class BitLayout:
     """The bit field of each part of a packed state.
 
     The bits from `top` upward hold the ID of the messages in flight, which has no upper bound.
@@ -85,7 +85,7 @@ class Fields:
             shift += width
         self.shifts = tuple(shifts)
         self.masks = tuple(
-            [(1 << width) - 1 << at for width, at in zip(self.widths, shifts, strict=True)]
+            [(1 << width) - 1 << offset for width, offset in zip(self.widths, shifts, strict=True)]
         )
         self.top: Final = shift
         self.low: Final = (1 << shift) - 1
@@ -100,12 +100,12 @@ class Fields:
             [(state & mask) >> shift for mask, shift in zip(self.masks, self.shifts, strict=True)]
         )
 
-    def mask(self, places: Iterable[int]) -> int:
+    def mask(self, positions: Iterable[int]) -> int:
         """Return the bit mask of the parts at these positions."""
-        return sum([self.masks[place] for place in places])
+        return sum([self.masks[position] for position in positions])
 
 
-class UnderWay:
+class MessageSets:
     """Interned multisets of messages: those in flight, and those that one step sends.
 
     `mask_of(message)` returns the mask of the state parts that the message's delivery depends on.
@@ -116,35 +116,35 @@ class UnderWay:
         self.top = top
         self.mask_of = mask_of
         self.items: list[tuple[int, ...]] = [()]
-        self._numbers: dict[tuple[int, ...], int] = {(): 0}
-        self._others: dict[int, list[tuple[int, int, int]]] = {}
-        self._grown: dict[tuple[int, int], int] = {}
+        self._ids: dict[tuple[int, ...], int] = {(): 0}
+        self._choices: dict[int, list[tuple[int, int, int]]] = {}
+        self._send_deltas: dict[tuple[int, int], int] = {}
 
-    def number(self, messages: Iterable[int]) -> int:
+    def intern_set(self, messages: Iterable[int]) -> int:
         """Return the ID of this multiset of messages."""
         key = tuple(sorted(messages))
-        number = self._numbers.setdefault(key, len(self.items))
+        number = self._ids.setdefault(key, len(self.items))
         if number == len(self.items):
             self.items.append(key)
         return number
 
-    def grown(self, these: int, more: int) -> int:
+    def send_delta(self, current: int, sent: int) -> int:
         """Return the change of a packed state when the set `sent` joins the set `current`."""
-        key = (these, more)
-        added = self._grown.get(key)
-        if added is None:
-            number = self.number((*self.items[these], *self.items[more]))
-            added = self._grown[key] = number - these << self.top
-        return added
+        key = (current, sent)
+        delta = self._send_deltas.get(key)
+        if delta is None:
+            set_id = self.intern_set((*self.items[current], *self.items[sent]))
+            delta = self._send_deltas[key] = set_id - current << self.top
+        return delta
 
-    def each(self, these: int) -> list[tuple[int, int, int]]:
+    def delivery_choices(self, set_id: int) -> list[tuple[int, int, int]]:
         """Return `(message ID << top, mask, ID of the remaining set)` per distinct message."""
-        found = self._others.get(these)
-        if found is None:
-            found = self._others[these] = []
-            messages = self.items[these]
-            for at, number in enumerate(messages):
-                if not at or messages[at - 1] != number:
-                    others = self.number((*messages[:at], *messages[at + 1 :]))
-                    found.append((number << self.top, self.mask_of(number), others))
-        return found
+        choices = self._choices.get(set_id)
+        if choices is None:
+            choices = self._choices[set_id] = []
+            messages = self.items[set_id]
+            for index, message_id in enumerate(messages):
+                if not index or messages[index - 1] != message_id:
+                    remaining = self.intern_set((*messages[:index], *messages[index + 1 :]))
+                    choices.append((message_id << self.top, self.mask_of(message_id), remaining))
+        return choices

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from pinfold.core.answers import Answered, BatchAnswer, EvictAccepted, MoveAccepted, Refused
-from pinfold.core.audit import lacking
+from pinfold.core.audit import audit_recorded_copies
 from pinfold.core.commands import Batch, Command, Move, OpenSession
 from pinfold.core.directory import Directory, invariants
 from pinfold.core.directory.records.table import MOVING
@@ -26,11 +26,11 @@ from pinfold.core.node.state import Stage
 from pinfold.core.orders import Order
 from pinfold.core.reports import Condition, CopyFailed, Heartbeat, Inventory, Register, Report
 from pinfold.verify.checker.keys import node_key
-from pinfold.verify.checker.participants import NOW, said
-from pinfold.verify.checker.storage_model import Cells, cells_of, found, manifest_of
+from pinfold.verify.checker.participants import NOW, outgoing_messages
+from pinfold.verify.checker.storage_model import Cells, compute_manifest, instance_cells, read_cells
 from pinfold.verify.checker.world_file import WorldFile
 
-BOOKS = ("groups", "copies", "holds", "sessions", "nodes")
+UNCHANGED_BY_REFUSAL = ("groups", "copies", "holds", "sessions", "nodes")
 """The tables that a refused command must not change.
 
 A refusal may change only its stored response and its own session's lease.
@@ -56,57 +56,59 @@ INDEXES = (
     "ending",
     "holding",
 )
-REPEATABLE = (Command, OpenSession, Register, Report, Inventory, Heartbeat)
-DOOR = ("Early", "WindowFull", "SessionEnded", "Overloaded")
+IDEMPOTENT_EVENTS = (Command, OpenSession, Register, Report, Inventory, Heartbeat)
+ADMISSION_REFUSALS = ("Early", "WindowFull", "SessionEnded", "Overloaded")
 
 
-def _must(true: bool, invariant: str, what: str) -> None:
-    if not true:
-        raise InvariantViolation(invariant, what)
+def _require(condition: bool, invariant: str, message: str) -> None:
+    if not condition:
+        raise InvariantViolation(invariant, message)
 
 
-def same(a: DirectoryState, b: DirectoryState, tables: Iterable[str]) -> str:
+def first_differing_table(
+    left: DirectoryState, right: DirectoryState, tables: Iterable[str]
+) -> str:
     """Return the name of the first of `tables` in which two states differ, or "" if none does."""
     for name in tables:
-        if getattr(a, name) != getattr(b, name):
+        if getattr(left, name) != getattr(right, name):
             return name
     return ""
 
 
-def after_directory_step(before: Directory, after: Directory, event: Any, ready: Ready) -> None:
+def check_directory_step(before: Directory, after: Directory, event: Any, ready: Ready) -> None:
     invariants.check_all(after.state, after.config)
     invariants.check_progress(before.state, after.state)
-    record_is_ordered(after.state)
+    check_pending_copies(after.state)
     if type(event) is not Tick:
-        _repeated(after, event, ready)
+        _check_idempotent(after, event, ready)
     else:
-        _goes_on(before.state, after.state)
-        _spares(before.state, after.state)
+        _check_move_survives(before.state, after.state)
+        _check_pinned_not_evicted(before.state, after.state)
     if type(event) is Command:
-        _refused(before, after, ready)
-        _granted(before, event, ready)
-    holds_are_kept(before.state, after.state)
+        _check_refusal_is_noop(before, after, ready)
+        _check_accepted_command(before, event, ready)
+    check_holds_preserved(before.state, after.state)
     if type(event) is Report or type(event) is Inventory:
-        _stale_report(before, after, event)
+        _check_stale_report(before, after, event)
 
 
-def _repeated(after: Directory, event: Any, ready: Ready) -> None:
+def _check_idempotent(after: Directory, event: Any, ready: Ready) -> None:
     """ONCE-1: a duplicate changes no durable state, and a command gets the same response."""
-    if type(event) not in REPEATABLE or after.state.halted:
+    if type(event) not in IDEMPOTENT_EVENTS or after.state.halted:
         return
     twice = after.copy()
-    again = twice.step(event, NOW)
-    table = same(after.state, twice.state, DURABLE)
-    _must(not table, "ONCE-1", f"a second {type(event).__name__} changed {table}")
+    second_ready = twice.step(event, NOW)
+    table = first_differing_table(after.state, twice.state, DURABLE)
+    _require(not table, "ONCE-1", f"a second {type(event).__name__} changed {table}")
     if type(event) is Command:
-        _must(
-            again.reply == ready.reply or not again.reply,
+        _require(
+            second_ready.reply == ready.reply or not second_ready.reply,
             "ONCE-1",
             "a duplicate command got a different response",
         )
 
 
-def _refused(before: Directory, after: Directory, ready: Ready) -> None:
+def _check_refusal_is_noop(before: Directory, after: Directory, ready: Ready) -> None:
     """REFUSE-1: a refused command changes no record, reservation or other session's lease."""
     for reply in ready.reply:
         answer = reply.message.answer if isinstance(reply.message, Answered) else None
@@ -116,30 +118,32 @@ def _refused(before: Directory, after: Directory, ready: Ready) -> None:
             or answer.refusal.reason == "HoldLost"
         ):
             continue
-        table = same(
+        table = first_differing_table(
             before.state,
             after.state,
-            (*BOOKS, "answers") if answer.refusal.reason in DOOR else BOOKS,
+            (*UNCHANGED_BY_REFUSAL, "answers")
+            if answer.refusal.reason in ADMISSION_REFUSALS
+            else UNCHANGED_BY_REFUSAL,
         )
-        _must(
+        _require(
             not table, "REFUSE-1", f"a command refused as {answer.refusal.reason} changed {table}"
         )
-        _must(
+        _require(
             before.state.used == after.state.used,
             "REFUSE-1",
             "a refused command changed reservations",
         )
         others = {
-            number: lease
-            for number, lease in before.state.session_leases.items()
-            if number != reply.message.session
+            session: lease
+            for session, lease in before.state.session_leases.items()
+            if session != reply.message.session
         }
         renewed = after.state.session_leases in (others, before.state.session_leases)
         renewed = renewed and after.state.node_leases == before.state.node_leases
-        _must(renewed, "REFUSE-1", "a refused command changed another session's lease")
+        _require(renewed, "REFUSE-1", "a refused command changed another session's lease")
 
 
-def _granted(before: Directory, event: Command, ready: Ready) -> None:
+def _check_accepted_command(before: Directory, event: Command, ready: Ready) -> None:
     """HOLD-1: an immediate eviction is accepted only for a group without holds.
 
     A move is accepted only for a group without pins, or with `allow_pinned`.
@@ -159,19 +163,19 @@ def _granted(before: Directory, event: Command, ready: Ready) -> None:
     copies = state.copies.get(answer.group, ())
     pinned = any(copy.id in state.pinned for copy in copies if is_readable(copy))
     if isinstance(answer, EvictAccepted) and not answer.waiting:
-        _must(
+        _require(
             not pinned and answer.group not in state.referred,
             "HOLD-1",
             "a held group was evicted immediately",
         )
     elif isinstance(body, Move) and not body.allow_pinned:
-        _must(not pinned, "HOLD-1", "a pinned group was moved without allow_pinned")
+        _require(not pinned, "HOLD-1", "a pinned group was moved without allow_pinned")
 
 
-def _goes_on(before: DirectoryState, after: DirectoryState) -> None:
+def _check_move_survives(before: DirectoryState, after: DirectoryState) -> None:
     """MOVE-1: a timeout of a move's source does not lose the group while the target can finish."""
     for group_id, group in before.groups.items():
-        target = _copy(before, group_id, group.target)
+        target = _find_copy(before, group_id, group.target)
         later = after.groups.get(group_id)
         if (
             group.state not in MOVING
@@ -182,67 +186,71 @@ def _goes_on(before: DirectoryState, after: DirectoryState) -> None:
             continue
         if target.node in after.nodes and after.nodes[target.node].alive:
             lost = later is None or later.reason is Reason.LOST
-            _must(
+            _require(
                 not lost, "MOVE-1", f"a group was declared lost while {target.id} is being copied"
             )
 
 
-def _spares(before: DirectoryState, after: DirectoryState) -> None:
+def _check_pinned_not_evicted(before: DirectoryState, after: DirectoryState) -> None:
     """HOLD-1: eviction for capacity never selects a pinned group."""
     for group_id, group in after.groups.items():
-        was = before.groups[group_id]
-        if was.state is State.WRITING or group.reason is Reason.LOST:
+        previous = before.groups[group_id]
+        if previous.state is State.WRITING or group.reason is Reason.LOST:
             # A failed write or a lost owner is not an eviction. `check_holds_preserved` checks that
             # pinned copies stay.
             continue
-        if group.state is State.EVICTING and was.state is not State.EVICTING and not was.leaving:
+        if (
+            group.state is State.EVICTING
+            and previous.state is not State.EVICTING
+            and not previous.leaving
+        ):
             pinned = any(copy.id in after.pinned for copy in after.copies[group_id])
-            _must(not pinned, "HOLD-1", "a pinned group was evicted without a request")
+            _require(not pinned, "HOLD-1", "a pinned group was evicted without a request")
 
 
-def holds_are_kept(before: DirectoryState, after: DirectoryState) -> None:
+def check_holds_preserved(before: DirectoryState, after: DirectoryState) -> None:
     """USE-1, HOLD-1: the directory never breaks a hold by its own decision.
 
     COPY-2: it grants no hold on a copy whose node is unreachable.
     """
     for hold_id, hold in after.holds.items():
-        was = before.holds.get(hold_id)
-        if was is None and hold.copy != NO_COPY and not hold.lost:
-            copy = _copy(after, hold.group, hold.copy)
-            _must(
+        previous = before.holds.get(hold_id)
+        if previous is None and hold.copy != NO_COPY and not hold.lost:
+            copy = _find_copy(after, hold.group, hold.copy)
+            _require(
                 copy is not None and not copy.absent,
                 "COPY-2",
                 f"{hold_id} was granted on a copy whose node is unreachable",
             )
-        if was is None or was.lost or not hold.lost:
+        if previous is None or previous.lost or not hold.lost:
             continue
-        kept = _copy(after, hold.group, hold.copy)
-        _must(
-            kept is None or kept.role not in KEEPS_BYTES,
+        kept = _find_copy(after, hold.group, hold.copy)
+        _require(
+            kept is None or kept.role not in ROLES_WITH_DATA,
             "HOLD-1",
             f"{hold_id} was lost although its copy is kept",
         )
-        held = _copy(before, hold.group, hold.copy)
-        given_up = (
+        held = _find_copy(before, hold.group, hold.copy)
+        freed = (
             held is not None
-            and held.role in KEEPS_BYTES
+            and held.role in ROLES_WITH_DATA
             and kept is not None
             and kept.role is Role.FREEING
         )
-        _must(not given_up, "USE-1", f"{hold_id} was lost because its copy was freed")
+        _require(not freed, "USE-1", f"{hold_id} was lost because its copy was freed")
 
 
-def _copy(state: DirectoryState, group: GroupId, copy_id: CopyId) -> Copy | None:
+def _find_copy(state: DirectoryState, group: GroupId, copy_id: CopyId) -> Copy | None:
     return next((copy for copy in state.copies.get(group, ()) if copy.id == copy_id), None)
 
 
-def record_is_ordered(state: DirectoryState) -> None:
+def check_pending_copies(state: DirectoryState) -> None:
     """Check that each writer has a session, and each INCOMING or FREEING copy has a live node.
 
     See Writes and "Node leases and rejoining" in protocol.md.
     """
     for group in state.groups.values():
-        _must(
+        _require(
             group.state is not State.WRITING or group.writer in state.sessions,
             "HOLD-2",
             "a write outlived its session",
@@ -250,69 +258,69 @@ def record_is_ordered(state: DirectoryState) -> None:
     for copies in state.copies.values():
         for copy in copies:
             if not copy.store and copy.role in (Role.INCOMING, Role.FREEING):
-                _must(
+                _require(
                     state.nodes[copy.node].alive,
                     "MOVE-1",
                     f"{copy.id} is {copy.role.name} at a node whose lease has expired",
                 )
 
 
-def _stale_report(before: Directory, after: Directory, event: Report | Inventory) -> None:
+def _check_stale_report(before: Directory, after: Directory, event: Report | Inventory) -> None:
     """FENCE-1: a report from another incarnation, or after lease expiry, has no effect."""
     node = before.state.nodes.get(event.node)
     if node is not None and node.alive and node.incarnation == event.incarnation:
         return
-    table = same(before.state, after.state, DURABLE)
-    _must(
+    table = first_differing_table(before.state, after.state, DURABLE)
+    _require(
         not table,
         "FENCE-1",
         f"a {type(event).__name__} of incarnation {event.incarnation} changed {table}",
     )
 
 
-def durable_before_said(
+def check_durable_before_send(
     machine: Directory, tables: dict[str, dict[Any, Any]], readies: Iterable[Ready]
 ) -> None:
     """DUR-1: outputs are released only after the state that they depend on is durable."""
-    again = Directory.load(tables)
-    table = same(machine.state, again, (*DURABLE, *INDEXES))
-    _must(not table, "DUR-1", f"{table} differs from the durable state")
-    durable = again.meta
+    reloaded = Directory.load(tables)
+    table = first_differing_table(machine.state, reloaded, (*DURABLE, *INDEXES))
+    _require(not table, "DUR-1", f"{table} differs from the durable state")
+    durable = reloaded.meta
     for ready in readies:
-        for one in said(ready):
-            term = getattr(one.message, "term", durable.term)
-            _must(
+        for output in outgoing_messages(ready):
+            term = getattr(output.message, "term", durable.term)
+            _require(
                 term <= durable.term,
                 "DUR-1",
-                f"{type(one.message).__name__} exposes term {term}, which is not durable",
+                f"{type(output.message).__name__} exposes term {term}, which is not durable",
             )
-            answer = getattr(one.message, "answer", None)
+            answer = getattr(output.message, "answer", None)
             revision = getattr(answer, "revision", 0)
-            _must(
+            _require(
                 revision <= durable.revision,
                 "DUR-1",
                 f"a response exposes revision {revision}, which is not durable",
             )
 
 
-def after_restart(durable: DirectoryState, machine: Directory) -> None:
+def check_restart(durable: DirectoryState, machine: Directory) -> None:
     invariants.check_all(machine.state, machine.config)
     invariants.check_progress(durable, machine.state)
-    _must(
+    _require(
         machine.state.meta.term > durable.meta.term, "EPOCH-1", "a restart did not start a new term"
     )
 
 
-def after_node_step(before: Node, after: Node, event: Any, ready: Ready) -> None:
+def check_node_step(before: Node, after: Node, event: Any, ready: Ready) -> None:
     node_invariants.check_node(after.state, after.config)
-    node_invariants.links_never_fall(before.state, after.state)
+    node_invariants.check_links_monotonic(before.state, after.state)
     if type(event) is Order:
-        _order(before, after, event, ready)
-        _room(before, event, ready)
-    _verified(before, after, event)
+        _check_order_fencing(before, after, event, ready)
+        _check_reserved_capacity(before, event, ready)
+    _check_verified_first(before, after, event)
 
 
-def _order(before: Node, after: Node, event: Order, ready: Ready) -> None:
+def _check_order_fencing(before: Node, after: Node, event: Order, ready: Ready) -> None:
     """FENCE-1: a node executes an order at most once, and only if the order is current.
 
     A current order has the node's incarnation and a higher (term, number) than the last one.
@@ -322,30 +330,30 @@ def _order(before: Node, after: Node, event: Order, ready: Ready) -> None:
         link.term,
         link.number,
     )
-    spoke = bool(ready.send or ready.transfer or ready.reply)
+    has_output = bool(ready.send or ready.transfer or ready.reply)
     if not fresh or before.state.fenced:
-        unseen = not spoke and node_key(before.state) == node_key(after.state)
-        _must(unseen, "FENCE-1", "a stale order took effect")
+        ignored = not has_output and node_key(before.state) == node_key(after.state)
+        _require(ignored, "FENCE-1", "a stale order took effect")
     twice = after.copy()
-    again = twice.step(event, NOW)
-    quiet = not (again.send or again.transfer or again.reply)
-    _must(
+    second_ready = twice.step(event, NOW)
+    quiet = not (second_ready.send or second_ready.transfer or second_ready.reply)
+    _require(
         quiet and node_key(after.state) == node_key(twice.state),
         "FENCE-1",
         "an order had an effect twice",
     )
 
 
-def _room(before: Node, event: Order, ready: Ready) -> None:
+def _check_reserved_capacity(before: Node, event: Order, ready: Ready) -> None:
     """CAP-1: a node lacks reserved space only because of data that the directory no longer counts.
 
     See Capacity in protocol.md.
     """
     failed = [
         fact
-        for one in ready.send
-        if isinstance(one.message, Report)
-        for fact in one.message.facts
+        for send in ready.send
+        if isinstance(send.message, Report)
+        for fact in send.message.facts
         if isinstance(fact, CopyFailed)
         and fact.reason is Reason.NO_SPACE
         and fact.copy == getattr(event.body, "copy", None)
@@ -360,45 +368,47 @@ def _room(before: Node, event: Order, ready: Ready) -> None:
     # count it although it occupies space until it is freed.
     older = any(copy_id.revision < link.incarnation for copy_id in before.state.copies)
     current = event.term == link.term and not older
-    _must(
+    _require(
         not fresh or bool(deferred) or not current,
         "CAP-1",
         "a node lacked capacity that the directory had reserved",
     )
 
 
-def _verified(before: Node, after: Node, event: Any) -> None:
+def _check_verified_first(before: Node, after: Node, event: Any) -> None:
     """COPY-1: a copy becomes readable only after storage I/O has verified all of its data."""
     if isinstance(event, InstanceVerified | InstanceCloned | InstanceFound):
         return
     for copy_id, copy in after.state.copies.items():
-        was = before.state.copies.get(copy_id)
+        previous = before.state.copies.get(copy_id)
         new = copy.condition is Condition.VERIFIED and (
-            was is None or was.condition is not Condition.VERIFIED
+            previous is None or previous.condition is not Condition.VERIFIED
         )
-        _must(not new, "COPY-1", f"{copy_id} became readable without verification")
+        _require(not new, "COPY-1", f"{copy_id} became readable without verification")
 
 
-def bytes_are_there(machine: Node | None, cells: Cells, injured: bool) -> None:
+def check_stored_data(machine: Node | None, cells: Cells, had_io_fault: bool) -> None:
     """COPY-1, USE-1: the stored data of each verified instance exists and matches its manifest."""
-    if machine is None or injured:
+    if machine is None or had_io_fault:
         return
     for copy in machine.state.copies.values():
         for place in copy.places:
             if place.stage in (Stage.VERIFIED, Stage.SPARE):
-                values = found(cells, cells_of(place.instance, len(copy.spec.sizes)))
-                _must(
+                values = read_cells(cells, instance_cells(place.instance, len(copy.spec.sizes)))
+                _require(
                     values is not None, "USE-1", f"{copy.id} is verified, but its data is missing"
                 )
                 assert values is not None
-                same_bytes = manifest_of(copy.spec, values) == copy.manifest
-                _must(same_bytes, "BYTES-1", f"{copy.id} differs from the verified data")
+                same_bytes = compute_manifest(copy.spec, values) == copy.manifest
+                _require(same_bytes, "BYTES-1", f"{copy.id} differs from the verified data")
 
 
-KEEPS_BYTES = (Role.AUTHORITATIVE, Role.REPLICA, Role.RETIRING)
+ROLES_WITH_DATA = (Role.AUTHORITATIVE, Role.REPLICA, Role.RETIRING)
 
 
-def record_and_node(state: DirectoryState, machine: Node, boot: str, injured: bool) -> None:
+def check_node_has_copies(
+    state: DirectoryState, machine: Node, boot: str, had_io_fault: bool
+) -> None:
     """COPY-2, MOVE-2: a registered node has verified data for each copy recorded as kept."""
     name = machine.config.name
     record = state.nodes.get(name)
@@ -407,38 +417,40 @@ def record_and_node(state: DirectoryState, machine: Node, boot: str, injured: bo
         return
     if (record.boot, record.incarnation) != (boot, link.incarnation):
         return
-    _must(link.term <= state.meta.term, "EPOCH-1", f"{name} knows a term that has not begun")
-    if injured:
+    _require(link.term <= state.meta.term, "EPOCH-1", f"{name} knows a term that has not begun")
+    if had_io_fault:
         return
-    for finding in lacking(state, name, machine.state.copies):
+    for finding in audit_recorded_copies(state, name, machine.state.copies):
         raise InvariantViolation(finding.invariant, finding.what)
 
 
-def record_and_stores(state: DirectoryState, store: Cells, names: Iterable[str]) -> None:
+def check_stores_have_objects(state: DirectoryState, store: Cells, names: Iterable[str]) -> None:
     """COPY-2: each object that the directory records in a shared store exists there."""
     objects = {cell[:3] for cell in store}
     for name in names:
         for copy_id, group_id in state.copies_at.get(NodeName(name), {}).items():
-            copy = next(one for one in state.copies[group_id] if one.id == copy_id)
-            if copy.role in KEEPS_BYTES:
-                there = (name, copy_id.revision, copy_id.ordinal) in objects
-                _must(there, "COPY-2", f"{name} lacks {copy_id}, which is {copy.role.name}")
+            copy = next(each for each in state.copies[group_id] if each.id == copy_id)
+            if copy.role in ROLES_WITH_DATA:
+                exists = (name, copy_id.revision, copy_id.ordinal) in objects
+                _require(exists, "COPY-2", f"{name} lacks {copy_id}, which is {copy.role.name}")
 
 
-HARMFUL = ("crash_node", "crash_client", "expire", "lapse", "early", "fail", "rot")
+LOSSY_FAULTS = ("crash_node", "crash_client", "expire", "lapse", "early", "fail", "rot")
 """Faults that can lose a group, a hold or a write. Lost, late and duplicate messages cannot."""
 
 
-def nothing_lost_without_a_fault(
-    state: DirectoryState, file: WorldFile, left: tuple[int, ...]
+def check_no_spurious_loss(
+    state: DirectoryState, file: WorldFile, budgets_left: tuple[int, ...]
 ) -> None:
     """INV-1, MOVE-1: no group is declared lost unless a fault that can lose data has occurred."""
     if any(
-        had != now for (fault, had), now in zip(file.faults, left, strict=True) if fault in HARMFUL
+        initial != remaining
+        for (fault, initial), remaining in zip(file.faults, budgets_left, strict=True)
+        if fault in LOSSY_FAULTS
     ):
         return
     for group in state.groups.values():
-        _must(
+        _require(
             group.reason is not Reason.LOST,
             "INV-1",
             "a group was declared lost although no data was lost",

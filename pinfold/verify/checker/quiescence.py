@@ -9,18 +9,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pinfold.core.audit import unrest
+from pinfold.core.audit import find_unsettled
 from pinfold.core.directory.records.ledger import steward_of
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.ids import NodeName, Role
 from pinfold.core.reports import Condition
-from pinfold.verify.checker.directory_model import DirectorySite
-from pinfold.verify.checker.node_model import NodeSite
-from pinfold.verify.checker.participants import Cast
+from pinfold.verify.checker.directory_model import DirectoryModel
+from pinfold.verify.checker.node_model import NodeModel
+from pinfold.verify.checker.participants import Participants
 from pinfold.verify.checker.storage_model import Cells
 
 
-def why_not(cast: Cast, directory: DirectorySite, nodes: Sequence[NodeSite], store: Cells) -> str:
+def find_pending_work(
+    participants: Participants, directory: DirectoryModel, nodes: Sequence[NodeModel], store: Cells
+) -> str:
     """Return the first reason why the cluster is not quiescent, or "" if it is."""
     if directory.machine is None:
         return "the directory is down"
@@ -29,29 +31,31 @@ def why_not(cast: Cast, directory: DirectorySite, nodes: Sequence[NodeSite], sto
     state = directory.machine.state
     if state.halted:
         return state.halted
-    if cast.file.restored and not all(spec.group in state.groups for spec in cast.specs):
+    if participants.file.restored and not all(
+        spec.group in state.groups for spec in participants.specs
+    ):
         return "a group has no record although its data survived"
-    found = _record(state)
-    for site in nodes:
-        found = found or _node(cast, state, site)
-    return found or _stores(cast, state, store)
+    reason = _pending_in_directory(state)
+    for model in nodes:
+        reason = reason or _pending_at_node(participants, state, model)
+    return reason or _pending_in_stores(participants, state, store)
 
 
-def _record(state: DirectoryState) -> str:
-    if state.pressure or state.short_of_room:
+def _pending_in_directory(state: DirectoryState) -> str:
+    if state.pressure or state.eviction_blocked:
         return "a capacity request is pending"
-    return next((finding.what for finding in unrest(state)), "")
+    return next((finding.what for finding in find_unsettled(state)), "")
 
 
-def _node(cast: Cast, state: DirectoryState, site: NodeSite) -> str:
-    name = cast.nodes[site.at]
-    record = state.nodes.get(cast.node_configs[site.at].name)
-    listed = state.copies_at.get(cast.node_configs[site.at].name, {})
-    if site.machine is None:
+def _pending_at_node(participants: Participants, state: DirectoryState, model: NodeModel) -> str:
+    name = participants.nodes[model.index]
+    record = state.nodes.get(participants.node_configs[model.index].name)
+    listed = state.copies_at.get(participants.node_configs[model.index].name, {})
+    if model.machine is None:
         if record is not None and record.alive:
             return f"the failure of {name} is undetected"
         return f"{name} is down and has copies" if listed else ""
-    node = site.machine.state
+    node = model.machine.state
     link = node.links[0]
     if (
         record is None
@@ -64,7 +68,7 @@ def _node(cast: Cast, state: DirectoryState, site: NodeSite) -> str:
         return f"{name} has sent no inventory"
     if link.term != state.meta.term:
         return f"{name} does not know the term"
-    if site.works or node.jobs or node.unreleased or node.guards:
+    if model.operations or node.jobs or node.release_retries or node.guards:
         return f"{name} has work or guards"
     local = {copy_id for copy_id, copy in node.copies.items() if not copy.store}
     if local != set(listed):
@@ -76,8 +80,8 @@ def _node(cast: Cast, state: DirectoryState, site: NodeSite) -> str:
     return ""
 
 
-def _stores(cast: Cast, state: DirectoryState, store: Cells) -> str:
-    for name in cast.stores:
+def _pending_in_stores(participants: Participants, state: DirectoryState, store: Cells) -> str:
+    for name in participants.stores:
         objects = {(cell[1], cell[2]) for cell in store if cell[0] == name}
         listed = {
             (copy.revision, copy.ordinal)
@@ -90,13 +94,13 @@ def _stores(cast: Cast, state: DirectoryState, store: Cells) -> str:
     return ""
 
 
-def node_needs_repair(state: DirectoryState, site: NodeSite) -> bool:
+def node_needs_repair(state: DirectoryState, model: NodeModel) -> bool:
     """Return whether a heartbeat or inventory could correct the directory or this node."""
-    if site.machine is None:
+    if model.machine is None:
         return False
-    node = site.machine.state
+    node = model.machine.state
     link = node.links[0]
-    name = site.machine.config.name
+    name = model.machine.config.name
     record = state.nodes.get(name)
     if (
         record is None
@@ -110,50 +114,52 @@ def node_needs_repair(state: DirectoryState, site: NodeSite) -> bool:
     if {copy_id for copy_id, copy in node.copies.items() if not copy.store} != set(listed):
         return True
     for copy_id, group_id in listed.items():
-        copy = next(one for one in state.copies[group_id] if one.id == copy_id)
-        kept = node.copies[copy_id]
-        coming = copy.role is Role.INCOMING
+        copy = next(each for each in state.copies[group_id] if each.id == copy_id)
+        local_copy = node.copies[copy_id]
+        incoming = copy.role is Role.INCOMING
         if (
             copy.absent
             or copy.role is Role.FREEING
-            or kept.failed
-            or kept.condition is Condition.FREEING
+            or local_copy.failed
+            or local_copy.condition is Condition.FREEING
         ):
             return True
-        if coming and kept.condition is Condition.VERIFIED:
+        if incoming and local_copy.condition is Condition.VERIFIED:
             return True
     return False
 
 
-def stores_need(cast: Cast, state: DirectoryState, nodes: Sequence[NodeSite], store: Cells) -> str:
+def needed_store_repair(
+    participants: Participants, state: DirectoryState, nodes: Sequence[NodeModel], store: Cells
+) -> str:
     """Return the work that a reachable steward has to do in a shared store, or "" if there is none.
 
     "repair" deletes objects that the directory is freeing. After that, "scan" finds objects that
     have no record.
     """
-    found = ""
-    for name in cast.stores:
+    needed = ""
+    for name in participants.stores:
         steward = steward_of(state, NodeName(name))
-        if not steward or not _hears(state, nodes[cast.node_at[steward]]):
+        if not steward or not _accepts_orders(state, nodes[participants.node_index[steward]]):
             continue
-        machine = nodes[cast.node_at[steward]].machine
-        under_way = machine.state.copies if machine is not None else {}
+        machine = nodes[participants.node_index[steward]].machine
+        in_flight = machine.state.copies if machine is not None else {}
         listed = state.copies_at.get(NodeName(name), {})
         for copy_id, group in listed.items():
             freeing = any(
                 copy.id == copy_id and copy.role is Role.FREEING for copy in state.copies[group]
             )
-            if freeing and copy_id not in under_way:
+            if freeing and copy_id not in in_flight:
                 return "repair"
-        known = {(copy_id.revision, copy_id.ordinal) for copy_id in (*listed, *under_way)}
-        if any(cell[0] == name and cell[1:3] not in known for cell in store):
-            found = "scan"
-    return found
+        tracked = {(copy_id.revision, copy_id.ordinal) for copy_id in (*listed, *in_flight)}
+        if any(cell[0] == name and cell[1:3] not in tracked for cell in store):
+            needed = "scan"
+    return needed
 
 
-def _hears(state: DirectoryState, site: NodeSite) -> bool:
+def _accepts_orders(state: DirectoryState, model: NodeModel) -> bool:
     """Return whether the node runs in the recorded incarnation, and so accepts orders."""
-    if site.machine is None:
+    if model.machine is None:
         return False
-    link = site.machine.state.links[0]
-    return link.incarnation == state.nodes[site.machine.config.name].incarnation
+    link = model.machine.state.links[0]
+    return link.incarnation == state.nodes[model.machine.config.name].incarnation

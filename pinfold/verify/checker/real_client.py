@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from attrs import define
 
-from pinfold.core import commands as c
+from pinfold.core import commands
 from pinfold.core.client import Client
 from pinfold.core.client.calls import (
     Call,
@@ -26,16 +26,22 @@ from pinfold.core.client.calls import (
     PutDone,
     PutGroup,
 )
-from pinfold.core.client.state import ClientConfig, Session, SessionPhase, audit
+from pinfold.core.client.state import ClientConfig, Session, SessionPhase, audit_client_state
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Tick
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, HoldId, NodeName, Peer
 from pinfold.verify.checker import formatting
-from pinfold.verify.checker.node_model import FREE, QUIET
-from pinfold.verify.checker.participants import DIRECTORY, Cast
-from pinfold.verify.checker.scripted_client import ActorSite, Instruction, Move, Script, dead
+from pinfold.verify.checker.node_model import ANY_TIME, WHEN_IDLE
+from pinfold.verify.checker.participants import DIRECTORY, Participants
+from pinfold.verify.checker.scripted_client import (
+    ClientAction,
+    ClientModel,
+    Instruction,
+    Script,
+    make_dead_client,
+)
 
 RETRY_MS: Final = 100
 RETRIES: Final = 2
@@ -43,17 +49,17 @@ LEASE_MS: Final = 10_000
 
 
 @define
-class Caller:
+class Application:
     """The real client state machine, and the results that it returned. Treat it as immutable."""
 
     machine: Client
     now: int = 0
     inbox: tuple[int, ...] = ()
     running: Instruction | None = None
-    kept: tuple[HoldId, ...] = ()
+    pins: tuple[HoldId, ...] = ()
     """Pins that the application has received and has not released."""
     stored: tuple[CopyId, ...] = ()
-    unstored: tuple[bytes, ...] = ()
+    failed_manifests: tuple[bytes, ...] = ()
     """Manifests of puts that were reported as definite failures."""
     violation: tuple[str, str] | None = None
 
@@ -64,7 +70,7 @@ class Caller:
             repr(state),
             self.now,
             self.inbox,
-            repr((self.running, self.kept, self.stored, self.unstored, self.violation)),
+            repr((self.running, self.pins, self.stored, self.failed_manifests, self.violation)),
         )
 
     @property
@@ -75,9 +81,9 @@ class Caller:
         )
 
 
-def started(cast: Cast, site: ActorSite) -> Caller:
+def make_application(participants: Participants, model: ClientModel) -> Application:
     """Return an application whose client already has an open session."""
-    name, limit_ms = cast.clients[site.at], RETRIES * RETRY_MS
+    name, limit_ms = participants.clients[model.index], RETRIES * RETRY_MS
     config = ClientConfig(
         Peer(f"client/{name}"),
         (DIRECTORY,),
@@ -92,132 +98,186 @@ def started(cast: Cast, site: ActorSite) -> Caller:
         backoff_max_ms=1,
     )
     machine = Client(config)
-    machine.state.session = Session(SessionPhase.OPEN, 1, site.session, LEASE_MS, 0, LEASE_MS // 3)
-    return Caller(machine)
+    machine.state.session = Session(SessionPhase.OPEN, 1, model.session, LEASE_MS, 0, LEASE_MS // 3)
+    return Application(machine)
 
 
-def hears(site: ActorSite, number: int) -> ActorSite:
+def enqueue_response(model: ClientModel, message_id: int) -> ClientModel:
     return evolve(
-        site, caller=evolve(site.caller, inbox=tuple(sorted((*site.caller.inbox, number))))
+        model,
+        application=evolve(
+            model.application, inbox=tuple(sorted((*model.application.inbox, message_id)))
+        ),
     )
 
 
-def moves(cast: Cast, script: Script, site: ActorSite) -> Iterator[Move]:
+def application_actions(
+    participants: Participants, script: Script, model: ClientModel
+) -> Iterator[ClientAction]:
     """Yield the application's actions: receive any response, time out, cancel, or make a call."""
-    caller: Caller = site.caller
-    name = cast.clients[site.at]
-    for at, number in enumerate(caller.inbox):
-        body = cast.messages.items[number].body
-        rest = evolve(caller, inbox=caller.inbox[:at] + caller.inbox[at + 1 :])
-        yield _step(
-            cast, site, rest, body, (name, "receives", formatting.message(cast, body)), FREE
+    application: Application = model.application
+    name = participants.clients[model.index]
+    for index, message_id in enumerate(application.inbox):
+        body = participants.messages.items[message_id].body
+        dequeued = evolve(
+            application, inbox=application.inbox[:index] + application.inbox[index + 1 :]
         )
-    alarm = caller.machine.state.alarm
-    if alarm is not None and not caller.is_idle:
-        later = evolve(caller, now=max(alarm, caller.now + RETRY_MS))
-        yield _step(cast, site, later, Tick(), (name, "times out"), QUIET)
-    if caller.running is not None:
-        if caller.running.is_async:
-            yield _step(cast, site, caller, CancelCall(str(site.line)), (name, "cancels"), FREE)
+        yield _step_client(
+            participants,
+            model,
+            dequeued,
+            body,
+            (name, "receives", formatting.format_message(participants, body)),
+            ANY_TIME,
+        )
+    alarm = application.machine.state.alarm
+    if alarm is not None and not application.is_idle:
+        later = evolve(application, now=max(alarm, application.now + RETRY_MS))
+        yield _step_client(participants, model, later, Tick(), (name, "times out"), WHEN_IDLE)
+    if application.running is not None:
+        if application.running.is_async:
+            yield _step_client(
+                participants,
+                model,
+                application,
+                CancelCall(str(model.line)),
+                (name, "cancels"),
+                ANY_TIME,
+            )
         return
-    for one in script[site.line]:
-        label = (name, one.verb, *filter(None, (one.group, one.place, one.flag)))
-        following = evolve(site, line=site.line + 1)
-        if not one.is_call:
-            if caller.is_idle:
-                yield Move(label, FREE, dead(site))
-        elif one.verb == "unpin" and not caller.kept:
-            yield Move(label, FREE, following)
+    for instruction in script[model.line]:
+        label = (
+            name,
+            instruction.verb,
+            *filter(None, (instruction.group, instruction.place, instruction.flag)),
+        )
+        advanced = evolve(model, line=model.line + 1)
+        if not instruction.is_call:
+            if application.is_idle:
+                yield ClientAction(label, ANY_TIME, make_dead_client(model))
+        elif instruction.verb == "unpin" and not application.pins:
+            yield ClientAction(label, ANY_TIME, advanced)
         else:
-            calling = evolve(caller, running=one, kept=caller.kept[one.verb == "unpin" :])
-            yield _step(
-                cast,
-                following,
+            calling = evolve(
+                application,
+                running=instruction,
+                pins=application.pins[instruction.verb == "unpin" :],
+            )
+            yield _step_client(
+                participants,
+                advanced,
                 calling,
-                Call(str(following.line), _operation(cast, site, one)),
+                Call(str(advanced.line), _build_operation(participants, model, instruction)),
                 label,
-                FREE,
+                ANY_TIME,
             )
 
 
-def _operation(cast: Cast, site: ActorSite, one: Instruction) -> Op:
-    group = cast.groups.index(one.group)
-    spec, node, pinned = cast.specs[group], NodeName(one.place), one.flag == "pinned"
-    if one.verb == "put":
-        return PutGroup(spec, cast.content(group, site.at), node=node, keep_pin=pinned)
-    if one.verb == "get":
+def _build_operation(
+    participants: Participants, model: ClientModel, instruction: Instruction
+) -> Op:
+    group = participants.groups.index(instruction.group)
+    spec, node, pinned = (
+        participants.specs[group],
+        NodeName(instruction.place),
+        instruction.flag == "pinned",
+    )
+    if instruction.verb == "put":
+        return PutGroup(
+            spec, participants.block_checksums(group, model.index), node=node, keep_pin=pinned
+        )
+    if instruction.verb == "get":
         return GetGroup(spec.group, near=node, keep_pin=pinned)
-    return Do(c.Pin(spec.group, near=node) if one.verb == "pin" else c.Unpin(site.caller.kept[0]))
+    return Do(
+        commands.Pin(spec.group, near=node)
+        if instruction.verb == "pin"
+        else commands.Unpin(model.application.pins[0])
+    )
 
 
-def _step(
-    cast: Cast, site: ActorSite, caller: Caller, event: Any, label: tuple[str, ...], when: str
-) -> Move:
+def _step_client(
+    participants: Participants,
+    model: ClientModel,
+    application: Application,
+    event: Any,
+    label: tuple[str, ...],
+    trigger: str,
+) -> ClientAction:
     """Step the client with one event, and return the result as an action.
 
     A violation is stored in the resulting state, so it is reported only if the action is taken.
     """
-    after = evolve(caller, machine=caller.machine.copy())
+    after = evolve(application, machine=application.machine.copy())
     ready = after.machine.step(event, after.now)
-    for finding in audit(after.machine.state, after.machine.config):
+    for finding in audit_client_state(after.machine.state, after.machine.config):
         after.violation = ("ANSWER-1", finding)
     for reply in ready.reply:
-        if after.running is None or reply.target != str(site.line):
+        if after.running is None or reply.target != str(model.line):
             after.violation = ("ANSWER-1", f"call {reply.target} completed twice")
         else:
-            _complete(cast, site, after, after.running, reply.message)
-    return Move(
+            _record_call_result(participants, model, after, after.running, reply.message)
+    return ClientAction(
         label,
-        when,
-        evolve(site, caller=after),
+        trigger,
+        evolve(model, application=after),
         tuple([(send.target, send.message) for send in ready.send]),
     )
 
 
-def _complete(
-    cast: Cast, site: ActorSite, caller: Caller, call: Instruction, outcome: Done | Failed
+def _record_call_result(
+    participants: Participants,
+    model: ClientModel,
+    application: Application,
+    call: Instruction,
+    outcome: Done | Failed,
 ) -> None:
-    caller.running, group = None, cast.groups.index(call.group)
+    application.running, group = None, participants.groups.index(call.group)
     if isinstance(outcome, Failed):
         if call.verb == "put" and outcome.definite:
-            caller.unstored += (cast.manifest(group, site.at),)
+            application.failed_manifests += (participants.manifest_for(group, model.index),)
         if (
             call.verb == "get"
             and outcome.refusal.reason in ("StaleCopy", "Freeing")
-            and not caller.now
+            and not application.now
         ):
-            caller.violation = ("ROUTE-1", "a read failed on a stale route without a new lookup")
+            application.violation = (
+                "ROUTE-1",
+                "a read failed on a stale route without a new lookup",
+            )
         return
     value = outcome.value
     if call.verb != "unpin" and value.hold is not None:
-        caller.kept += (value.hold,)
+        application.pins += (value.hold,)
     if isinstance(value, PutDone):
-        caller.stored += (value.copy,)
+        application.stored += (value.copy,)
     if isinstance(value, GotGroup) and value.checksums not in [
-        cast.content(group, at) for at in range(len(cast.clients) + 1)
+        participants.block_checksums(group, index) for index in range(len(participants.clients) + 1)
     ]:
-        caller.violation = ("BYTES-1", "a read returned data that was never written under its key")
+        application.violation = (
+            "BYTES-1",
+            "a read returned data that was never written under its key",
+        )
 
 
-def check(caller: Caller, state: DirectoryState) -> None:
+def check_call_results(application: Application, state: DirectoryState) -> None:
     """Check that the results returned to the application agree with the directory's records."""
-    if caller.violation is not None:
-        raise InvariantViolation(*caller.violation)
+    if application.violation is not None:
+        raise InvariantViolation(*application.violation)
     for group in state.groups.values():
-        if group.target in caller.stored:
+        if group.target in application.stored:
             raise InvariantViolation(
                 "ANSWER-1", f"a put succeeded before {group.target} was readable"
             )
-        if group.manifest in caller.unstored:
+        if group.manifest in application.failed_manifests:
             raise InvariantViolation("ANSWER-1", "a put failed definitely, but its data is stored")
-    client = caller.machine.state
-    for hold in [hold for hold in caller.kept if hold not in client.lost_holds]:
+    client = application.machine.state
+    for hold in [hold for hold in application.pins if hold not in client.lost_holds]:
         if hold.session != client.session.id or (
             hold.session in state.sessions and hold not in state.holds
         ):
             raise InvariantViolation("HOLD-1", f"{hold} has ended and is not reported as lost")
-    for hold in state.held.get(client.session.id, ()) if caller.is_idle else ():
-        if hold not in caller.kept:
+    for hold in state.held.get(client.session.id, ()) if application.is_idle else ():
+        if hold not in application.pins:
             raise InvariantViolation(
                 "HOLD-1", f"{hold} leaked: no call or application will release it"
             )

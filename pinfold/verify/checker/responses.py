@@ -4,208 +4,261 @@ from __future__ import annotations
 
 from typing import Any
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
-from pinfold.core import requests as r
+from pinfold.core import answers, commands, requests
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.effects import Instance
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, HoldId, Peer
 from pinfold.verify.checker import real_client
-from pinfold.verify.checker.node_model import NodeSite
-from pinfold.verify.checker.participants import Cast
-from pinfold.verify.checker.properties import DOOR
+from pinfold.verify.checker.node_model import NodeModel
+from pinfold.verify.checker.participants import Participants
+from pinfold.verify.checker.properties import ADMISSION_REFUSALS
 from pinfold.verify.checker.scripted_client import (
-    ActorSite,
-    Held,
+    ClientHold,
+    ClientModel,
+    GuardedRead,
     Instruction,
-    Known,
+    KnownCopy,
     Script,
-    Touched,
-    held_of,
+    find_hold,
 )
-from pinfold.verify.checker.storage_model import cells_of, found, manifest_of
+from pinfold.verify.checker.storage_model import compute_manifest, instance_cells, read_cells
 
 Sends = tuple[tuple[str, Any], ...]
 """`(target, message)` of each outgoing message."""
 
 
-def hears(cast: Cast, script: Script, site: ActorSite, number: int) -> tuple[ActorSite, Sends]:
+def on_message(
+    participants: Participants, script: Script, model: ClientModel, message_id: int
+) -> tuple[ClientModel, Sends]:
     """Deliver a message to a client, and return the new client and the messages that it sends.
 
     For example, the client answers `Written` with `EndWrite` immediately.
     """
-    message = cast.messages.items[number].body
-    if not site.alive:
-        return site, ()
-    if site.caller is not None:
-        return real_client.hears(site, number), ()
-    if isinstance(message, a.Answered):
-        return _hears_answer(cast, script, site, number, message), ()
-    if isinstance(message, a.Told):
-        return site, ()
-    return _hears_node(cast, site, message)
+    message = participants.messages.items[message_id].body
+    if not model.alive:
+        return model, ()
+    if model.application is not None:
+        return real_client.enqueue_response(model, message_id), ()
+    if isinstance(message, answers.Answered):
+        return _on_directory_response(participants, script, model, message_id, message), ()
+    if isinstance(message, answers.Told):
+        return model, ()
+    return _on_node_response(participants, model, message)
 
 
-def _hears_answer(
-    cast: Cast, script: Script, site: ActorSite, number: int, message: a.Answered
-) -> ActorSite:
+def _on_directory_response(
+    participants: Participants,
+    script: Script,
+    model: ClientModel,
+    message_id: int,
+    message: answers.Answered,
+) -> ClientModel:
     answer = message.answer
-    refused = isinstance(answer, a.Refused) and answer.refusal.reason
+    refused = isinstance(answer, answers.Refused) and answer.refusal.reason
     sequence = message.sequence
-    if refused in DOOR:
+    if refused in ADMISSION_REFUSALS:
         if refused == "SessionEnded":
-            return evolve(site, ended=True, asked=(), holds=(), heard=())
+            return evolve(model, ended=True, pending=(), holds=(), received=())
         kept = tuple(
-            [evolve(one, again=True) if one.sequence == sequence else one for one in site.asked]
+            [
+                evolve(each, can_retry=True) if each.sequence == sequence else each
+                for each in model.pending
+            ]
         )
-        return evolve(site, asked=kept)
-    before = dict(site.heard).get(sequence)
-    if before is not None:
-        if before != number:
+        return evolve(model, pending=kept)
+    earlier_id = dict(model.received).get(sequence)
+    if earlier_id is not None:
+        if earlier_id != message_id:
             raise InvariantViolation("ONCE-1", f"command {sequence} got two different responses")
-        return site
-    asked = next((one for one in site.asked if one.sequence == sequence), None)
-    if asked is None:
-        return site
-    left = tuple([one for one in site.asked if one is not asked])
-    site = evolve(site, asked=left, heard=(*site.heard, (sequence, number)))
-    instruction = script[asked.line][asked.which]
-    return _learns(cast, site, instruction, answer)
+        return model
+    pending = next((each for each in model.pending if each.sequence == sequence), None)
+    if pending is None:
+        return model
+    remaining = tuple([each for each in model.pending if each is not pending])
+    model = evolve(model, pending=remaining, received=(*model.received, (sequence, message_id)))
+    instruction = script[pending.line][pending.alternative]
+    return _apply_response(participants, model, instruction, answer)
 
 
-def _learns(cast: Cast, site: ActorSite, one: Instruction, answer: Any) -> ActorSite:
-    if one.verb in ("unpin", "unref"):
-        group = cast.groups.index(one.group)
-        ended = held_of(site, group, pin=one.verb == "unpin")
-        return evolve(site, holds=tuple([held for held in site.holds if held is not ended]))
-    if isinstance(answer, a.RequestReleased):
-        return evolve(site, holds=())
-    if isinstance(answer, a.Created):
-        group = cast.group_at[answer.group]
-        known = Known(group, answer.copy, answer.address, cast.manifest(group, site.at), True)
-        return evolve(
-            site, known=_with(site.known, known), holds=_held(site, group, answer.hold, answer.copy)
+def _apply_response(
+    participants: Participants, model: ClientModel, instruction: Instruction, answer: Any
+) -> ClientModel:
+    if instruction.verb in ("unpin", "unref"):
+        group = participants.groups.index(instruction.group)
+        ended = find_hold(model, group, pin=instruction.verb == "unpin")
+        return evolve(model, holds=tuple([held for held in model.holds if held is not ended]))
+    if isinstance(answer, answers.RequestReleased):
+        return evolve(model, holds=())
+    if isinstance(answer, answers.Created):
+        group = participants.group_index[answer.group]
+        known_copy = KnownCopy(
+            group, answer.copy, answer.address, participants.manifest_for(group, model.index), True
         )
-    if isinstance(answer, a.Exists | a.Pinned):
+        return evolve(
+            model,
+            known_copies=_replace_known_copy(model.known_copies, known_copy),
+            holds=_add_hold(model, group, answer.hold, answer.copy),
+        )
+    if isinstance(answer, answers.Exists | answers.Pinned):
         route = answer.route
-        group = cast.group_at[answer.group]
-        known = Known(group, route.copy, route.address, route.manifest, False)
+        group = participants.group_index[answer.group]
+        known_copy = KnownCopy(group, route.copy, route.address, route.manifest, False)
         return evolve(
-            site, known=_with(site.known, known), holds=_held(site, group, answer.hold, route.copy)
+            model,
+            known_copies=_replace_known_copy(model.known_copies, known_copy),
+            holds=_add_hold(model, group, answer.hold, route.copy),
         )
-    if isinstance(answer, a.Referred):
+    if isinstance(answer, answers.Referred):
         return evolve(
-            site, holds=(*site.holds, Held(cast.group_at[answer.group], answer.hold, NO_COPY))
+            model,
+            holds=(
+                *model.holds,
+                ClientHold(participants.group_index[answer.group], answer.hold, NO_COPY),
+            ),
         )
-    if isinstance(answer, a.MoveAccepted):
-        return evolve(site, moves=(*site.moves, (cast.group_at[answer.group], answer.move)))
-    if isinstance(answer, a.ReplicaAccepted):
-        return evolve(site, moves=(*site.moves, (cast.group_at[answer.group], answer.copy)))
-    return site
+    if isinstance(answer, answers.MoveAccepted):
+        return evolve(
+            model, moves=(*model.moves, (participants.group_index[answer.group], answer.move))
+        )
+    if isinstance(answer, answers.ReplicaAccepted):
+        return evolve(
+            model, moves=(*model.moves, (participants.group_index[answer.group], answer.copy))
+        )
+    return model
 
 
-def _held(site: ActorSite, group: int, hold: HoldId | None, copy: CopyId) -> tuple[Held, ...]:
-    return site.holds if hold is None else (*site.holds, Held(group, hold, copy))
+def _add_hold(
+    model: ClientModel, group: int, hold: HoldId | None, copy: CopyId
+) -> tuple[ClientHold, ...]:
+    return model.holds if hold is None else (*model.holds, ClientHold(group, hold, copy))
 
 
-def _with(known: tuple[Known, ...], new: Known) -> tuple[Known, ...]:
-    return (*[one for one in known if one.group != new.group], new)
+def _replace_known_copy(
+    known_copies: tuple[KnownCopy, ...], new: KnownCopy
+) -> tuple[KnownCopy, ...]:
+    return (*[each for each in known_copies if each.group != new.group], new)
 
 
-def _hears_node(cast: Cast, site: ActorSite, message: Any) -> tuple[ActorSite, Sends]:
+def _on_node_response(
+    participants: Participants, model: ClientModel, message: Any
+) -> tuple[ClientModel, Sends]:
     """Handle a node's response. A response that does not match the pending request is dropped."""
-    if site.request is None or message.token != site.request[2].token:
-        if isinstance(message, r.Guarded):
-            return site, _give_back(cast, site, message)
-        return site, ()
-    group, _, request = site.request
-    done = evolve(site, request=None)
-    if isinstance(message, r.Written):
-        end = r.EndWrite(
-            request.client, f"end-{request.token}", request.copy, cast.manifest(group, site.at)
+    if model.request is None or message.token != model.request[2].token:
+        if isinstance(message, requests.Guarded):
+            return model, _release_late_guard(participants, model, message)
+        return model, ()
+    group, _, request = model.request
+    done = evolve(model, request=None)
+    if isinstance(message, requests.Written):
+        end = requests.EndWrite(
+            request.client,
+            f"end-{request.token}",
+            request.copy,
+            participants.manifest_for(group, model.index),
         )
-        known = next(one for one in site.known if one.copy == request.copy)
-        return evolve(site, request=(group, "end", end)), ((str(known.node), end),)
-    if isinstance(message, r.WriteEnded):
+        known_copy = next(each for each in model.known_copies if each.copy == request.copy)
+        return evolve(model, request=(group, "end", end)), ((str(known_copy.node), end),)
+    if isinstance(message, requests.WriteEnded):
         kept = tuple(
-            [evolve(one, writes=False) if one.copy == message.copy else one for one in site.known]
+            [
+                evolve(each, writes=False) if each.copy == message.copy else each
+                for each in model.known_copies
+            ]
         )
-        return evolve(done, known=kept), ()
-    if isinstance(message, r.Guarded):
-        known = next(one for one in site.known if one.copy == message.copy)
+        return evolve(done, known_copies=kept), ()
+    if isinstance(message, requests.Guarded):
+        known_copy = next(each for each in model.known_copies if each.copy == message.copy)
         writers = [
-            w for w in range(len(cast.clients) + 1) if cast.manifest(group, w) == known.manifest
+            writer
+            for writer in range(len(participants.clients) + 1)
+            if participants.manifest_for(group, writer) == known_copy.manifest
         ]
-        content = cast.content(group, writers[0]) if writers else ()
-        touch = Touched(
-            group, known.node, message.guard, message.copy, message.tier, message.slots, content
+        content = participants.block_checksums(group, writers[0]) if writers else ()
+        guarded_read = GuardedRead(
+            group,
+            known_copy.node,
+            message.guard,
+            message.copy,
+            message.tier,
+            message.slots,
+            content,
         )
-        return evolve(done, touched=(*site.touched, touch)), ()
-    if isinstance(message, r.Blocks):
-        known = next(one for one in site.known if one.copy == message.copy)
-        if manifest_of(cast.specs[group], message.checksums) != known.manifest:
+        return evolve(done, guarded_reads=(*model.guarded_reads, guarded_read)), ()
+    if isinstance(message, requests.Blocks):
+        known_copy = next(each for each in model.known_copies if each.copy == message.copy)
+        if compute_manifest(participants.specs[group], message.checksums) != known_copy.manifest:
             raise InvariantViolation(
                 "BYTES-1", f"a read of {message.copy} differs from the sealed data"
             )
     return done, ()
 
 
-def _give_back(cast: Cast, site: ActorSite, message: r.Guarded) -> Sends:
+def _release_late_guard(
+    participants: Participants, model: ClientModel, message: requests.Guarded
+) -> Sends:
     """Release a guard that was granted after the client gave up, unless the client is using it."""
     if any(
-        one.guard == message.guard and str(one.node) == f"node/{message.node}"
-        for one in site.touched
+        each.guard == message.guard and str(each.node) == f"node/{message.node}"
+        for each in model.guarded_reads
     ):
         return ()
-    name = cast.clients[site.at]
+    name = participants.clients[model.index]
     node = f"node/{message.node}"
-    return ((node, r.Let(Peer(f"client/{name}"), f"late@{node}", message.guard)),)
+    return ((node, requests.Let(Peer(f"client/{name}"), f"late@{node}", message.guard)),)
 
 
-def believes_record(site: ActorSite, state: DirectoryState) -> None:
+def check_acknowledged_state(model: ClientModel, state: DirectoryState) -> None:
     """HOLD-1, DUR-1: the directory retains a live session's acknowledged commands and holds."""
-    if site.caller is not None:
-        real_client.check(site.caller, state)
-    if not site.alive or site.ended or site.session not in state.sessions:
+    if model.application is not None:
+        real_client.check_call_results(model.application, state)
+    if not model.alive or model.ended or model.session not in state.sessions:
         return
-    applied, _ = state.progress[site.session]
-    told = max([sequence for sequence, _ in site.heard], default=0)
-    if applied < told:
+    applied, _ = state.progress[model.session]
+    acknowledged = max([sequence for sequence, _ in model.received], default=0)
+    if applied < acknowledged:
         raise InvariantViolation(
-            "DUR-1", f"command {told} was acknowledged, but only {applied} is recorded"
+            "DUR-1", f"command {acknowledged} was acknowledged, but only {applied} is recorded"
         )
-    ending = [asked.message.body for asked in site.asked]
-    if any(isinstance(body, c.ReleaseRequest) for body in ending):
+    pending_bodies = [pending.message.body for pending in model.pending]
+    if any(isinstance(body, commands.ReleaseRequest) for body in pending_bodies):
         return
-    for held in site.holds:
+    for held in model.holds:
         if held.hold not in state.holds and not any(
-            getattr(body, "hold", None) == held.hold for body in ending
+            getattr(body, "hold", None) == held.hold for body in pending_bodies
         ):
             raise InvariantViolation(
                 "HOLD-1", f"{held.hold} was granted and not released, but has no record"
             )
 
 
-def believes_bytes(cast: Cast, site: ActorSite, node: NodeSite) -> None:
+def check_guarded_data(participants: Participants, model: ClientModel, node: NodeModel) -> None:
     """USE-1: data that a client reads zero-copy stays unchanged until it releases its guard."""
     machine = node.machine
     if machine is None:
         return
-    for touch in site.touched:
-        if touch.node != machine.config.address:
+    for guarded_read in model.guarded_reads:
+        if guarded_read.node != machine.config.address:
             continue
-        guard = machine.state.guards.get(touch.guard)
-        if guard is None or guard.copy != touch.copy:
+        guard = machine.state.guards.get(guarded_read.guard)
+        if guard is None or guard.copy != guarded_read.copy:
             if node.boot == 1:
                 raise InvariantViolation(
-                    "USE-1", f"guard {touch.guard} on {touch.copy} ended while its holder reads"
+                    "USE-1",
+                    f"guard {guarded_read.guard} on {guarded_read.copy} ended while its holder "
+                    "reads",
                 )
             continue
-        blocks = len(cast.specs[touch.group].sizes)
-        values = found(node.cells, cells_of(Instance(touch.copy, touch.tier, touch.slots), blocks))
-        if values != touch.checksums and not node.injured:
+        blocks = len(participants.specs[guarded_read.group].sizes)
+        values = read_cells(
+            node.cells,
+            instance_cells(
+                Instance(guarded_read.copy, guarded_read.tier, guarded_read.slots), blocks
+            ),
+        )
+        if values != guarded_read.checksums and not node.had_io_fault:
             raise InvariantViolation(
-                "USE-1", f"the bytes of {touch.copy} changed under guard {touch.guard}"
+                "USE-1",
+                f"the bytes of {guarded_read.copy} changed under guard {guarded_read.guard}",
             )

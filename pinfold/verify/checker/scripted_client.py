@@ -11,21 +11,20 @@ from typing import Any, Final
 
 from attrs import define
 
-from pinfold.core import commands as c
-from pinfold.core import requests as r
+from pinfold.core import commands, requests
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, HoldId, NodeName, Peer, Runs, SessionId, Tier
 from pinfold.core.plain import pack
 from pinfold.verify.checker.keys import Key
-from pinfold.verify.checker.node_model import FREE, QUIET
-from pinfold.verify.checker.participants import DIRECTORY, Cast
+from pinfold.verify.checker.node_model import ANY_TIME, WHEN_IDLE
+from pinfold.verify.checker.participants import DIRECTORY, Participants
 from pinfold.verify.checker.world_file import WorldFileError
 
 CRASH: Final = "crash_client"
 
 
 @define
-class Known:
+class KnownCopy:
     """A copy that the client learned of from a response.
 
     `writes` means that the client is the copy's writer.
@@ -39,14 +38,14 @@ class Known:
 
 
 @define
-class Held:
+class ClientHold:
     group: int
     hold: HoldId
     copy: CopyId
 
 
 @define
-class Touched:
+class GuardedRead:
     """A zero-copy read in progress under a guard, with the checksums that the client expects."""
 
     group: int
@@ -59,7 +58,7 @@ class Touched:
 
 
 @define
-class Asked:
+class PendingCommand:
     """A command that has no response yet.
 
     `can_retry`: the directory refused to admit it, so the client may resend it immediately.
@@ -67,243 +66,320 @@ class Asked:
 
     sequence: int
     line: int
-    which: int
-    message: c.Command
-    again: bool = False
+    alternative: int
+    message: commands.Command
+    can_retry: bool = False
 
 
 @define
-class ActorSite:
+class ClientModel:
     """One state of a client in a world. Treat it as immutable."""
 
-    at: int
+    index: int
     session: SessionId
     alive: bool = True
     ended: bool = False
     """Whether the directory has told the client that its session has ended."""
     line: int = 0
     next_sequence: int = 1
-    asked: tuple[Asked, ...] = ()
+    pending: tuple[PendingCommand, ...] = ()
     request: tuple[int, str, Any] | None = None
     """`(group, phase, message)` of the unanswered request to a node, or None."""
-    heard: tuple[tuple[int, int], ...] = ()
+    received: tuple[tuple[int, int], ...] = ()
     """`(sequence, message ID)` of each received response that the directory may still replay."""
-    known: tuple[Known, ...] = ()
+    known_copies: tuple[KnownCopy, ...] = ()
     moves: tuple[tuple[int, CopyId], ...] = ()
-    holds: tuple[Held, ...] = ()
-    touched: tuple[Touched, ...] = ()
-    caller: Any = None
+    holds: tuple[ClientHold, ...] = ()
+    guarded_reads: tuple[GuardedRead, ...] = ()
+    application: Any = None
     """The `real_client.Application` if the script consists of `call` lines, otherwise None."""
 
     @property
     def key(self) -> Key:
         if not self.alive:
-            return (self.at, "dead")
-        if self.caller is not None:
-            return (self.at, self.line, self.caller.key)
+            return (self.index, "dead")
+        if self.application is not None:
+            return (self.index, self.line, self.application.key)
         request = self.request
         return (
-            self.at,
+            self.index,
             self.ended,
             self.line,
             self.next_sequence,
-            tuple([(q.sequence, q.line, q.which, q.again, pack(q.message)) for q in self.asked]),
+            tuple(
+                [
+                    (
+                        command.sequence,
+                        command.line,
+                        command.alternative,
+                        command.can_retry,
+                        pack(command.message),
+                    )
+                    for command in self.pending
+                ]
+            ),
             None
             if request is None
             else (request[0], request[1], type(request[2]).__name__, pack(request[2])),
-            self.heard,
-            tuple([(k.group, *k.copy, k.node, k.manifest, k.writes) for k in self.known]),
-            tuple([(group, *copy) for group, copy in self.moves]),
-            tuple([(h.group, *h.hold, *h.copy) for h in self.holds]),
+            self.received,
             tuple(
                 [
-                    (t.group, t.node, t.guard, *t.copy, int(t.tier), t.slots, t.checksums)
-                    for t in self.touched
+                    (
+                        known_copy.group,
+                        *known_copy.copy,
+                        known_copy.node,
+                        known_copy.manifest,
+                        known_copy.writes,
+                    )
+                    for known_copy in self.known_copies
+                ]
+            ),
+            tuple([(group, *copy) for group, copy in self.moves]),
+            tuple([(hold.group, *hold.hold, *hold.copy) for hold in self.holds]),
+            tuple(
+                [
+                    (
+                        read.group,
+                        read.node,
+                        read.guard,
+                        *read.copy,
+                        int(read.tier),
+                        read.slots,
+                        read.checksums,
+                    )
+                    for read in self.guarded_reads
                 ]
             ),
         )
 
 
 @define
-class Move:
+class ClientAction:
     label: tuple[Any, ...]
-    when: str
-    site: ActorSite
+    trigger: str
+    model: ClientModel
     send: tuple[tuple[str, Any], ...] = ()
 
 
-def known_of(site: ActorSite, group: int) -> Known | None:
-    return next((one for one in reversed(site.known) if one.group == group), None)
+def find_known_copy(model: ClientModel, group: int) -> KnownCopy | None:
+    return next((each for each in reversed(model.known_copies) if each.group == group), None)
 
 
-def held_of(site: ActorSite, group: int, *, pin: bool) -> Held | None:
+def find_hold(model: ClientModel, group: int, *, pin: bool) -> ClientHold | None:
     return next(
-        (one for one in site.holds if one.group == group and (one.copy != NO_COPY) is pin), None
+        (each for each in model.holds if each.group == group and (each.copy != NO_COPY) is pin),
+        None,
     )
 
 
-def moves(cast: Cast, script: Script, site: ActorSite) -> Iterator[Move]:
+def client_actions(
+    participants: Participants, script: Script, model: ClientModel
+) -> Iterator[ClientAction]:
     """Yield the client's possible actions: crash, retry, give up, or run the next instruction."""
-    if not site.alive:
+    if not model.alive:
         return
-    name = cast.clients[site.at]
-    if cast.file.budget(CRASH):
-        yield Move(("client dies", name), CRASH, dead(site))
-    for asked in site.asked:
-        when = FREE if asked.again else QUIET
-        kept = tuple([evolve(one, again=False) if one is asked else one for one in site.asked])
-        yield Move(
-            ("again", name, asked.sequence),
-            when,
-            evolve(site, asked=kept),
-            ((DIRECTORY, asked.message),),
+    name = participants.clients[model.index]
+    if participants.file.budget(CRASH):
+        yield ClientAction(("client dies", name), CRASH, make_dead_client(model))
+    for pending in model.pending:
+        trigger = ANY_TIME if pending.can_retry else WHEN_IDLE
+        kept = tuple(
+            [evolve(each, can_retry=False) if each is pending else each for each in model.pending]
         )
-    if site.request is not None:
-        _, phase, message = site.request
-        node = _target(site, message)
-        yield Move(("again", name, phase), QUIET, site, ((node, message),))
-        yield Move(("gives up", name, phase), QUIET, evolve(site, request=None))
+        yield ClientAction(
+            ("again", name, pending.sequence),
+            trigger,
+            evolve(model, pending=kept),
+            ((DIRECTORY, pending.message),),
+        )
+    if model.request is not None:
+        _, phase, message = model.request
+        node = _request_target(model, message)
+        yield ClientAction(("again", name, phase), WHEN_IDLE, model, ((node, message),))
+        yield ClientAction(("gives up", name, phase), WHEN_IDLE, evolve(model, request=None))
         return
-    if any(not script[asked.line][asked.which].is_async for asked in site.asked):
+    if any(not script[pending.line][pending.alternative].is_async for pending in model.pending):
         return
-    yield from _next(cast, script, site, name)
+    yield from _next_line_actions(participants, script, model, name)
 
 
-def dead(site: ActorSite) -> ActorSite:
-    return ActorSite(site.at, site.session, alive=False)
+def make_dead_client(model: ClientModel) -> ClientModel:
+    return ClientModel(model.index, model.session, alive=False)
 
 
-def _target(site: ActorSite, message: Any) -> str:
-    if isinstance(message, r.Let):
+def _request_target(model: ClientModel, message: Any) -> str:
+    if isinstance(message, requests.Let):
         return message.token.partition("@")[2]
-    return str(next(one.node for one in site.known if one.copy == message.copy))
+    return str(next(each.node for each in model.known_copies if each.copy == message.copy))
 
 
-def _next(cast: Cast, script: Script, site: ActorSite, name: str) -> Iterator[Move]:
+def _next_line_actions(
+    participants: Participants, script: Script, model: ClientModel, name: str
+) -> Iterator[ClientAction]:
     """Yield the enabled alternatives of the next script line, skipping lines that have none."""
-    while site.line < len(script):
-        found = False
-        for which, instruction in enumerate(script[site.line]):
-            move = _follow(cast, script, site, instruction, which, name)
-            if move is not None:
-                found = True
-                yield move
-        if found:
+    while model.line < len(script):
+        has_action = False
+        for alternative, instruction in enumerate(script[model.line]):
+            action = _instruction_action(
+                participants, script, model, instruction, alternative, name
+            )
+            if action is not None:
+                has_action = True
+                yield action
+        if has_action:
             return
-        site = evolve(site, line=site.line + 1)
+        model = evolve(model, line=model.line + 1)
 
 
-def _follow(
-    cast: Cast, script: Script, site: ActorSite, one: Instruction, which: int, name: str
-) -> Move | None:
+def _instruction_action(
+    participants: Participants,
+    script: Script,
+    model: ClientModel,
+    instruction: Instruction,
+    alternative: int,
+    name: str,
+) -> ClientAction | None:
     """Return the action that starts an instruction, or None if the instruction does not apply."""
-    label = (name, one.verb, *filter(None, (one.group, one.place, one.flag)))
-    if one.verb == "die":
-        return Move(label, FREE, dead(site))
-    if one.verb == "close":
-        if site.asked:
+    label = (
+        name,
+        instruction.verb,
+        *filter(None, (instruction.group, instruction.place, instruction.flag)),
+    )
+    if instruction.verb == "die":
+        return ClientAction(label, ANY_TIME, make_dead_client(model))
+    if instruction.verb == "close":
+        if model.pending:
             return None
-        close = c.CloseSession(Peer(f"client/{name}"), "close", site.session)
-        return Move(label, FREE, dead(site), ((DIRECTORY, close),))
-    if one.verb == "prefetch":
-        query = c.Locate(
+        close = commands.CloseSession(Peer(f"client/{name}"), "close", model.session)
+        return ClientAction(label, ANY_TIME, make_dead_client(model), ((DIRECTORY, close),))
+    if instruction.verb == "prefetch":
+        query = commands.Locate(
             Peer(f"client/{name}"),
             "prefetch",
-            (cast.specs[cast.groups.index(one.group)].group,),
+            (participants.specs[participants.groups.index(instruction.group)].group,),
             prefetch=True,
         )
-        return Move(label, FREE, evolve(site, line=site.line + 1), ((DIRECTORY, query),))
-    if one.verb in COMMANDS:
-        if site.ended or not _has_subject(cast, site, one):
+        return ClientAction(
+            label, ANY_TIME, evolve(model, line=model.line + 1), ((DIRECTORY, query),)
+        )
+    if instruction.verb in COMMANDS:
+        if model.ended or not _has_operand(participants, model, instruction):
             return None
-        number = site.next_sequence
-        low = min([asked.sequence for asked in site.asked], default=number)
-        group = cast.groups.index(one.group) if one.group else -1
-        message = c.Command(
-            Peer(f"client/{name}"), site.session, number, low, _body(cast, site, one, group)
+        sequence = model.next_sequence
+        low = min([pending.sequence for pending in model.pending], default=sequence)
+        group = participants.groups.index(instruction.group) if instruction.group else -1
+        message = commands.Command(
+            Peer(f"client/{name}"),
+            model.session,
+            sequence,
+            low,
+            _build_command_body(participants, model, instruction, group),
         )
         sending = evolve(
-            site,
-            line=site.line + 1,
-            next_sequence=number + 1,
-            asked=(*site.asked, Asked(number, site.line, which, message)),
-            heard=tuple([one for one in site.heard if one[0] >= low]),
+            model,
+            line=model.line + 1,
+            next_sequence=sequence + 1,
+            pending=(*model.pending, PendingCommand(sequence, model.line, alternative, message)),
+            received=tuple(
+                [instruction for instruction in model.received if instruction[0] >= low]
+            ),
         )
-        return Move((*label, f"#{number}"), FREE, sending, ((DIRECTORY, message),))
-    return _request(cast, site, one, label)
+        return ClientAction((*label, f"#{sequence}"), ANY_TIME, sending, ((DIRECTORY, message),))
+    return _node_request_action(participants, model, instruction, label)
 
 
-def _has_subject(cast: Cast, site: ActorSite, one: Instruction) -> bool:
-    group = cast.groups.index(one.group) if one.group else -1
-    if one.verb == "unpin":
-        return held_of(site, group, pin=True) is not None
-    if one.verb == "unref":
-        return held_of(site, group, pin=False) is not None
-    if one.verb in ("cancel", "drop"):
-        return any(which == group for which, _ in site.moves)
+def _has_operand(participants: Participants, model: ClientModel, instruction: Instruction) -> bool:
+    group = participants.groups.index(instruction.group) if instruction.group else -1
+    if instruction.verb == "unpin":
+        return find_hold(model, group, pin=True) is not None
+    if instruction.verb == "unref":
+        return find_hold(model, group, pin=False) is not None
+    if instruction.verb in ("cancel", "drop"):
+        return any(moved_group == group for moved_group, _ in model.moves)
     return True
 
 
-def _body(cast: Cast, site: ActorSite, one: Instruction, group: int) -> c.Body:
-    verb, place = one.verb, NodeName(one.place)
-    spec = cast.specs[group] if group >= 0 else None
+def _build_command_body(
+    participants: Participants, model: ClientModel, instruction: Instruction, group: int
+) -> commands.Body:
+    verb, place = instruction.verb, NodeName(instruction.place)
+    spec = participants.specs[group] if group >= 0 else None
     if verb == "create":
         assert spec is not None
-        return c.Create(spec, place, pin=one.flag != "unpinned", wait=one.flag == "wait")
+        return commands.Create(
+            spec, place, pin=instruction.flag != "unpinned", wait=instruction.flag == "wait"
+        )
     if verb in ("unpin", "unref"):
-        held = held_of(site, group, pin=verb == "unpin")
+        held = find_hold(model, group, pin=verb == "unpin")
         hold = held.hold if held is not None else HoldId(0, 0, 0)
-        return c.Unpin(hold) if verb == "unpin" else c.Unref(hold)
+        return commands.Unpin(hold) if verb == "unpin" else commands.Unref(hold)
     if verb == "release":
-        return c.ReleaseRequest("")
+        return commands.ReleaseRequest("")
     if verb == "drain":
-        return c.Drain(place, one.flag != "off")
+        return commands.Drain(place, instruction.flag != "off")
     assert spec is not None
     if verb in ("cancel", "drop"):
-        copy = next(copy for which, copy in reversed(site.moves) if which == group)
+        copy = next(copy for moved_group, copy in reversed(model.moves) if moved_group == group)
         return (
-            c.CancelMove(spec.group, copy) if verb == "cancel" else c.DropReplica(spec.group, copy)
+            commands.CancelMove(spec.group, copy)
+            if verb == "cancel"
+            else commands.DropReplica(spec.group, copy)
         )
     if verb == "move":
-        return c.Move(spec.group, place, one.flag == "pinned")
+        return commands.Move(spec.group, place, instruction.flag == "pinned")
     if verb == "replicate":
-        return c.Replicate(spec.group, place)
+        return commands.Replicate(spec.group, place)
     if verb == "evict":
-        return c.Evict(spec.group, 0, one.flag == "wait")
-    return c.Pin(spec.group, near=place) if verb == "pin" else c.Ref(spec.group)
+        return commands.Evict(spec.group, 0, instruction.flag == "wait")
+    return commands.Pin(spec.group, near=place) if verb == "pin" else commands.Ref(spec.group)
 
 
-def _request(cast: Cast, site: ActorSite, one: Instruction, label: tuple[str, ...]) -> Move | None:
+def _node_request_action(
+    participants: Participants, model: ClientModel, instruction: Instruction, label: tuple[str, ...]
+) -> ClientAction | None:
     """Return the action that sends a request to a node, or None if the copy or guard is missing."""
-    group = cast.groups.index(one.group)
-    known = known_of(site, group)
-    touched = next((other for other in site.touched if other.group == group), None)
-    name = cast.clients[site.at]
+    group = participants.groups.index(instruction.group)
+    known_copy = find_known_copy(model, group)
+    guarded_read = next((other for other in model.guarded_reads if other.group == group), None)
+    name = participants.clients[model.index]
     peer = Peer(f"client/{name}")
-    token = f"{one.verb}{site.line}"
+    token = f"{instruction.verb}{model.line}"
     message: Any
-    blocks = tuple(range(len(cast.specs[group].sizes)))
-    if one.verb == "let":
-        if touched is None:
+    blocks = tuple(range(len(participants.specs[group].sizes)))
+    if instruction.verb == "let":
+        if guarded_read is None:
             return None
-        message = r.Let(peer, f"{token}@{touched.node}", touched.guard)
-        left = tuple([other for other in site.touched if other is not touched])
-        asking = evolve(site, line=site.line + 1, request=(group, "let", message), touched=left)
-        return Move(label, FREE, asking, ((str(touched.node), message),))
-    if known is None or not known.node or (one.verb == "write") is not known.writes:
-        return None
-    if one.verb == "write":
-        # With the flag `whole`, the write carries its manifest and needs no separate `EndWrite`.
-        manifest = cast.manifest(group, site.at) if one.flag == "whole" else b""
-        message = r.Write(
-            peer, token, known.copy, blocks, cast.content(group, site.at), manifest=manifest
+        message = requests.Let(peer, f"{token}@{guarded_read.node}", guarded_read.guard)
+        remaining = tuple([other for other in model.guarded_reads if other is not guarded_read])
+        waiting = evolve(
+            model, line=model.line + 1, request=(group, "let", message), guarded_reads=remaining
         )
-    elif one.verb == "read":
-        message = r.Read(peer, token, known.copy, blocks)
+        return ClientAction(label, ANY_TIME, waiting, ((str(guarded_read.node), message),))
+    if (
+        known_copy is None
+        or not known_copy.node
+        or (instruction.verb == "write") is not known_copy.writes
+    ):
+        return None
+    if instruction.verb == "write":
+        # With the flag `whole`, the write carries its manifest and needs no separate `EndWrite`.
+        manifest = (
+            participants.manifest_for(group, model.index) if instruction.flag == "whole" else b""
+        )
+        message = requests.Write(
+            peer,
+            token,
+            known_copy.copy,
+            blocks,
+            participants.block_checksums(group, model.index),
+            manifest=manifest,
+        )
+    elif instruction.verb == "read":
+        message = requests.Read(peer, token, known_copy.copy, blocks)
     else:
-        message = r.Acquire(peer, token, f"process:{name}", known.copy)
-    asking = evolve(site, line=site.line + 1, request=(group, one.verb, message))
-    return Move(label, FREE, asking, ((str(known.node), message),))
+        message = requests.Acquire(peer, token, f"process:{name}", known_copy.copy)
+    waiting = evolve(model, line=model.line + 1, request=(group, instruction.verb, message))
+    return ClientAction(label, ANY_TIME, waiting, ((str(known_copy.node), message),))
 
 
 COMMANDS: Final = (
@@ -322,8 +398,8 @@ COMMANDS: Final = (
 )
 REQUESTS: Final = ("write", "guard", "let", "read")
 CALLS: Final = ("put", "get", "pin", "unpin")
-ENDS: Final = ("close", "die")
-BARE: Final = ("release", *ENDS)
+FINAL_VERBS: Final = ("close", "die")
+VERBS_WITHOUT_GROUP: Final = ("release", *FINAL_VERBS)
 
 
 @define(frozen=True)
@@ -353,39 +429,39 @@ def parse_script(
     `die` is appended unless the last line already ends the client.
     """
     script = tuple(
-        tuple(_instruction(world, part, groups, places) for part in line.split("|"))
+        tuple(_parse_instruction(world, part, groups, places) for part in line.split("|"))
         for line in lines
     )
-    if len({one.is_call for line in script for one in line}) > 1:
+    if len({each.is_call for line in script for each in line}) > 1:
         raise WorldFileError(
             f"world {world}: a script cannot mix `call` lines with other instructions"
         )
-    if not script or any(one.verb not in ENDS for one in script[-1]):
+    if not script or any(each.verb not in FINAL_VERBS for each in script[-1]):
         script = (*script, (Instruction("die"),))
     return script
 
 
-def _instruction(
+def _parse_instruction(
     world: str, text: str, groups: Sequence[str], places: Sequence[str]
 ) -> Instruction:
-    words = text.split()
-    is_async = bool(words) and words[0] == "async"
-    is_call = words[is_async : is_async + 1] == ["call"]
-    words = words[is_async + is_call :]
-    verb = words[0] if words else ""
-    if verb not in (CALLS if is_call else (*COMMANDS, *REQUESTS, *ENDS, "prefetch")):
+    tokens = text.split()
+    is_async = bool(tokens) and tokens[0] == "async"
+    is_call = tokens[is_async : is_async + 1] == ["call"]
+    tokens = tokens[is_async + is_call :]
+    verb = tokens[0] if tokens else ""
+    if verb not in (CALLS if is_call else (*COMMANDS, *REQUESTS, *FINAL_VERBS, "prefetch")):
         raise WorldFileError(f"world {world}: unknown instruction {text!r}")
     group = place = flag = ""
-    for word in words[1:]:
-        if word in groups and not group and verb != "drain":
-            group = word
-        elif word in places and not place:
-            place = word
-        elif word in ("wait", "pinned", "unpinned", "whole", "off") and not flag:
-            flag = word
-        elif word not in ("at", "to"):
-            raise WorldFileError(f"world {world}: unknown argument {word!r} in {text!r}")
-    if (verb not in (*BARE, "drain")) != bool(group) or (verb == "drain") != (
+    for token in tokens[1:]:
+        if token in groups and not group and verb != "drain":
+            group = token
+        elif token in places and not place:
+            place = token
+        elif token in ("wait", "pinned", "unpinned", "whole", "off") and not flag:
+            flag = token
+        elif token not in ("at", "to"):
+            raise WorldFileError(f"world {world}: unknown argument {token!r} in {text!r}")
+    if (verb not in (*VERBS_WITHOUT_GROUP, "drain")) != bool(group) or (verb == "drain") != (
         verb == "drain" and bool(place)
     ):
         raise WorldFileError(f"world {world}: {text!r} is missing an argument")

@@ -31,9 +31,9 @@ Label = tuple[tuple[Any, ...], Any]
 """`(description of a step, its outputs)`."""
 NOTHING: Label = ((), ())
 
-NUMBER: Final = r"(?<![a-zA-Z\d])\d+"
+NUMBER_PATTERN: Final = r"(?<![a-zA-Z\d])\d+"
 """Matches a number in a step's text, except digits that are part of a name."""
-TIMES: Final = 4
+LIVELOCK_REPEATS: Final = 4
 """The number of consecutive repetitions of a step sequence that counts as a livelock.
 
 So many messages of one kind are rarely in flight at once.
@@ -74,7 +74,7 @@ class Explorable(Protocol):
         ...
 
 
-class Outcome(IntEnum):
+class CheckOutcome(IntEnum):
     """The model checker's verdict. Each value is the exit code of `pinfold check`."""
 
     FINE = 0
@@ -85,14 +85,14 @@ class Outcome(IntEnum):
 
 
 @define
-class Found:
+class SearchResult:
     """The result of a search. `what` describes the violation or livelock, if there is one.
 
     `path` is the shortest counterexample. In a livelock, `loop` holds the steps that then repeat
     forever.
     """
 
-    outcome: Outcome = Outcome.FINE
+    outcome: CheckOutcome = CheckOutcome.FINE
     what: str = ""
     invariant: str = ""
     states: int = 0
@@ -110,7 +110,7 @@ class Found:
 
 
 @define
-class _Graph:
+class _StateGraph:
     """The explored states in order of discovery, with each state's parent and fault-free steps.
 
     The steps from state `n` lead to `targets[starts[n]:starts[n + 1]]`.
@@ -121,17 +121,19 @@ class _Graph:
     starts: array[int] = field(factory=lambda: array("I"))
     targets: array[int] = field(factory=lambda: array("I"))
 
-    def state(self, number: int) -> Key:
+    def state_at(self, number: int) -> Key:
         return next(islice(self.numbers, number, None))
 
-    def way(self, at: int) -> list[Key]:
-        """Return the states on the shortest path to the state numbered `index`, inclusive."""
-        way = [at]
-        while way[-1]:
-            way.append(self.parents[way[-1]])
-        wanted = set(way)
+    def path_to(self, index: int) -> list[Key]:
+        """Return the states on the shortest path to the state numbered `edge`, inclusive."""
+        path = [index]
+        while path[-1]:
+            path.append(self.parents[path[-1]])
+        wanted = set(path)
         return [
-            state for number, state in enumerate(islice(self.numbers, at + 1)) if number in wanted
+            state
+            for number, state in enumerate(islice(self.numbers, index + 1))
+            if number in wanted
         ]
 
 
@@ -141,40 +143,45 @@ def explore(
     states_max: int = 1_000_000,
     seconds_max: float = 0.0,
     progress: Callable[[int, int, int], None] | None = None,
-) -> Found:
+) -> SearchResult:
     """Search a world until every state is visited, a violation is found or a limit is reached.
 
     `progress` is called periodically with the number of states found, the number not yet expanded,
     and the depth. If `seconds_max` is 0, there is no time limit.
     """
-    was_on = gc.isenabled()
+    gc_was_enabled = gc.isenabled()
     gc.disable()
     try:
-        return _explore(world, states_max, seconds_max, progress)
+        return _search_and_classify(world, states_max, seconds_max, progress)
     finally:
-        if was_on:
+        if gc_was_enabled:
             gc.enable()
 
 
-def _explore(
+def _search_and_classify(
     world: Explorable,
     states_max: int,
     seconds_max: float,
     progress: Callable[[int, int, int], None] | None,
-) -> Found:
-    found = Found()
-    graph = _Graph()
-    begun = time.perf_counter()
+) -> SearchResult:
+    result = SearchResult()
+    graph = _StateGraph()
+    started = time.perf_counter()
     try:
         first = world.initial()
         graph.numbers[first] = 0
         graph.parents.append(0)
-        _search(
-            world, graph, found, states_max, begun + seconds_max if seconds_max else 0.0, progress
+        _search_breadth_first(
+            world,
+            graph,
+            result,
+            states_max,
+            started + seconds_max if seconds_max else 0.0,
+            progress,
         )
     except InvariantViolation as error:
         # This is the only place that turns a violation into the model checker's verdict.
-        _wrong(world, graph, found, Outcome.SAFETY, str(error), error.invariant)
+        _record_violation(world, graph, result, CheckOutcome.SAFETY, str(error), error.invariant)
     except (
         ArithmeticError,
         AttributeError,
@@ -185,30 +192,30 @@ def _explore(
     ) as error:
         if not world.trying[0]:
             raise
-        _wrong(
+        _record_violation(
             world,
             graph,
-            found,
-            Outcome.SAFETY,
+            result,
+            CheckOutcome.SAFETY,
             f"a state machine raised {type(error).__name__}: {error}",
             "",
         )
-    found.states = len(graph.numbers)
-    if found.outcome is Outcome.FINE and found.complete:
-        _rest(world, graph, found)
-    elif found.outcome is Outcome.FINE:
-        found.outcome = Outcome.INCOMPLETE
-        _growing(world, graph, found)
-    found.seconds = time.perf_counter() - begun
-    return found
+    result.states = len(graph.numbers)
+    if result.outcome is CheckOutcome.FINE and result.complete:
+        _check_liveness(world, graph, result)
+    elif result.outcome is CheckOutcome.FINE:
+        result.outcome = CheckOutcome.INCOMPLETE
+        _detect_livelock(world, graph, result)
+    result.seconds = time.perf_counter() - started
+    return result
 
 
-def _search(
+def _search_breadth_first(
     world: Explorable,
-    graph: _Graph,
-    found: Found,
+    graph: _StateGraph,
+    result: SearchResult,
     states_max: int,
-    until: float,
+    deadline: float,
     progress: Callable[[int, int, int], None] | None,
 ) -> None:
     numbers, add_parent, add_start, add_target = (
@@ -219,148 +226,162 @@ def _search(
     )
     successors, check = world.successors, world.check
     level: list[Key] = list(numbers)
-    at = 0
+    index = 0
     while level:
-        onward: list[Key] = []
+        next_level: list[Key] = []
         for state in level:
             if len(numbers) > states_max or (
-                until and not at & 255 and time.perf_counter() > until
+                deadline and not index & 255 and time.perf_counter() > deadline
             ):
-                found.limit = f"{states_max} states" if len(numbers) > states_max else "time"
+                result.limit = f"{states_max} states" if len(numbers) > states_max else "time"
                 return
-            if progress is not None and not at & 1023:
-                progress(len(numbers), len(numbers) - at, found.depth)
-            found.at = at
+            if progress is not None and not index & 1023:
+                progress(len(numbers), len(numbers) - index, result.depth)
+            result.at = index
             add_start(len(graph.targets))
-            way_on = False
+            has_successor = False
             next_steps = successors(state)
-            found.transitions += len(next_steps)
+            result.transitions += len(next_steps)
             for after, fault, label in next_steps:
                 number = numbers.get(after)
                 if number is None:
                     number = numbers[after] = len(numbers)
-                    onward.append(after)
-                    add_parent(at)
+                    next_level.append(after)
+                    add_parent(index)
                     world.trying = label
                     check(after)
-                if not fault and number != at:
-                    way_on = True
+                if not fault and number != index:
+                    has_successor = True
                     add_target(number)
             world.trying = NOTHING
-            if not way_on:
-                why = world.why_not_quiescent(state)
-                if why:
-                    found.outcome, found.what, found.invariant = (
-                        Outcome.DEADLOCK,
-                        f"no step is enabled: {why}",
+            if not has_successor:
+                reason = world.why_not_quiescent(state)
+                if reason:
+                    result.outcome, result.what, result.invariant = (
+                        CheckOutcome.DEADLOCK,
+                        f"no step is enabled: {reason}",
                         "LIVE-1",
                     )
-                    _trace(world, graph, found, at)
+                    _record_path(world, graph, result, index)
                     return
-            at += 1
-        level = onward
+            index += 1
+        level = next_level
         if level:
-            found.depth += 1
+            result.depth += 1
     add_start(len(graph.targets))
-    found.complete = True
+    result.complete = True
 
 
-def _wrong(
-    world: Explorable, graph: _Graph, found: Found, outcome: Outcome, what: str, invariant: str
+def _record_violation(
+    world: Explorable,
+    graph: _StateGraph,
+    result: SearchResult,
+    outcome: CheckOutcome,
+    message: str,
+    invariant: str,
 ) -> None:
-    found.outcome, found.what, found.invariant = outcome, what, invariant
+    result.outcome, result.what, result.invariant = outcome, message, invariant
     label = world.trying
     if graph.numbers:
-        _trace(world, graph, found, found.at)
-        found.path.append((world.shown(graph.state(found.at)), label))
+        _record_path(world, graph, result, result.at)
+        result.path.append((world.shown(graph.state_at(result.at)), label))
     else:
-        found.path = [((), label)]
-    found.end = ()
+        result.path = [((), label)]
+    result.end = ()
 
 
-def _trace(world: Explorable, graph: _Graph, found: Found, at: int) -> None:
+def _record_path(world: Explorable, graph: _StateGraph, result: SearchResult, index: int) -> None:
     """Store the shortest path to a state in `result`, recomputing the labels of its steps."""
-    states = graph.way(at)
-    found.path = [
-        (world.shown(one), _step(world, one, other)[0]) for one, other in pairwise(states)
+    states = graph.path_to(index)
+    result.path = [
+        (world.shown(source), _step_between(world, source, target)[0])
+        for source, target in pairwise(states)
     ]
-    found.end = world.shown(states[-1])
+    result.end = world.shown(states[-1])
 
 
-def _step(world: Explorable, one: Key, other: Key) -> tuple[Label, bool]:
+def _step_between(world: Explorable, source: Key, target: Key) -> tuple[Label, bool]:
     """Return `(label, whether it is a fault)` of the first step from `source` to `target`."""
-    return next((label, fault) for after, fault, label in world.successors(one) if after == other)
+    return next(
+        (label, fault) for after, fault, label in world.successors(source) if after == target
+    )
 
 
-def _growing(world: Explorable, graph: _Graph, found: Found) -> None:
+def _detect_livelock(world: Explorable, graph: _StateGraph, result: SearchResult) -> None:
     """Look for a livelock after the search has reached a limit.
 
     In a livelock, the path to the last state repeats fault-free steps that differ only in their
     numbers. The states are all distinct, so the search would never end.
     """
-    states = graph.way(len(graph.numbers) - 1)
-    steps = [_step(world, one, other) for one, other in pairwise(states)]
-    bare = ["" if fault else re.sub(NUMBER, "N", world.told(label)) for label, fault in steps]
-    for length in range(1, len(bare) // TIMES + 1):
-        tail = bare[-length * TIMES :]
-        if all(tail) and tail == tail[:length] * TIMES:
-            found.loop = [label for label, _ in steps[-length:]]
-            found.what = "a livelock in which only counters grow: " + "; ".join(tail[:length])
+    states = graph.path_to(len(graph.numbers) - 1)
+    steps = [_step_between(world, source, target) for source, target in pairwise(states)]
+    masked = [
+        "" if fault else re.sub(NUMBER_PATTERN, "N", world.told(label)) for label, fault in steps
+    ]
+    for length in range(1, len(masked) // LIVELOCK_REPEATS + 1):
+        tail = masked[-length * LIVELOCK_REPEATS :]
+        if all(tail) and tail == tail[:length] * LIVELOCK_REPEATS:
+            result.loop = [label for label, _ in steps[-length:]]
+            result.what = "a livelock in which only counters grow: " + "; ".join(tail[:length])
             return
 
 
-def _rest(world: Explorable, graph: _Graph, found: Found) -> None:
+def _check_liveness(world: Explorable, graph: _StateGraph, result: SearchResult) -> None:
     """LIVE-1: record a violation in `result` if some state cannot reach a quiescent state."""
     reaches = bytearray(len(graph.numbers))
-    why_not = world.why_not_quiescent
+    why_not_quiescent = world.why_not_quiescent
     for number, state in enumerate(graph.numbers):
-        if not why_not(state):
+        if not why_not_quiescent(state):
             reaches[number] = 1
-    found.quiescent = sum(reaches)
-    _sweep(graph, reaches)
+    result.quiescent = sum(reaches)
+    _propagate_reachability(graph, reaches)
     trapped = reaches.find(0)
     if trapped < 0:
         return
-    found.outcome, found.invariant = Outcome.LIVENESS, "LIVE-1"
-    found.what = f"quiescence is unreachable: {why_not(graph.state(trapped))}"
-    _trace(world, graph, found, trapped)
-    _lasso(world, graph, found, trapped)
+    result.outcome, result.invariant = CheckOutcome.LIVENESS, "LIVE-1"
+    result.what = f"quiescence is unreachable: {why_not_quiescent(graph.state_at(trapped))}"
+    _record_path(world, graph, result, trapped)
+    _record_cycle(world, graph, result, trapped)
 
 
-def _sweep(graph: _Graph, reaches: bytearray) -> None:
+def _propagate_reachability(graph: _StateGraph, reaches: bytearray) -> None:
     """Mark each state that can reach a marked state, iterating to a fixed point.
 
     Each round visits the latest states first. Most steps lead to states that were found later, so
     few rounds are needed.
     """
     starts, targets = graph.starts, graph.targets
-    left = array("I", [number for number in range(len(reaches) - 1, -1, -1) if not reaches[number]])
+    unmarked = array(
+        "I", [number for number in range(len(reaches) - 1, -1, -1) if not reaches[number]]
+    )
     while True:
-        still = array("I")
-        for number in left:
-            for index in range(starts[number], starts[number + 1]):
-                if reaches[targets[index]]:
+        still_unmarked = array("I")
+        for number in unmarked:
+            for edge in range(starts[number], starts[number + 1]):
+                if reaches[targets[edge]]:
                     reaches[number] = 1
                     break
             else:
-                still.append(number)
-        if len(still) in (0, len(left)):
+                still_unmarked.append(number)
+        if len(still_unmarked) in (0, len(unmarked)):
             return
-        left = still
+        unmarked = still_unmarked
 
 
-def _lasso(world: Explorable, graph: _Graph, found: Found, at: int) -> None:
+def _record_cycle(world: Explorable, graph: _StateGraph, result: SearchResult, index: int) -> None:
     """Follow fault-free steps from a state that cannot become quiescent, and store the cycle."""
-    way: list[Label] = []
+    labels: list[Label] = []
     seen: dict[int, int] = {}
-    while at not in seen:
-        seen[at] = len(way)
-        onward = [
-            (after, label) for after, fault, label in world.successors(graph.state(at)) if not fault
+    while index not in seen:
+        seen[index] = len(labels)
+        next_steps = [
+            (after, label)
+            for after, fault, label in world.successors(graph.state_at(index))
+            if not fault
         ]
-        step = next((one for one in onward if graph.numbers[one[0]] != at), None)
+        step = next((each for each in next_steps if graph.numbers[each[0]] != index), None)
         if step is None:
             return
-        at = graph.numbers[step[0]]
-        way.append(step[1])
-    found.loop = way[seen[at] :]
+        index = graph.numbers[step[0]]
+        labels.append(step[1])
+    result.loop = labels[seen[index] :]

@@ -17,20 +17,24 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import Any, Final
 
-from pinfold.core import commands as c
-from pinfold.core import effects
+from pinfold.core import commands, effects
 from pinfold.core.answers import Answered, Told
 from pinfold.core.directory.state import DirectoryState
 from pinfold.core.ids import NO_COPY, NodeName, Peer, SessionId
 from pinfold.core.invariants import INVARIANTS
 from pinfold.core.orders import Order
 from pinfold.core.reports import Report
-from pinfold.verify.checker.formatting import is_message, message, value, what_happened
-from pinfold.verify.checker.participants import NOW, Cast
-from pinfold.verify.checker.play import short
-from pinfold.verify.checker.search import Found, Outcome, explore
-from pinfold.verify.checker.step_cache import Label, Words
-from pinfold.verify.checker.world import DIR, NODES, OLD, STORE, Packed, State, World
+from pinfold.verify.checker.formatting import (
+    format_message,
+    format_step,
+    format_value,
+    is_message_id,
+)
+from pinfold.verify.checker.participants import NOW, Participants
+from pinfold.verify.checker.play import short_peer_name
+from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
+from pinfold.verify.checker.step_cache import Description, Label
+from pinfold.verify.checker.world import DEPOSED, DIR, NODES, STORE, PackedWorld, State, World
 
 STATES_MAX: Final = 20_000
 """The default limit on the states that one search for a violation visits."""
@@ -44,15 +48,18 @@ def look(world: World, state: State) -> dict[str, Any]:
     - `broken`: None, or the violation here: a deadlock, or an enabled step that violates an
       invariant. Such a step ends the trace, so `next` is then empty.
     """
-    found = disaster(world, state, states_max=1)
-    broken = found if found["outcome"] in ("SAFETY", "DEADLOCK") else None
-    ends = broken is not None and broken["last"]
+    result = disaster(world, state, states_max=1)
+    broken = result if result["outcome"] in ("SAFETY", "DEADLOCK") else None
+    is_final = broken is not None and broken["last"]
     return {
-        **seen(world, state),
+        **describe_state(world, state),
         "next": []
-        if ends
-        else [_step(world, state, label, fault) for _, fault, label in world.successors(state)],
-        "refused": list(_refused(world, state)),
+        if is_final
+        else [
+            _describe_step(world, state, label, fault)
+            for _, fault, label in world.successors(state)
+        ],
+        "refused": list(_dry_run_refusals(world, state)),
         "broken": broken,
     }
 
@@ -68,15 +75,15 @@ def go(world: World, state: State, at: int) -> State:
     return after
 
 
-class _From(Packed):
+class _ResumedWorld(PackedWorld):
     """A world whose search starts from a given state."""
 
     def __init__(self, world: World, state: State) -> None:
         super().__init__(world)
-        self.begin = state
+        self.start_state = state
 
     def initial(self) -> int:
-        return self.world.pack(self.begin)
+        return self.world.pack(self.start_state)
 
 
 def disaster(world: World, state: State, *, states_max: int = STATES_MAX) -> dict[str, Any]:
@@ -85,48 +92,50 @@ def disaster(world: World, state: State, *, states_max: int = STATES_MAX) -> dic
     `steps` holds the index in `next` of each step. `last` describes the step that then violates an
     invariant, or is "" if the final state itself is the violation.
     """
-    found = explore(_From(world, state), states_max=states_max)
-    wrong = found.outcome not in (Outcome.FINE, Outcome.INCOMPLETE)
+    result = explore(_ResumedWorld(world, state), states_max=states_max)
+    violated = result.outcome not in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE)
     return {
-        "outcome": found.outcome.name,
-        "invariant": found.invariant,
-        "what": found.what.partition("\n")[0] if wrong else "",
-        "promise": INVARIANTS[found.invariant].statement if found.invariant else "",
-        "steps": _places(world, found) if wrong else [],
-        "states": found.states,
-        "complete": found.complete,
-        "last": headline(world.cast, found.path[-1][1][0]) if wrong and not found.end else "",
+        "outcome": result.outcome.name,
+        "invariant": result.invariant,
+        "what": result.what.partition("\n")[0] if violated else "",
+        "promise": INVARIANTS[result.invariant].statement if result.invariant else "",
+        "steps": _step_indexes(world, result) if violated else [],
+        "states": result.states,
+        "complete": result.complete,
+        "last": format_headline(world.participants, result.path[-1][1][0])
+        if violated and not result.end
+        else "",
     }
 
 
-def _places(world: World, found: Found) -> list[int]:
-    states = [state for state, _ in found.path] + ([found.end] if found.end else [])
+def _step_indexes(world: World, result: SearchResult) -> list[int]:
+    states = [state for state, _ in result.path] + ([result.end] if result.end else [])
     return [
-        [after for after, _, _ in world.successors(one)].index(other)
-        for one, other in pairwise(states)
+        [after for after, _, _ in world.successors(source)].index(target)
+        for source, target in pairwise(states)
     ]
 
 
-def _step(world: World, state: State, label: Label, fault: bool) -> dict[str, Any]:
+def _describe_step(world: World, state: State, label: Label, fault: bool) -> dict[str, Any]:
     """Return an enabled step as JSON.
 
-    `message` is the index in `network` of the step's message, or -1. `answers` lists the responses
-    that clients receive in the step.
+    `format_message` is the index in `network` of the step's message, or -1. `answers` lists the
+    responses that clients receive in the step.
     """
-    cast, (words, (sent, heard)) = world.cast, label
-    under_way = state[world.fixed :]
-    number = _message_of(words)
+    participants, (description, (sent, received)) = world.participants, label
+    in_flight = state[world.fixed :]
+    message_id = _message_id_of(description)
     return {
-        "text": headline(cast, words),
-        "detail": what_happened(cast, words),
-        "about": _about(cast, words, sent),
+        "text": format_headline(participants, description),
+        "detail": format_step(participants, description),
+        "about": _explain_step(participants, description, sent),
         "fault": fault,
-        "message": under_way.index(number) if number in under_way else -1,
-        "answers": [_letter(cast, number) for _, number in heard],
+        "message": in_flight.index(message_id) if message_id in in_flight else -1,
+        "answers": [_describe_message(participants, message_id) for _, message_id in received],
     }
 
 
-_MESSAGES: Final = {
+_MESSAGE_TEXTS: Final = {
     "deliver": "{who} receives: {what}",
     "deliver to the deposed": "the replaced directory receives: {what}",
     "duplicate": "{who} receives: {what} (a duplicate will follow)",
@@ -136,111 +145,118 @@ _MESSAGES: Final = {
         "the directory receives: {what}, and crashes before the commit"
     ),
 }
-_WORK: Final = {
+_IO_TEXTS: Final = {
     "": "{node} completes I/O: {kind}",
     "fails": "I/O fails at {node}: {kind}",
     "rots": "corrupt data at {node}: {kind}",
 }
-_DUE: Final = {
+_TIMER_TEXTS: Final = {
     "session over": "session {} expires",
     "lease over": "the lease of {} expires",
     "grace over": "the grace period of {} ends",
     "deadline": "the deadline of {} passes",
     "absent too long": "{} has been unreachable for too long",
 }
-_LOST: Final = "and the answer is lost:"
+_LOST_RESPONSE: Final = "and the answer is lost:"
 
 
-def headline(cast: Cast, words: Words) -> str:
+def format_headline(participants: Participants, description: Description) -> str:
     """Summarize a step in a few words, without IDs and sequence numbers."""
-    if _LOST in words:
-        return f"{headline(cast, words[: words.index(_LOST)])}; its answer is lost"
-    match words:
-        case (str(head), int(number), *rest) if head in _MESSAGES:
-            letter = cast.messages.items[number]
-            text = _MESSAGES[head].format(who=short(letter.target), what=_kind(letter.body))
-            return " ".join([text, *map(str, rest)])
-        case ("work", node, kind, _, way):
-            return _WORK[way].format(node=node, kind=kind)
-        case ("due", str(what), who) if what in _DUE:
-            return f"time passes: {_DUE[what].format(who)}"
-        case ("due", *what):
-            return f"time passes: {' '.join(map(str, what))}"
+    if _LOST_RESPONSE in description:
+        return (
+            f"{format_headline(participants, description[: description.index(_LOST_RESPONSE)])}; "
+            "its answer is lost"
+        )
+    match description:
+        case (str(verb), int(message_id), *suffix) if verb in _MESSAGE_TEXTS:
+            envelope = participants.messages.items[message_id]
+            text = _MESSAGE_TEXTS[verb].format(
+                who=short_peer_name(envelope.target), what=_payload_name(envelope.body)
+            )
+            return " ".join([text, *map(str, suffix)])
+        case ("work", node, kind, _, failure):
+            return _IO_TEXTS[failure].format(node=node, kind=kind)
+        case ("due", str(detail), subject) if detail in _TIMER_TEXTS:
+            return f"time passes: {_TIMER_TEXTS[detail].format(subject)}"
+        case ("due", *detail):
+            return f"time passes: {' '.join(map(str, detail))}"
         case (client, "die") | ("client dies", client):
             return f"{client} crashes"
-        case ("again", client, what):
-            return f"{client} times out and retries ({what})"
-        case (client, *what) if client in cast.clients:
+        case ("again", client, detail):
+            return f"{client} times out and retries ({detail})"
+        case (client, *detail) if client in participants.clients:
             return (
                 f"{client} requests: "
-                f"{' '.join(str(word) for word in what if not str(word).startswith('#'))}"
+                f"{' '.join(str(part) for part in detail if not str(part).startswith('#'))}"
             )
-    return " ".join(str(word) for word in words if word != "")
+    return " ".join(str(part) for part in description if part != "")
 
 
-def step_in_words(cast: Cast, label: Label) -> str:
+def format_step_summary(participants: Participants, label: Label) -> str:
     """Summarize a step and the responses that it sends to clients."""
-    words, (_, heard) = label
-    told = [
-        f"{short(one.target)} is sent: {_kind(one.body)}"
-        for one in (cast.messages.items[number] for _, number in heard)
+    description, (_, received) = label
+    texts = [
+        f"{short_peer_name(envelope.target)} is sent: {_payload_name(envelope.body)}"
+        for envelope in (participants.messages.items[message_id] for _, message_id in received)
     ]
-    return "; ".join([headline(cast, words), *told])
+    return "; ".join([format_headline(participants, description), *texts])
 
 
-def _inner(body: Any) -> Any:
+def _unwrap_payload(body: Any) -> Any:
     if isinstance(body, Answered | Told):
         return body.answer
-    return body.body if isinstance(body, c.Command | Order) else body
+    return body.body if isinstance(body, commands.Command | Order) else body
 
 
-def _kind(body: Any) -> str:
+def _payload_name(body: Any) -> str:
     if isinstance(body, Report):
         return ", ".join(type(fact).__name__ for fact in body.facts)
-    return type(_inner(body)).__name__
+    return type(_unwrap_payload(body)).__name__
 
 
-def _message_of(words: Words) -> int:
-    return words[1] if len(words) > 1 and is_message(words, 1) else -1
+def _message_id_of(description: Description) -> int:
+    return description[1] if len(description) > 1 and is_message_id(description, 1) else -1
 
 
-def _about(cast: Cast, words: Words, sent: Sequence[int]) -> str:
+def _explain_step(participants: Participants, description: Description, sent: Sequence[int]) -> str:
     """Return the first docstring sentence of a step's message or storage operation, or ""."""
-    if words[0] == "work":
-        return _first_sentence(getattr(effects, str(words[2])))
-    number = _message_of(words)
-    if number < 0 and sent and words[0] in cast.clients:
-        number = sent[0]
-    return meaning(cast.messages.items[number].body) if number >= 0 else ""
+    if description[0] == "work":
+        return _first_docstring_sentence(getattr(effects, str(description[2])))
+    message_id = _message_id_of(description)
+    if message_id < 0 and sent and description[0] in participants.clients:
+        message_id = sent[0]
+    return explain_message(participants.messages.items[message_id].body) if message_id >= 0 else ""
 
 
-def meaning(body: Any) -> str:
+def explain_message(body: Any) -> str:
     """Return the first docstring sentence of a message's payload, or of each fact in a report."""
     if isinstance(body, Report):
-        return " ".join(_first_sentence(type(fact)) for fact in body.facts)
-    return _first_sentence(type(_inner(body)))
+        return " ".join(_first_docstring_sentence(type(fact)) for fact in body.facts)
+    return _first_docstring_sentence(type(_unwrap_payload(body)))
 
 
-def _first_sentence(kind: type) -> str:
+def _first_docstring_sentence(kind: type) -> str:
     return re.split(r"(?<=[.?!;]) ", " ".join((kind.__doc__ or "").split()), maxsplit=1)[0].replace(
         ";", "."
     )
 
 
-def _refused(world: World, state: State) -> Iterator[dict[str, str]]:
+def _dry_run_refusals(world: World, state: State) -> Iterator[dict[str, str]]:
     """Yield the refusals that the directory returns for dry runs (`Explain`) of common commands."""
-    machine = world.parties.directories.items[state[DIR]].machine
+    machine = world.step_cache.directories.items[state[DIR]].machine
     if machine is None:
         return
-    asked = machine.copy()
-    for at, spec in enumerate(world.cast.specs):
-        for body in _bodies(world.cast, spec):
-            ready = asked.step(c.Explain(Peer("client/look"), "look", SessionId(0), body), NOW)
+    scratch = machine.copy()
+    for index, spec in enumerate(world.participants.specs):
+        for body in _candidate_commands(world.participants, spec):
+            ready = scratch.step(
+                commands.Explain(Peer("client/look"), "look", SessionId(0), body), NOW
+            )
             refusal = ready.reply[0].message.answer.refusal
             if refusal is not None:
                 yield {
-                    "ask": message(world.cast, body),
-                    "group": world.cast.groups[at],
+                    "ask": format_message(world.participants, body),
+                    "group": world.participants.groups[index],
                     "reason": refusal.reason,
                     "why": refusal.info.meaning,
                     "check": refusal.check,
@@ -249,72 +265,87 @@ def _refused(world: World, state: State) -> Iterator[dict[str, str]]:
                 }
 
 
-def _bodies(cast: Cast, spec: c.Spec) -> Iterator[c.Body]:
+def _candidate_commands(participants: Participants, spec: commands.Spec) -> Iterator[commands.Body]:
     group = spec.group
-    yield from (c.Create(spec), c.Pin(group), c.Ref(group))
-    yield from (c.Move(group, NodeName(place)) for place in (*cast.nodes, *cast.stores))
-    yield c.Evict(group)
+    yield from (commands.Create(spec), commands.Pin(group), commands.Ref(group))
+    yield from (
+        commands.Move(group, NodeName(place))
+        for place in (*participants.nodes, *participants.stores)
+    )
+    yield commands.Evict(group)
 
 
-def seen(world: World, state: State) -> dict[str, Any]:
+def describe_state(world: World, state: State) -> dict[str, Any]:
     """Return each participant's state as JSON. A crashed directory shows its durable state."""
-    parties, cast = world.parties, world.cast
-    site = parties.directories.items[state[DIR]]
-    record = site.asleep if site.machine is None else site.machine.state
+    step_cache, participants = world.step_cache, world.participants
+    model = step_cache.directories.items[state[DIR]]
+    record = model.durable_state if model.machine is None else model.machine.state
     assert record is not None
-    cells = parties.stores.items[state[STORE]]
-    budgets = zip(cast.file.faults, parties.budgets.items[state[world.budget]], strict=True)
+    cells = step_cache.stores.items[state[STORE]]
+    budgets = zip(
+        participants.file.faults, step_cache.budgets.items[state[world.budget]], strict=True
+    )
     return {
-        "directory": _directory(world, record, site.machine is not None),
-        "deposed": state[OLD] != parties.nobody,
-        "nodes": {name: _node(world, state[NODES + at]) for at, name in enumerate(cast.nodes)},
+        "directory": _describe_directory(world, record, model.machine is not None),
+        "deposed": state[DEPOSED] != step_cache.no_directory,
+        "nodes": {
+            name: _describe_node(world, state[NODES + index])
+            for index, name in enumerate(participants.nodes)
+        },
         "stores": sorted(
             f"{place} c0.{revision}.{ordinal}" for place, revision, ordinal, _ in cells
         ),
         "clients": {
-            name: _client(world, state[world.clients + at]) for at, name in enumerate(cast.clients)
+            name: _describe_client(world, state[world.clients + index])
+            for index, name in enumerate(participants.clients)
         },
-        "network": [_letter(cast, number) for number in state[world.fixed :]],
+        "network": [
+            _describe_message(participants, message_id) for message_id in state[world.fixed :]
+        ],
         "budgets": {fault: left for (fault, limit), left in budgets if limit},
     }
 
 
-def _letter(cast: Cast, number: int) -> dict[str, str]:
-    one = cast.messages.items[number]
+def _describe_message(participants: Participants, message_id: int) -> dict[str, str]:
+    envelope = participants.messages.items[message_id]
     return {
-        "to": short(one.target),
-        "kind": _kind(one.body),
-        "text": message(cast, one.body),
-        "about": meaning(one.body),
+        "to": short_peer_name(envelope.target),
+        "kind": _payload_name(envelope.body),
+        "text": format_message(participants, envelope.body),
+        "about": explain_message(envelope.body),
     }
 
 
-def _directory(world: World, record: DirectoryState, up: bool) -> dict[str, Any]:
-    cast = world.cast
-    owners = dict(zip(world.parties.sessions, cast.clients, strict=True))
+def _describe_directory(world: World, record: DirectoryState, up: bool) -> dict[str, Any]:
+    participants = world.participants
+    owners = dict(zip(world.step_cache.sessions, participants.clients, strict=True))
     groups: dict[str, Any] = {}
-    for at, spec in enumerate(cast.specs):
+    for index, spec in enumerate(participants.specs):
         group = record.groups.get(spec.group)
         if group is not None:
             copies = {
-                str(one.id): {"role": one.role.name, "at": str(one.node), "absent": one.absent}
-                for one in record.copies[spec.group]
+                str(entry.id): {
+                    "role": entry.role.name,
+                    "at": str(entry.node),
+                    "absent": entry.absent,
+                }
+                for entry in record.copies[spec.group]
             }
-            groups[cast.groups[at]] = {
+            groups[participants.groups[index]] = {
                 "state": group.state.name,
                 "epoch": group.epoch,
                 "leaving": group.leaving,
                 "copies": copies,
             }
     holds = {
-        str(one.id): {
-            "kind": one.kind.name,
-            "group": value(cast, one.group),
-            "copy": "" if one.copy == NO_COPY else str(one.copy),
-            "client": owners.get(SessionId(one.id.session), ""),
-            "lost": one.lost,
+        str(entry.id): {
+            "kind": entry.kind.name,
+            "group": format_value(participants, entry.group),
+            "copy": "" if entry.copy == NO_COPY else str(entry.copy),
+            "client": owners.get(SessionId(entry.id.session), ""),
+            "lost": entry.lost,
         }
-        for one in record.holds.values()
+        for entry in record.holds.values()
     }
     return {
         "up": up,
@@ -325,20 +356,20 @@ def _directory(world: World, record: DirectoryState, up: bool) -> dict[str, Any]
     }
 
 
-def _node(world: World, number: int) -> dict[str, Any]:
-    site = world.parties.nodes.items[number]
-    told: dict[str, Any] = {
-        "up": site.machine is not None,
-        "boot": site.boot,
+def _describe_node(world: World, model_id: int) -> dict[str, Any]:
+    model = world.step_cache.nodes.items[model_id]
+    document: dict[str, Any] = {
+        "up": model.machine is not None,
+        "boot": model.boot,
         "term": 0,
         "incarnation": 0,
         "copies": {},
         "guards": {},
         "works": [],
     }
-    if site.machine is not None:
-        state = site.machine.state
-        told |= {
+    if model.machine is not None:
+        state = model.machine.state
+        document |= {
             "term": state.links[0].term,
             "incarnation": state.links[0].incarnation,
             "copies": {str(copy_id): copy.condition.name for copy_id, copy in state.copies.items()},
@@ -346,16 +377,18 @@ def _node(world: World, number: int) -> dict[str, Any]:
                 str(guard.guard): {"copy": str(guard.copy), "owner": guard.owner}
                 for guard in state.guards.values()
             },
-            "works": [f"{type(work).__name__} {work.job}" for work in site.works],
+            "works": [
+                f"{type(operation).__name__} {operation.job}" for operation in model.operations
+            ],
         }
-    return told
+    return document
 
 
-def _client(world: World, number: int) -> dict[str, Any]:
-    site = world.parties.actors.items[number]
+def _describe_client(world: World, model_id: int) -> dict[str, Any]:
+    model = world.step_cache.clients.items[model_id]
     return {
-        "alive": site.alive,
-        "line": site.line,
-        "waits": bool(site.asked) or site.request is not None,
-        "holds": sorted(str(held.hold) for held in site.holds),
+        "alive": model.alive,
+        "line": model.line,
+        "waits": bool(model.pending) or model.request is not None,
+        "holds": sorted(str(held.hold) for held in model.holds),
     }

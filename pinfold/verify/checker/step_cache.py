@@ -12,25 +12,25 @@ from pinfold.verify.checker import (
     responses,
     scripted_client,
 )
-from pinfold.verify.checker.directory_model import NOBODY, DirectorySite
-from pinfold.verify.checker.node_model import NodeSite
-from pinfold.verify.checker.participants import Cast, Out
+from pinfold.verify.checker.directory_model import NO_DIRECTORY, DirectoryModel
+from pinfold.verify.checker.node_model import NodeModel
+from pinfold.verify.checker.participants import Outputs, Participants
 from pinfold.verify.checker.pool import (
     CLIENT_BITS,
     DIRECTORY_BITS,
     NODE_BITS,
     STORE_BITS,
     Pool,
-    digest_of,
+    digest_key,
 )
-from pinfold.verify.checker.scripted_client import ActorSite, parse_script
+from pinfold.verify.checker.scripted_client import ClientModel, parse_script
 from pinfold.verify.checker.storage_model import Cells
 from pinfold.verify.checker.world_file import FAULTS, WorldFile
 
-Words = tuple[Any, ...]
+Description = tuple[Any, ...]
 """A step's description: a verb and its arguments, among which may be message IDs."""
 
-Label = tuple[Words, Out]
+Label = tuple[Description, Outputs]
 """`(description of a step, its outputs)`."""
 
 DirectoryStep = tuple[int, Label, bool]
@@ -40,7 +40,7 @@ NodeStep = tuple[int, int, Label]
 """`(ID of the new node state, ID of the shared stores' new contents, label)`."""
 
 
-class Parties:
+class StepCache:
     """The interned states of a world's participants, and the cached steps between their IDs.
 
     `trying` is the label of the step being computed, which identifies the step if it raises.
@@ -48,188 +48,210 @@ class Parties:
 
     def __init__(self, file: WorldFile) -> None:
         self.file = file
-        self.cast = cast = Cast(file)
-        places = [*cast.nodes, *cast.stores]
+        self.participants = participants = Participants(file)
+        places = [*participants.nodes, *participants.stores]
         self.scripts = [
-            parse_script(file.name, lines, cast.groups, places) for _, lines in file.clients
+            parse_script(file.name, lines, participants.groups, places) for _, lines in file.clients
         ]
         self.sessions: list[SessionId] = []
-        self.directories: Pool[DirectorySite] = Pool(DIRECTORY_BITS)
+        self.directories: Pool[DirectoryModel] = Pool(DIRECTORY_BITS)
         self.stores: Pool[Cells] = Pool(STORE_BITS)
-        self.nodes: Pool[NodeSite] = Pool(NODE_BITS)
-        self.actors: Pool[ActorSite] = Pool(CLIENT_BITS)
+        self.nodes: Pool[NodeModel] = Pool(NODE_BITS)
+        self.clients: Pool[ClientModel] = Pool(CLIENT_BITS)
         self.budgets: Pool[tuple[int, ...]] = Pool()
         self.trying: Label = ((), ((), ()))
-        self.nobody = self.put_directory(NOBODY)
-        self._takes: dict[tuple[int, int], DirectoryStep] = {}
-        self._directory_moves: dict[int, list[directory_model.Move]] = {}
+        self.no_directory = self.intern_directory(NO_DIRECTORY)
+        self._directory_deliveries: dict[tuple[int, int], DirectoryStep] = {}
+        self._directory_actions: dict[int, list[directory_model.DirectoryAction]] = {}
         self._restarts: dict[int, DirectoryStep] = {}
         self._deposals: dict[int, tuple[int, int, Label]] = {}
         self._crashes: dict[tuple[int, bool], int] = {}
-        self._node_takes: dict[tuple[int, int], tuple[int, Label]] = {}
-        self._node_moves: dict[tuple[int, int], list[node_model.Move]] = {}
-        self._actor_moves: dict[int, list[tuple[Label, str, int]]] = {}
-        self._hears: dict[tuple[int, int], tuple[int, tuple[int, ...]]] = {}
-        self._spent: dict[tuple[int, str], int] = {}
+        self._node_deliveries: dict[tuple[int, int], tuple[int, Label]] = {}
+        self._node_actions: dict[tuple[int, int], list[node_model.NodeAction]] = {}
+        self._client_actions: dict[int, list[tuple[Label, str, int]]] = {}
+        self._client_deliveries: dict[tuple[int, int], tuple[int, tuple[int, ...]]] = {}
+        self._spent_budgets: dict[tuple[int, str], int] = {}
 
-    def put_directory(self, site: DirectorySite) -> int:
-        return self.directories.put(digest_of(site.key), site)
+    def intern_directory(self, model: DirectoryModel) -> int:
+        return self.directories.intern(digest_key(model.key), model)
 
-    def put_store(self, cells: Cells) -> int:
-        return self.stores.put(digest_of(tuple(sorted(cells.items()))), cells)
+    def intern_store(self, cells: Cells) -> int:
+        return self.stores.intern(digest_key(tuple(sorted(cells.items()))), cells)
 
-    def put_node(self, site: NodeSite) -> int:
-        return self.nodes.put(digest_of(site.key), site)
+    def intern_node(self, model: NodeModel) -> int:
+        return self.nodes.intern(digest_key(model.key), model)
 
-    def put_actor(self, site: ActorSite) -> int:
-        return self.actors.put(digest_of(site.key), site)
+    def intern_client(self, model: ClientModel) -> int:
+        return self.clients.intern(digest_key(model.key), model)
 
-    def put_budget(self, budget: tuple[int, ...]) -> int:
-        return self.budgets.put(digest_of(budget), budget)
+    def intern_budget(self, budget: tuple[int, ...]) -> int:
+        return self.budgets.intern(digest_key(budget), budget)
 
-    def spend(self, budget: int, fault: str) -> int:
+    def spend_fault(self, budget: int, fault: str) -> int:
         """Return the ID of the budget after one use of `fault`, or -1 if none is left."""
         key = (budget, fault)
-        known = self._spent.get(key)
-        if known is None:
+        cached = self._spent_budgets.get(key)
+        if cached is None:
             left = self.budgets.items[budget]
-            at = FAULTS.index(fault)
-            known = self._spent[key] = (
-                self.put_budget((*left[:at], left[at] - 1, *left[at + 1 :])) if left[at] else -1
+            index = FAULTS.index(fault)
+            cached = self._spent_budgets[key] = (
+                self.intern_budget((*left[:index], left[index] - 1, *left[index + 1 :]))
+                if left[index]
+                else -1
             )
-        return known
+        return cached
 
-    def _directory_step(self, words: Words, take: Any) -> DirectoryStep:
-        self.trying = (words, ((), ()))
-        step: directory_model.Step = take()
+    def _run_directory_step(self, description: Description, execute: Any) -> DirectoryStep:
+        self.trying = (description, ((), ()))
+        step: directory_model.DirectoryResult = execute()
         return (
-            self.put_directory(step.site),
-            (words, self.cast.let_all_out(step.readies)),
+            self.intern_directory(step.model),
+            (description, self.participants.intern_all_outputs(step.readies)),
             step.persisted,
         )
 
-    def directory_takes(self, site: int, message: int) -> DirectoryStep:
-        key = (site, message)
-        known = self._takes.get(key)
-        if known is None:
-            body = self.cast.messages.items[message].body
-            there = self.directories.items[site]
-            words = ("deliver to the deposed" if there.deposed else "deliver", message)
-            known = self._takes[key] = self._directory_step(
-                words, lambda: directory_model.takes(self.cast, there, body)
+    def deliver_to_directory(self, model_id: int, message_id: int) -> DirectoryStep:
+        key = (model_id, message_id)
+        cached = self._directory_deliveries.get(key)
+        if cached is None:
+            body = self.participants.messages.items[message_id].body
+            model = self.directories.items[model_id]
+            description = ("deliver to the deposed" if model.deposed else "deliver", message_id)
+            cached = self._directory_deliveries[key] = self._run_directory_step(
+                description, lambda: directory_model.step_directory(self.participants, model, body)
             )
-        return known
+        return cached
 
-    def directory_moves(self, site: int) -> list[directory_model.Move]:
+    def directory_actions(self, model_id: int) -> list[directory_model.DirectoryAction]:
         """Return a directory's internal actions. `run_directory_action` executes one."""
-        known = self._directory_moves.get(site)
-        if known is None:
-            known = self._directory_moves[site] = list(
-                directory_model.moves(self.cast, self.directories.items[site])
+        cached = self._directory_actions.get(model_id)
+        if cached is None:
+            cached = self._directory_actions[model_id] = list(
+                directory_model.directory_actions(
+                    self.participants, self.directories.items[model_id]
+                )
             )
-        return known
+        return cached
 
-    def done_directory(self, move: directory_model.Move) -> DirectoryStep:
-        if move.done is None:
-            move.done = self._directory_step(move.label, move.take)
-        done: DirectoryStep = move.done
-        return done
+    def run_directory_action(self, action: directory_model.DirectoryAction) -> DirectoryStep:
+        if action.cached_step is None:
+            action.cached_step = self._run_directory_step(action.label, action.execute)
+        finished: DirectoryStep = action.cached_step
+        return finished
 
-    def directory_restarts(self, site: int) -> DirectoryStep:
-        known = self._restarts.get(site)
-        if known is None:
-            there = self.directories.items[site]
-            words = ("restart", "directory")
-            known = self._restarts[site] = self._directory_step(
-                words, lambda: directory_model.restarted(self.cast, there)
+    def restart_directory(self, model_id: int) -> DirectoryStep:
+        cached = self._restarts.get(model_id)
+        if cached is None:
+            model = self.directories.items[model_id]
+            description = ("restart", "directory")
+            cached = self._restarts[model_id] = self._run_directory_step(
+                description, lambda: directory_model.restart_directory(self.participants, model)
             )
-        return known
+        return cached
 
-    def directory_deposed(self, site: int) -> tuple[int, int, Label]:
+    def depose_directory(self, model_id: int) -> tuple[int, int, Label]:
         """Replace a directory with a new term. Return `(deposed ID, successor ID, label)`."""
-        known = self._deposals.get(site)
-        if known is None:
-            there = self.directories.items[site]
-            asleep = directory_model.crashed(there, committed=True)
-            new, label, _ = self._directory_step(
-                ("depose", "directory"), lambda: directory_model.restarted(self.cast, asleep)
+        cached = self._deposals.get(model_id)
+        if cached is None:
+            model = self.directories.items[model_id]
+            stopped = directory_model.crash_directory(model, committed=True)
+            new, label, _ = self._run_directory_step(
+                ("depose", "directory"),
+                lambda: directory_model.restart_directory(self.participants, stopped),
             )
-            known = self._deposals[site] = (
-                self.put_directory(directory_model.deposed(there)),
+            cached = self._deposals[model_id] = (
+                self.intern_directory(directory_model.depose_directory(model)),
                 new,
                 label,
             )
-        return known
+        return cached
 
-    def directory_crashes(self, site: int, committed: bool) -> int:
-        key = (site, committed)
-        known = self._crashes.get(key)
-        if known is None:
-            after = directory_model.crashed(self.directories.items[site], committed=committed)
-            known = self._crashes[key] = self.put_directory(after)
-        return known
-
-    def node_takes(self, site: int, message: int) -> tuple[int, Label]:
-        key = (site, message)
-        known = self._node_takes.get(key)
-        if known is None:
-            words = ("deliver", message)
-            self.trying = (words, ((), ()))
-            step = node_model.takes(
-                self.cast, self.nodes.items[site], {}, self.cast.messages.items[message].body
+    def crash_directory(self, model_id: int, committed: bool) -> int:
+        key = (model_id, committed)
+        cached = self._crashes.get(key)
+        if cached is None:
+            after = directory_model.crash_directory(
+                self.directories.items[model_id], committed=committed
             )
-            known = self._node_takes[key] = (
-                self.put_node(step.site),
-                (words, self.cast.let_out(step.ready)),
-            )
-        return known
+            cached = self._crashes[key] = self.intern_directory(after)
+        return cached
 
-    def node_moves(self, site: int, store: int) -> list[node_model.Move]:
+    def deliver_to_node(self, model_id: int, message_id: int) -> tuple[int, Label]:
+        key = (model_id, message_id)
+        cached = self._node_deliveries.get(key)
+        if cached is None:
+            description = ("deliver", message_id)
+            self.trying = (description, ((), ()))
+            step = node_model.step_node(
+                self.participants,
+                self.nodes.items[model_id],
+                {},
+                self.participants.messages.items[message_id].body,
+            )
+            cached = self._node_deliveries[key] = (
+                self.intern_node(step.model),
+                (description, self.participants.intern_outputs(step.ready)),
+            )
+        return cached
+
+    def node_actions(self, model_id: int, store: int) -> list[node_model.NodeAction]:
         """Return a node's internal actions. `run_node_action` executes one."""
-        key = (site, store)
-        known = self._node_moves.get(key)
-        if known is None:
-            moves = node_model.moves(self.cast, self.nodes.items[site], self.stores.items[store])
-            known = self._node_moves[key] = list(moves)
-        return known
-
-    def done_node(self, move: node_model.Move) -> NodeStep:
-        if move.done is None:
-            self.trying = (move.label, ((), ()))
-            step = move.take()
-            label = (move.label, self.cast.let_out(step.ready))
-            move.done = (self.put_node(step.site), self.put_store(step.store), label)
-        done: NodeStep = move.done
-        return done
-
-    def first_actor(self, at: int, session: SessionId) -> int:
-        site = ActorSite(at, session)
-        if self.scripts[at][0][0].is_call:
-            site.caller = real_client.started(self.cast, site)
-        return self.put_actor(site)
-
-    def actor_moves(self, site: int) -> list[tuple[Label, str, int]]:
-        """Return `(label, trigger, ID of the new client state)` for each action of a client."""
-        known = self._actor_moves.get(site)
-        if known is None:
-            known = self._actor_moves[site] = []
-            there = self.actors.items[site]
-            for move in (real_client.moves if there.caller else scripted_client.moves)(
-                self.cast, self.scripts[there.at], there
-            ):
-                sent = tuple([self.cast.post(*send) for send in move.send])
-                known.append(((move.label, (sent, ())), move.when, self.put_actor(move.site)))
-        return known
-
-    def hears(self, site: int, message: int) -> tuple[int, tuple[int, ...]]:
-        """Deliver a response, and return the client's new ID and the messages that it sends."""
-        key = (site, message)
-        known = self._hears.get(key)
-        if known is None:
-            before = self.actors.items[site]
-            after, sends = responses.hears(self.cast, self.scripts[before.at], before, message)
-            known = self._hears[key] = (
-                self.put_actor(after),
-                tuple([self.cast.post(*send) for send in sends]),
+        key = (model_id, store)
+        cached = self._node_actions.get(key)
+        if cached is None:
+            actions = node_model.node_actions(
+                self.participants, self.nodes.items[model_id], self.stores.items[store]
             )
-        return known
+            cached = self._node_actions[key] = list(actions)
+        return cached
+
+    def run_node_action(self, action: node_model.NodeAction) -> NodeStep:
+        if action.cached_step is None:
+            self.trying = (action.label, ((), ()))
+            step = action.execute()
+            label = (action.label, self.participants.intern_outputs(step.ready))
+            action.cached_step = (
+                self.intern_node(step.model),
+                self.intern_store(step.store),
+                label,
+            )
+        finished: NodeStep = action.cached_step
+        return finished
+
+    def make_initial_client(self, index: int, session: SessionId) -> int:
+        model = ClientModel(index, session)
+        if self.scripts[index][0][0].is_call:
+            model.application = real_client.make_application(self.participants, model)
+        return self.intern_client(model)
+
+    def client_actions(self, model_id: int) -> list[tuple[Label, str, int]]:
+        """Return `(label, trigger, ID of the new client state)` for each action of a client."""
+        cached = self._client_actions.get(model_id)
+        if cached is None:
+            cached = self._client_actions[model_id] = []
+            model = self.clients.items[model_id]
+            for action in (
+                real_client.application_actions
+                if model.application
+                else scripted_client.client_actions
+            )(self.participants, self.scripts[model.index], model):
+                sent = tuple([self.participants.intern_message(*send) for send in action.send])
+                cached.append(
+                    ((action.label, (sent, ())), action.trigger, self.intern_client(action.model))
+                )
+        return cached
+
+    def deliver_to_client(self, model_id: int, message_id: int) -> tuple[int, tuple[int, ...]]:
+        """Deliver a response, and return the client's new ID and the messages that it sends."""
+        key = (model_id, message_id)
+        cached = self._client_deliveries.get(key)
+        if cached is None:
+            before = self.clients.items[model_id]
+            after, sends = responses.on_message(
+                self.participants, self.scripts[before.index], before, message_id
+            )
+            cached = self._client_deliveries[key] = (
+                self.intern_client(after),
+                tuple([self.participants.intern_message(*send) for send in sends]),
+            )
+        return cached

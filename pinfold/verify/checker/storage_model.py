@@ -22,13 +22,13 @@ In a file or object, which is named by its copy ID: `(tier or store, revision, o
 
 Cells = dict[Cell, int]
 
-SOILED: Final = -1
+DIRTY: Final = -1
 """The value of a cell with a write in flight."""
-ROTTEN: Final = -2
+CORRUPTED: Final = -2
 """The value of a cell that an injected fault has corrupted."""
 
 
-def cells_of(instance: Instance, blocks: int) -> list[Cell]:
+def instance_cells(instance: Instance, blocks: int) -> list[Cell]:
     """Return the cells of an instance, one per block."""
     if instance.slots:
         return [
@@ -42,7 +42,7 @@ def cells_of(instance: Instance, blocks: int) -> list[Cell]:
     ]
 
 
-def cells_of_file(cells: Cells, place: str, copy: CopyId) -> list[Cell]:
+def file_cells(cells: Cells, place: str, copy: CopyId) -> list[Cell]:
     """Return the existing cells of a copy's file or object."""
     return [
         cell
@@ -51,24 +51,24 @@ def cells_of_file(cells: Cells, place: str, copy: CopyId) -> list[Cell]:
     ]
 
 
-def put(cells: Cells, where: list[Cell], value: int) -> Cells:
+def fill_cells(cells: Cells, locations: list[Cell], value: int) -> Cells:
     """Return a copy of `cells` with each of `locations` set to `value`."""
     after = dict(cells)
-    for cell in where:
+    for cell in locations:
         after[cell] = value
     return after
 
 
-def without(cells: Cells, where: list[Cell]) -> Cells:
+def clear_cells(cells: Cells, locations: list[Cell]) -> Cells:
     after = dict(cells)
-    for cell in where:
+    for cell in locations:
         after.pop(cell, None)
     return after
 
 
-def found(cells: Cells, where: list[Cell]) -> tuple[int, ...] | None:
+def read_cells(cells: Cells, locations: list[Cell]) -> tuple[int, ...] | None:
     """Return the checksums at `locations`, or None if one is missing or the list is empty."""
-    values = [cells.get(cell) for cell in where]
+    values = [cells.get(cell) for cell in locations]
     return (
         None
         if None in values or not values
@@ -76,5 +76,5 @@ def found(cells: Cells, where: list[Cell]) -> tuple[int, ...] | None:
     )
 
 
-def manifest_of(spec: Spec, checksums: tuple[int, ...]) -> bytes:
+def compute_manifest(spec: Spec, checksums: tuple[int, ...]) -> bytes:
     return manifest_hash(spec.checksum, spec.sizes, checksums)

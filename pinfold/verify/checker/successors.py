@@ -11,462 +11,540 @@ from __future__ import annotations
 from typing import Any
 
 from pinfold.verify.checker import directory_model, quiescence
-from pinfold.verify.checker.node_model import BEAT, FREE, QUIET
-from pinfold.verify.checker.participants import SILENCE, TO_DIRECTORY
+from pinfold.verify.checker.node_model import ANY_TIME, FOR_REPAIR, WHEN_IDLE
+from pinfold.verify.checker.participants import NO_OUTPUTS, TO_DIRECTORY
 from pinfold.verify.checker.pool import (
     CLIENT_BITS,
     DIRECTORY_BITS,
     NODE_BITS,
     STORE_BITS,
-    Fields,
-    UnderWay,
+    BitLayout,
+    MessageSets,
 )
-from pinfold.verify.checker.step_cache import DirectoryStep, Label, Parties
+from pinfold.verify.checker.step_cache import DirectoryStep, Label, StepCache
 from pinfold.verify.checker.world_file import WorldFile
 
 State = tuple[int, ...]
-DIR, OLD, STORE, NODES = 0, 1, 2, 3
+DIR, DEPOSED, STORE, NODES = 0, 1, 2, 3
 
 Successor = tuple[int, bool, Label]
 """`(packed state, whether the step is a fault, label)`."""
 
-Change = tuple[int, int, bool, Label, "Answers | None"]
+Change = tuple[int, int, bool, Label, "ResponseDelivery | None"]
 """`(delta of the packed state, ID of the sent set, whether it is a fault, label, responses)`.
 
 If the step responds to clients, `ResponseDelivery.changes_for` completes the change.
 """
 
-NEEDS = ("", "repair", "scan")
-HELD = "crash directory with a commit under way"
-LAST_WORDS = "it dies after the commit, before it speaks"
+STORE_REPAIRS = ("", "repair", "scan")
+CRASH_DURING_COMMIT = "crash directory with a commit under way"
+CRASH_BEFORE_SEND = "it dies after the commit, before it speaks"
 
 
-class Possible:
+class SuccessorGenerator:
     """The generator of one world's enabled steps.
 
     If it raises `InvariantViolation`, `step_cache.trying` is the label of the violating step.
     """
 
-    def __init__(self, file: WorldFile, parties: Parties) -> None:
+    def __init__(self, file: WorldFile, step_cache: StepCache) -> None:
         self.file = file
-        self.parties = parties
-        self.cast = cast = parties.cast
-        self.clients = NODES + len(cast.nodes)
-        self.budget = self.clients + len(cast.clients)
+        self.step_cache = step_cache
+        self.participants = participants = step_cache.participants
+        self.clients = NODES + len(participants.nodes)
+        self.budget = self.clients + len(participants.clients)
         self.fixed = self.budget + 1
         budgets = 1
         for _, limit in file.faults:
             budgets *= limit + 1
-        old, stores = (
+        deposed_bits, stores = (
             DIRECTORY_BITS if file.budget("depose") else 0,
-            STORE_BITS if cast.stores else 0,
+            STORE_BITS if participants.stores else 0,
         )
-        nodes, clients = [NODE_BITS] * len(cast.nodes), [CLIENT_BITS] * len(cast.clients)
-        self.fields = fields = Fields(
-            [DIRECTORY_BITS, old, stores, *nodes, *clients, budgets.bit_length()]
+        nodes, clients = (
+            [NODE_BITS] * len(participants.nodes),
+            [CLIENT_BITS] * len(participants.clients),
         )
-        self.top, self.low = fields.top, fields.low
+        self.layout = layout = BitLayout(
+            [DIRECTORY_BITS, deposed_bits, stores, *nodes, *clients, budgets.bit_length()]
+        )
+        self.top, self.low = layout.top, layout.low
         all_nodes, all_clients = range(NODES, self.clients), range(self.clients, self.budget)
-        self.nodes_mask, self.clients_mask = fields.mask(all_nodes), fields.mask(all_clients)
-        self.rest_mask = fields.mask(range(self.clients))
-        self._idle_mask = fields.masks[DIR] | self.nodes_mask
-        self._idle_mask |= fields.mask(
-            [self.clients + at for at, script in enumerate(parties.scripts) if script[0][0].is_call]
+        self.nodes_mask, self.clients_mask = layout.mask(all_nodes), layout.mask(all_clients)
+        self.cluster_mask = layout.mask(range(self.clients))
+        self._idle_mask = layout.masks[DIR] | self.nodes_mask
+        self._idle_mask |= layout.mask(
+            [
+                self.clients + index
+                for index, script in enumerate(step_cache.scripts)
+                if script[0][0].is_call
+            ]
         )
-        self._to_directory_mask = fields.mask([DIR, OLD, self.budget])
-        self._to_node_masks = [fields.mask([place, self.budget]) for place in all_nodes]
-        self._of_clients: list[tuple[int, int, dict[int, list[Change]]]] = [
-            (place, fields.mask([place, self.budget]), {}) for place in all_clients
+        self._to_directory_mask = layout.mask([DIR, DEPOSED, self.budget])
+        self._to_node_masks = [layout.mask([position, self.budget]) for position in all_nodes]
+        self._changes_by_client: list[tuple[int, int, dict[int, list[Change]]]] = [
+            (position, layout.mask([position, self.budget]), {}) for position in all_clients
         ]
-        self._of_nodes: list[tuple[int, int, dict[int, list[Change]]]] = [
-            (place, fields.mask([place, STORE, self.budget]), {}) for place in all_nodes
+        self._changes_by_node: list[tuple[int, int, dict[int, list[Change]]]] = [
+            (position, layout.mask([position, STORE, self.budget]), {}) for position in all_nodes
         ]
-        self._of_directory: dict[int, list[Change]] = {}
-        self._of_messages: dict[int, list[Change]] = {}
-        self.happened: set[tuple[str, bool]] = set()
+        self._changes_by_directory: dict[int, list[Change]] = {}
+        self._changes_by_message: dict[int, list[Change]] = {}
+        self.seen_kinds: set[tuple[str, bool]] = set()
         """`(kind of step, whether it was a fault)` of each change in a reachable state."""
-        self.deposed_spoke = False
+        self.deposed_has_sent = False
         self._alive: dict[int, int] = {}
         self._down: dict[int, int] = {}
         self._idle: dict[int, int] = {}
         self._repairs: dict[int, bool] = {}
         self._store_needs: dict[int, int] = {}
         masks = [self._to_directory_mask, *self._to_node_masks]
-        self.under_way = UnderWay(self.top, lambda number: masks[self._meets(number)])
+        self.message_sets = MessageSets(
+            self.top, lambda message_id: masks[self._recipient_index(message_id)]
+        )
 
-    def _meets(self, number: int) -> int:
+    def _recipient_index(self, message_id: int) -> int:
         """Return 0 for a message to the directory, else 1 plus the receiving node's index."""
-        message = self.cast.messages.items[number]
-        return 0 if message.kind == TO_DIRECTORY else 1 + message.at
+        message = self.participants.messages.items[message_id]
+        return 0 if message.kind == TO_DIRECTORY else 1 + message.index
 
     def successors(self, state: int) -> list[Successor]:
         """Return the enabled steps of a packed state, in a deterministic order.
 
         The caller must check the invariants of the states that it has not seen before.
         """
-        found: list[Successor] = []
-        add, grown, top = found.append, self.under_way.grown, self.top
-        head = state & self.low
-        for changes, others in self._changes(head, state >> top):
-            base = head | others << top
+        steps: list[Successor] = []
+        add, send_delta, top = steps.append, self.message_sets.send_delta, self.top
+        packed_parts = state & self.low
+        for changes, others in self._enabled_changes(packed_parts, state >> top):
+            base = packed_parts | others << top
             for change in changes:
-                answers = change[4]
-                for added, sent, fault, label, _ in (
-                    (change,) if answers is None else answers.changes_at(head)
+                delivery = change[4]
+                for delta, sent, fault, label, _ in (
+                    (change,) if delivery is None else delivery.changes_for(packed_parts)
                 ):
-                    add((base + added + (grown(others, sent) if sent else 0), fault, label))
-        return found
+                    add((base + delta + (send_delta(others, sent) if sent else 0), fault, label))
+        return steps
 
-    def _changes(self, head: int, net: int) -> list[tuple[list[Change], int]]:
+    def _enabled_changes(self, packed_parts: int, in_flight: int) -> list[tuple[list[Change], int]]:
         """Return lists of enabled changes, each with the ID of the messages that stay in flight."""
         top = self.top
-        alive = self._alive.get(head & self.clients_mask, -1)
+        alive = self._alive.get(packed_parts & self.clients_mask, -1)
         if alive < 0:
-            alive = self._alive_of(head)
-        quiet = 0
-        if not net and self.file.repair:
-            quiet = self._idle.get(head & self._idle_mask, -1)
-            if quiet < 0:
-                quiet = self._idle_of(head)
+            alive = self._compute_alive_clients(packed_parts)
+        idle = 0
+        if not in_flight and self.file.repair:
+            idle = self._idle.get(packed_parts & self._idle_mask, -1)
+            if idle < 0:
+                idle = self._compute_is_idle(packed_parts)
         all_changes = []
-        more = quiet << top
-        for place, mask, cache in self._of_clients:
-            key = head & mask | more
+        idle_bit = idle << top
+        for position, mask, cache in self._changes_by_client:
+            key = packed_parts & mask | idle_bit
             changes = cache.get(key)
             if changes is None:
                 changes = cache[key] = self._client_changes(
-                    self.fields.unpack(head), place, bool(quiet)
+                    self.layout.unpack(packed_parts), position, bool(idle)
                 )
             if changes:
-                all_changes.append((changes, net))
-        if net:
-            for number, mask, others in self.under_way.each(net):
-                key = head & mask | number
-                changes = self._of_messages.get(key)
+                all_changes.append((changes, in_flight))
+        if in_flight:
+            for shifted_id, mask, others in self.message_sets.delivery_choices(in_flight):
+                key = packed_parts & mask | shifted_id
+                changes = self._changes_by_message.get(key)
                 if changes is None:
-                    changes = self._of_messages[key] = self._message_changes(
-                        self.fields.unpack(head), number >> top
+                    changes = self._changes_by_message[key] = self._message_changes(
+                        self.layout.unpack(packed_parts), shifted_id >> top
                     )
                 all_changes.append((changes, others))
-        for place, mask, cache in self._of_nodes:
-            broken = quiet and self._needs_repair(head, place)
-            key = head & mask | (quiet | broken << 1 | alive << 2) << top
+        for position, mask, cache in self._changes_by_node:
+            needs_repair = idle and self._needs_repair(packed_parts, position)
+            key = packed_parts & mask | (idle | needs_repair << 1 | alive << 2) << top
             changes = cache.get(key)
             if changes is None:
                 changes = cache[key] = self._node_changes(
-                    self.fields.unpack(head), place, bool(quiet), bool(broken)
+                    self.layout.unpack(packed_parts), position, bool(idle), bool(needs_repair)
                 )
             if changes:
-                all_changes.append((changes, net))
-        wanted = self._stores_need(head) if quiet and self.cast.stores else 0
-        down = self._down.get(head & self.nodes_mask, -1)
+                all_changes.append((changes, in_flight))
+        wanted = self._needed_store_repair(packed_parts) if idle and self.participants.stores else 0
+        down = self._down.get(packed_parts & self.nodes_mask, -1)
         if down < 0:
-            down = self._down_of(head)
+            down = self._compute_down_nodes(packed_parts)
         key = (
-            head & self._to_directory_mask
-            | (quiet | wanted << 1 | (alive | down << len(self._of_clients)) << 3) << top
+            packed_parts & self._to_directory_mask
+            | (idle | wanted << 1 | (alive | down << len(self._changes_by_client)) << 3) << top
         )
-        changes = self._of_directory.get(key)
+        changes = self._changes_by_directory.get(key)
         if changes is None:
-            found = self._directory_changes(self.fields.unpack(head), bool(quiet), NEEDS[wanted])
-            changes = self._of_directory[key] = found
+            computed = self._directory_changes(
+                self.layout.unpack(packed_parts), bool(idle), STORE_REPAIRS[wanted]
+            )
+            changes = self._changes_by_directory[key] = computed
         if changes:
-            all_changes.append((changes, net))
+            all_changes.append((changes, in_flight))
         return all_changes
 
-    def _alive_of(self, head: int) -> int:
+    def _compute_alive_clients(self, packed_parts: int) -> int:
         """Compute and cache the bit mask of the clients that are alive."""
-        actors = self.parties.actors.items
-        sites = self.fields.unpack(head)[self.clients : self.budget]
-        found = sum([actors[number].alive << at for at, number in enumerate(sites)])
-        self._alive[head & self.clients_mask] = found
-        return found
+        clients = self.step_cache.clients.items
+        model_ids = self.layout.unpack(packed_parts)[self.clients : self.budget]
+        mask = sum([clients[model_id].alive << index for index, model_id in enumerate(model_ids)])
+        self._alive[packed_parts & self.clients_mask] = mask
+        return mask
 
-    def _down_of(self, head: int) -> int:
+    def _compute_down_nodes(self, packed_parts: int) -> int:
         """Compute and cache the bit mask of the nodes that are down."""
-        nodes = self.parties.nodes.items
-        sites = self.fields.unpack(head)[NODES : self.clients]
-        found = sum([(nodes[number].machine is None) << at for at, number in enumerate(sites)])
-        self._down[head & self.nodes_mask] = found
-        return found
+        nodes = self.step_cache.nodes.items
+        model_ids = self.layout.unpack(packed_parts)[NODES : self.clients]
+        mask = sum(
+            [(nodes[model_id].machine is None) << index for index, model_id in enumerate(model_ids)]
+        )
+        self._down[packed_parts & self.nodes_mask] = mask
+        return mask
 
-    def _idle_of(self, head: int) -> int:
+    def _compute_is_idle(self, packed_parts: int) -> int:
         """Compute and cache whether all I/O, commits and real clients' inboxes are drained."""
-        parts = self.fields.unpack(head)
-        nodes = self.parties.nodes.items
-        held = self.parties.directories.items[parts[DIR]].held
-        found = not held and not any(nodes[number].works for number in parts[NODES : self.clients])
-        callers = [
-            self.parties.actors.items[number].caller for number in parts[self.clients : self.budget]
+        parts = self.layout.unpack(packed_parts)
+        nodes = self.step_cache.nodes.items
+        held = self.step_cache.directories.items[parts[DIR]].held
+        is_idle = not held and not any(
+            nodes[model_id].operations for model_id in parts[NODES : self.clients]
+        )
+        applications = [
+            self.step_cache.clients.items[model_id].application
+            for model_id in parts[self.clients : self.budget]
         ]
-        found = found and not any(caller and caller.inbox for caller in callers)
-        self._idle[head & self._idle_mask] = found
-        return found
+        is_idle = is_idle and not any(
+            application and application.inbox for application in applications
+        )
+        self._idle[packed_parts & self._idle_mask] = is_idle
+        return is_idle
 
-    def _needs_repair(self, head: int, place: int) -> bool:
+    def _needs_repair(self, packed_parts: int, position: int) -> bool:
         """Return whether this node's heartbeat or inventory could repair something."""
-        key = head & (self.fields.masks[DIR] | self.fields.masks[place])
-        known = self._repairs.get(key)
-        if known is None:
-            parts = self.fields.unpack(head)
-            machine = self.parties.directories.items[parts[DIR]].machine
-            site = self.parties.nodes.items[parts[place]]
-            known = self._repairs[key] = machine is not None and quiescence.node_needs_repair(
-                machine.state, site
+        key = packed_parts & (self.layout.masks[DIR] | self.layout.masks[position])
+        cached = self._repairs.get(key)
+        if cached is None:
+            parts = self.layout.unpack(packed_parts)
+            machine = self.step_cache.directories.items[parts[DIR]].machine
+            model = self.step_cache.nodes.items[parts[position]]
+            cached = self._repairs[key] = machine is not None and quiescence.node_needs_repair(
+                machine.state, model
             )
-        return known
+        return cached
 
-    def _stores_need(self, head: int) -> int:
+    def _needed_store_repair(self, packed_parts: int) -> int:
         """Return the repair that the shared stores need, as an index into `STORE_REPAIRS`."""
-        key = head & self.rest_mask
-        known = self._store_needs.get(key)
-        if known is None:
-            parts = self.fields.unpack(head)
-            machine = self.parties.directories.items[parts[DIR]].machine
-            sites = [self.parties.nodes.items[number] for number in parts[NODES : self.clients]]
-            cells = self.parties.stores.items[parts[STORE]]
-            found = (
+        key = packed_parts & self.cluster_mask
+        cached = self._store_needs.get(key)
+        if cached is None:
+            parts = self.layout.unpack(packed_parts)
+            machine = self.step_cache.directories.items[parts[DIR]].machine
+            models = [
+                self.step_cache.nodes.items[model_id] for model_id in parts[NODES : self.clients]
+            ]
+            cells = self.step_cache.stores.items[parts[STORE]]
+            repair = (
                 ""
                 if machine is None
-                else quiescence.stores_need(self.cast, machine.state, sites, cells)
+                else quiescence.needed_store_repair(self.participants, machine.state, models, cells)
             )
-            known = self._store_needs[key] = NEEDS.index(found)
-        return known
+            cached = self._store_needs[key] = STORE_REPAIRS.index(repair)
+        return cached
 
-    def _price(self, budget: int, when: str, quiet: bool, broken: bool) -> tuple[int, bool]:
+    def _charge_budget(
+        self, budget: int, trigger: str, idle: bool, needs_repair: bool
+    ) -> tuple[int, bool]:
         """Return `(budget after an action, whether it is a fault)`. Budget -1: it cannot run."""
-        if when == FREE or (when == QUIET and quiet) or (when == BEAT and broken):
+        if (
+            trigger == ANY_TIME
+            or (trigger == WHEN_IDLE and idle)
+            or (trigger == FOR_REPAIR and needs_repair)
+        ):
             return budget, False
-        return self.parties.spend(
-            budget, "early" if when == QUIET else "beat" if when == BEAT else when
+        return self.step_cache.spend_fault(
+            budget,
+            "early" if trigger == WHEN_IDLE else "beat" if trigger == FOR_REPAIR else trigger,
         ), True
 
-    def _put(
+    def _add_change(
         self,
-        found: list[Change],
-        head: State,
+        changes: list[Change],
+        parts: State,
         after: list[int],
         label: Label,
         fault: bool,
-        again: tuple[int, ...] = (),
+        duplicates: tuple[int, ...] = (),
     ) -> None:
         """Append the change from `parts` to `after`, with the step's messages and responses.
 
         `duplicates` are delivered messages that also stay in flight.
         """
-        sent, heard = label[1]
-        self.happened.add((self._kind(label[0]), fault))
-        added = self.fields.pack(after) - self.fields.pack(head)
-        answers = (
-            Answers(self, after[self.budget], added, (*sent, *again), fault, label)
-            if heard
+        sent, received = label[1]
+        self.seen_kinds.add((self._step_kind(label[0]), fault))
+        delta = self.layout.pack(after) - self.layout.pack(parts)
+        delivery = (
+            ResponseDelivery(self, after[self.budget], delta, (*sent, *duplicates), fault, label)
+            if received
             else None
         )
-        found.append((added, self.under_way.number((*sent, *again)), fault, label, answers))
+        changes.append(
+            (delta, self.message_sets.intern_set((*sent, *duplicates)), fault, label, delivery)
+        )
 
-    def _kind(self, words: tuple[Any, ...]) -> str:
+    def _step_kind(self, description: tuple[Any, ...]) -> str:
         """Return the kind of a step, without the participant and the IDs, for topic coverage."""
-        head = str(words[0])
-        if words[-1] == f"and {LAST_WORDS}":
-            return LAST_WORDS
-        if head in self.cast.clients:
-            return str(words[1])
-        if head == "due":
-            return f"due {words[2] if words[1] in self.cast.nodes else words[1]}"
-        if head == "crash":
-            return "crash node" if words[1] in self.cast.nodes else "crash directory"
-        return head
+        verb = str(description[0])
+        if description[-1] == f"and {CRASH_BEFORE_SEND}":
+            return CRASH_BEFORE_SEND
+        if verb in self.participants.clients:
+            return str(description[1])
+        if verb == "due":
+            return (
+                "due "
+                f"{description[2] if description[1] in self.participants.nodes else description[1]}"
+            )
+        if verb == "crash":
+            return "crash node" if description[1] in self.participants.nodes else "crash directory"
+        return verb
 
-    def _client_changes(self, head: State, place: int, quiet: bool) -> list[Change]:
-        found: list[Change] = []
-        for label, when, site in self.parties.actor_moves(head[place]):
-            budget, fault = self._price(head[self.budget], when, quiet, False)
+    def _client_changes(self, parts: State, position: int, idle: bool) -> list[Change]:
+        changes: list[Change] = []
+        for label, trigger, model_id in self.step_cache.client_actions(parts[position]):
+            budget, fault = self._charge_budget(parts[self.budget], trigger, idle, False)
             if budget >= 0:
-                after = list(head)
-                after[place], after[self.budget] = site, budget
-                self._put(found, head, after, label, fault)
-        return found
+                after = list(parts)
+                after[position], after[self.budget] = model_id, budget
+                self._add_change(changes, parts, after, label, fault)
+        return changes
 
-    def _message_changes(self, head: State, number: int) -> list[Change]:
+    def _message_changes(self, parts: State, message_id: int) -> list[Change]:
         """Return the changes for one message in flight: it is delivered, duplicated or dropped."""
-        found: list[Change] = []
-        twice = self.parties.spend(head[self.budget], "duplicate")
-        if self.cast.messages.items[number].kind == TO_DIRECTORY:
-            self._to_directory(found, head, number, twice)
+        changes: list[Change] = []
+        duplicate_budget = self.step_cache.spend_fault(parts[self.budget], "duplicate")
+        if self.participants.messages.items[message_id].kind == TO_DIRECTORY:
+            self._add_directory_deliveries(changes, parts, message_id, duplicate_budget)
         else:
-            self._to_node(found, head, number, twice)
-        self._spent(found, head, "drop", ("drop", number))
-        return found
+            self._add_node_deliveries(changes, parts, message_id, duplicate_budget)
+        self._add_budget_only_fault(changes, parts, "drop", ("drop", message_id))
+        return changes
 
-    def _spent(self, found: list[Change], head: State, fault: str, words: tuple[Any, ...]) -> None:
+    def _add_budget_only_fault(
+        self, changes: list[Change], parts: State, fault: str, description: tuple[Any, ...]
+    ) -> None:
         """Append a fault that changes only the budget, unless the budget is exhausted."""
-        budget = self.parties.spend(head[self.budget], fault)
+        budget = self.step_cache.spend_fault(parts[self.budget], fault)
         if budget >= 0:
-            self._put(found, head, [*head[: self.budget], budget], (words, SILENCE), True)
-
-    def _to_node(self, found: list[Change], head: State, number: int, twice: int) -> None:
-        place = NODES + self.cast.messages.items[number].at
-        if self.parties.nodes.items[head[place]].machine is None:
-            self._put(found, head, list(head), (("nobody is there", number), SILENCE), False)
-            return
-        site, label = self.parties.node_takes(head[place], number)
-        after = list(head)
-        after[place] = site
-        self._put(found, head, after, label, False)
-        if twice >= 0:
-            self._put(
-                found,
-                head,
-                [*after[: self.budget], twice],
-                (("duplicate", number), label[1]),
-                True,
-                (number,),
+            self._add_change(
+                changes, parts, [*parts[: self.budget], budget], (description, NO_OUTPUTS), True
             )
 
-    def _to_directory(self, found: list[Change], head: State, number: int, twice: int) -> None:
-        parties = self.parties
-        if parties.directories.items[head[DIR]].machine is not None:
-            step = parties.directory_takes(head[DIR], number)
-            self._directory_after(found, head, step, head[self.budget], False)
-            if twice >= 0:
-                after = [step[0], *head[OLD : self.budget], twice]
-                self._put(found, head, after, (("duplicate", number), step[1][1]), True, (number,))
-            crash = parties.spend(head[self.budget], "crash_directory")
+    def _add_node_deliveries(
+        self, changes: list[Change], parts: State, message_id: int, duplicate_budget: int
+    ) -> None:
+        position = NODES + self.participants.messages.items[message_id].index
+        if self.step_cache.nodes.items[parts[position]].machine is None:
+            self._add_change(
+                changes, parts, list(parts), (("nobody is there", message_id), NO_OUTPUTS), False
+            )
+            return
+        model_id, label = self.step_cache.deliver_to_node(parts[position], message_id)
+        after = list(parts)
+        after[position] = model_id
+        self._add_change(changes, parts, after, label, False)
+        if duplicate_budget >= 0:
+            self._add_change(
+                changes,
+                parts,
+                [*after[: self.budget], duplicate_budget],
+                (("duplicate", message_id), label[1]),
+                True,
+                (message_id,),
+            )
+
+    def _add_directory_deliveries(
+        self, changes: list[Change], parts: State, message_id: int, duplicate_budget: int
+    ) -> None:
+        step_cache = self.step_cache
+        if step_cache.directories.items[parts[DIR]].machine is not None:
+            step = step_cache.deliver_to_directory(parts[DIR], message_id)
+            self._add_directory_step(changes, parts, step, parts[self.budget], False)
+            if duplicate_budget >= 0:
+                after = [step[0], *parts[DEPOSED : self.budget], duplicate_budget]
+                self._add_change(
+                    changes,
+                    parts,
+                    after,
+                    (("duplicate", message_id), step[1][1]),
+                    True,
+                    (message_id,),
+                )
+            crash = step_cache.spend_fault(parts[self.budget], "crash_directory")
             if crash >= 0 and step[2]:
-                self._crash(
-                    found,
-                    head,
-                    head[DIR],
+                self._add_directory_crash(
+                    changes,
+                    parts,
+                    parts[DIR],
                     False,
                     crash,
-                    ("crash in a commit that did not happen", number),
+                    ("crash in a commit that did not happen", message_id),
                 )
-        if parties.directories.items[head[OLD]].patience:
-            site, label, _ = parties.directory_takes(head[OLD], number)
-            self.deposed_spoke |= label[1] != SILENCE
-            self._put(found, head, [head[DIR], site, *head[STORE:]], label, False)
+        if step_cache.directories.items[parts[DEPOSED]].messages_left:
+            model_id, label, _ = step_cache.deliver_to_directory(parts[DEPOSED], message_id)
+            self.deposed_has_sent |= label[1] != NO_OUTPUTS
+            self._add_change(changes, parts, [parts[DIR], model_id, *parts[STORE:]], label, False)
 
-    def _directory_after(
-        self, found: list[Change], head: State, step: DirectoryStep, budget: int, fault: bool
+    def _add_directory_step(
+        self, changes: list[Change], parts: State, step: DirectoryStep, budget: int, fault: bool
     ) -> None:
         """Append a directory step, and a variant that crashes between commit and send."""
-        site, label, persisted = step
-        self._put(found, head, [site, *head[OLD : self.budget], budget], label, fault)
+        model_id, label, persisted = step
+        self._add_change(
+            changes, parts, [model_id, *parts[DEPOSED : self.budget], budget], label, fault
+        )
         crash = (
-            self.parties.spend(budget, "crash_directory")
+            self.step_cache.spend_fault(budget, "crash_directory")
             if persisted and not self.file.pipelined
             else -1
         )
         if crash >= 0:
-            self._crash(found, head, site, False, crash, (*label[0], f"and {LAST_WORDS}"))
+            self._add_directory_crash(
+                changes, parts, model_id, False, crash, (*label[0], f"and {CRASH_BEFORE_SEND}")
+            )
 
-    def _crash(
+    def _add_directory_crash(
         self,
-        found: list[Change],
-        head: State,
-        site: int,
+        changes: list[Change],
+        parts: State,
+        model_id: int,
         committed: bool,
         budget: int,
-        words: tuple[Any, ...],
+        description: tuple[Any, ...],
     ) -> None:
-        asleep = self.parties.directory_crashes(site, committed)
-        self._put(found, head, [asleep, *head[OLD : self.budget], budget], (words, SILENCE), True)
+        crashed = self.step_cache.crash_directory(model_id, committed)
+        self._add_change(
+            changes,
+            parts,
+            [crashed, *parts[DEPOSED : self.budget], budget],
+            (description, NO_OUTPUTS),
+            True,
+        )
 
-    def _directory_changes(self, head: State, quiet: bool, wanted: str) -> list[Change]:
-        found: list[Change] = []
-        parties = self.parties
-        if parties.directories.items[head[DIR]].machine is None:
-            site, label, _ = parties.directory_restarts(head[DIR])
-            self._put(found, head, [site, *head[OLD:]], label, False)
-            return found
-        for move in parties.directory_moves(head[DIR]):
-            broken = bool(wanted) and move.about == wanted
-            budget, fault = self._price(head[self.budget], self._when(head, move), quiet, broken)
+    def _directory_changes(self, parts: State, idle: bool, wanted: str) -> list[Change]:
+        changes: list[Change] = []
+        step_cache = self.step_cache
+        if step_cache.directories.items[parts[DIR]].machine is None:
+            model_id, label, _ = step_cache.restart_directory(parts[DIR])
+            self._add_change(changes, parts, [model_id, *parts[DEPOSED:]], label, False)
+            return changes
+        for action in step_cache.directory_actions(parts[DIR]):
+            needs_repair = bool(wanted) and action.subject == wanted
+            budget, fault = self._charge_budget(
+                parts[self.budget], self._action_trigger(parts, action), idle, needs_repair
+            )
             if budget < 0:
                 continue
-            step = parties.done_directory(move)
-            if step[0] != head[DIR] or step[1][1] != SILENCE:
-                self._directory_after(found, head, step, budget, fault)
-        self._directory_faults(found, head)
-        if head[OLD] != parties.nobody:
-            self._deposed_changes(found, head)
-        return found
+            step = step_cache.run_directory_action(action)
+            if step[0] != parts[DIR] or step[1][1] != NO_OUTPUTS:
+                self._add_directory_step(changes, parts, step, budget, fault)
+        self._add_directory_faults(changes, parts)
+        if parts[DEPOSED] != step_cache.no_directory:
+            self._add_deposed_changes(changes, parts)
+        return changes
 
-    def _when(self, head: State, move: directory_model.Move) -> str:
+    def _action_trigger(self, parts: State, action: directory_model.DirectoryAction) -> str:
         """Return the trigger of a directory action in this state.
 
         The expiry of a dead client's session, or of a dead node's lease, does not count as a fault.
         """
-        if move.about == "node" and self._is_dead(head, move.who):
-            return QUIET
-        if move.about == "session":
-            gone = [at for at, session in enumerate(self.parties.sessions) if session == move.who]
-            if not gone or not self.parties.actors.items[head[self.clients + gone[0]]].alive:
-                return QUIET
-        return move.when
+        if action.subject == "node" and self._has_node_exited(parts, action.subject_id):
+            return WHEN_IDLE
+        if action.subject == "session":
+            gone = [
+                index
+                for index, session in enumerate(self.step_cache.sessions)
+                if session == action.subject_id
+            ]
+            if not gone or not self.step_cache.clients.items[parts[self.clients + gone[0]]].alive:
+                return WHEN_IDLE
+        return action.trigger
 
-    def _is_dead(self, head: State, at: int) -> bool:
+    def _has_node_exited(self, parts: State, index: int) -> bool:
         """Return whether the recorded node process has exited, even if the node restarted."""
-        node = self.parties.nodes.items[head[NODES + at]].machine
-        directory = self.parties.directories.items[head[DIR]].machine
+        node = self.step_cache.nodes.items[parts[NODES + index]].machine
+        directory = self.step_cache.directories.items[parts[DIR]].machine
         return node is None or (
             directory is not None and directory.state.nodes[node.config.name].boot != node.boot
         )
 
-    def _directory_faults(self, found: list[Change], head: State) -> None:
-        parties = self.parties
-        crash = parties.spend(head[self.budget], "crash_directory")
+    def _add_directory_faults(self, changes: list[Change], parts: State) -> None:
+        step_cache = self.step_cache
+        crash = step_cache.spend_fault(parts[self.budget], "crash_directory")
         if crash >= 0:
-            self._crash(found, head, head[DIR], False, crash, ("crash", "directory"))
-            if parties.directories.items[head[DIR]].held:
-                self.happened.add((HELD, True))
-                self._crash(
-                    found, head, head[DIR], True, crash, ("crash after the commit", "directory")
+            self._add_directory_crash(
+                changes, parts, parts[DIR], False, crash, ("crash", "directory")
+            )
+            if step_cache.directories.items[parts[DIR]].held:
+                self.seen_kinds.add((CRASH_DURING_COMMIT, True))
+                self._add_directory_crash(
+                    changes, parts, parts[DIR], True, crash, ("crash after the commit", "directory")
                 )
-        depose = parties.spend(head[self.budget], "depose")
-        if depose >= 0 and head[OLD] == parties.nobody:
-            old, new, label = parties.directory_deposed(head[DIR])
-            self._put(found, head, [new, old, *head[STORE : self.budget], depose], label, True)
+        depose = step_cache.spend_fault(parts[self.budget], "depose")
+        if depose >= 0 and parts[DEPOSED] == step_cache.no_directory:
+            old, new, label = step_cache.depose_directory(parts[DIR])
+            self._add_change(
+                changes, parts, [new, old, *parts[STORE : self.budget], depose], label, True
+            )
 
-    def _deposed_changes(self, found: list[Change], head: State) -> None:
+    def _add_deposed_changes(self, changes: list[Change], parts: State) -> None:
         """Append the steps of a deposed directory: a tick, and its eventual exit."""
-        for move in self.parties.directory_moves(head[OLD]):
-            if move.label[0] == "tick":
-                site, (_, out), _ = self.parties.done_directory(move)
-                if site != head[OLD] or out != SILENCE:
-                    self.deposed_spoke |= out != SILENCE
-                    self._put(
-                        found,
-                        head,
-                        [head[DIR], site, *head[STORE:]],
-                        (("tick of the deposed",), out),
+        for action in self.step_cache.directory_actions(parts[DEPOSED]):
+            if action.label[0] == "tick":
+                model_id, (_, outputs), _ = self.step_cache.run_directory_action(action)
+                if model_id != parts[DEPOSED] or outputs != NO_OUTPUTS:
+                    self.deposed_has_sent |= outputs != NO_OUTPUTS
+                    self._add_change(
+                        changes,
+                        parts,
+                        [parts[DIR], model_id, *parts[STORE:]],
+                        (("tick of the deposed",), outputs),
                         False,
                     )
-        ended = [head[DIR], self.parties.nobody, *head[STORE:]]
-        self._put(found, head, ended, (("the deposed directory ends",), SILENCE), False)
+        ended = [parts[DIR], self.step_cache.no_directory, *parts[STORE:]]
+        self._add_change(
+            changes, parts, ended, (("the deposed directory ends",), NO_OUTPUTS), False
+        )
 
-    def _node_changes(self, head: State, place: int, quiet: bool, broken: bool) -> list[Change]:
-        found: list[Change] = []
-        parties = self.parties
-        for move in parties.node_moves(head[place], head[STORE]):
-            if move.who >= 0 and parties.actors.items[head[self.clients + move.who]].alive:
+    def _node_changes(
+        self, parts: State, position: int, idle: bool, needs_repair: bool
+    ) -> list[Change]:
+        changes: list[Change] = []
+        step_cache = self.step_cache
+        for action in step_cache.node_actions(parts[position], parts[STORE]):
+            if (
+                action.dead_client >= 0
+                and step_cache.clients.items[parts[self.clients + action.dead_client]].alive
+            ):
                 continue
-            budget, fault = self._price(head[self.budget], move.when, quiet, broken)
+            budget, fault = self._charge_budget(
+                parts[self.budget], action.trigger, idle, needs_repair
+            )
             if budget < 0:
                 continue
-            site, store, label = parties.done_node(move)
-            if site == head[place] and label[1] == SILENCE:
+            model_id, store, label = step_cache.run_node_action(action)
+            if model_id == parts[position] and label[1] == NO_OUTPUTS:
                 continue
-            after = list(head)
-            after[place], after[STORE], after[self.budget] = site, store, budget
-            self._put(found, head, after, label, fault)
-        return found
+            after = list(parts)
+            after[position], after[STORE], after[self.budget] = model_id, store, budget
+            self._add_change(changes, parts, after, label, fault)
+        return changes
 
 
-LOST_ANSWER = "the answer is lost"
+LOST_RESPONSE = "the answer is lost"
 
 
-class Answers:
+class ResponseDelivery:
     """A change that sends responses to clients, so that its result depends on their states.
 
     A response can also be lost.
@@ -474,48 +552,54 @@ class Answers:
 
     def __init__(
         self,
-        possible: Possible,
+        generator: SuccessorGenerator,
         budget: int,
-        added: int,
+        delta: int,
         sent: tuple[int, ...],
         fault: bool,
         label: Label,
     ) -> None:
-        self.possible, self.added, self.sent, self.fault, self.label = (
-            possible,
-            added,
+        self.generator, self.delta, self.sent, self.fault, self.label = (
+            generator,
+            delta,
             sent,
             fault,
             label,
         )
-        self.lossy = possible.parties.spend(budget, "drop")
-        self.paid = self.lossy - budget << possible.fields.shifts[possible.budget]
-        self.mask = possible.fields.mask({possible.clients + at for at, _ in label[1][1]})
-        self.known: dict[int, list[Change]] = {}
+        self.budget_after_drop = generator.step_cache.spend_fault(budget, "drop")
+        self.drop_delta = (
+            self.budget_after_drop - budget << generator.layout.shifts[generator.budget]
+        )
+        self.mask = generator.layout.mask({generator.clients + index for index, _ in label[1][1]})
+        self.cached_changes: dict[int, list[Change]] = {}
 
-    def changes_at(self, head: int) -> list[Change]:
-        key = head & self.mask
-        changes = self.known.get(key)
+    def changes_for(self, packed_parts: int) -> list[Change]:
+        key = packed_parts & self.mask
+        changes = self.cached_changes.get(key)
         if changes is None:
-            changes = self.known[key] = self._worked_out(self.possible.fields.unpack(head))
+            changes = self.cached_changes[key] = self._compute_changes(
+                self.generator.layout.unpack(packed_parts)
+            )
         return changes
 
-    def _worked_out(self, head: State) -> list[Change]:
-        possible = self.possible
-        words, (sent, heard) = self.label
-        after, more = list(head), self.sent
-        for at, message in heard:
-            place = possible.clients + at
-            after[place], replies = possible.parties.hears(after[place], message)
-            more += replies
-        heard_by_all = possible.fields.pack(after) - possible.fields.pack(head)
-        number = possible.under_way.number(more)
-        found: list[Change] = [(self.added + heard_by_all, number, self.fault, self.label, None)]
-        if self.lossy >= 0:
-            number = possible.under_way.number(self.sent)
-            for at, message in heard:
-                if possible.parties.actors.items[head[possible.clients + at]].alive:
-                    lost = ((*words, f"and {LOST_ANSWER}:", message), (sent, ()))
-                    possible.happened.add((LOST_ANSWER, True))
-                    found.append((self.added + self.paid, number, True, lost, None))
-        return found
+    def _compute_changes(self, parts: State) -> list[Change]:
+        generator = self.generator
+        description, (sent, received) = self.label
+        after, outgoing = list(parts), self.sent
+        for index, message_id in received:
+            position = generator.clients + index
+            after[position], replies = generator.step_cache.deliver_to_client(
+                after[position], message_id
+            )
+            outgoing += replies
+        clients_delta = generator.layout.pack(after) - generator.layout.pack(parts)
+        set_id = generator.message_sets.intern_set(outgoing)
+        changes: list[Change] = [(self.delta + clients_delta, set_id, self.fault, self.label, None)]
+        if self.budget_after_drop >= 0:
+            set_id = generator.message_sets.intern_set(self.sent)
+            for index, message_id in received:
+                if generator.step_cache.clients.items[parts[generator.clients + index]].alive:
+                    lost = ((*description, f"and {LOST_RESPONSE}:", message_id), (sent, ()))
+                    generator.seen_kinds.add((LOST_RESPONSE, True))
+                    changes.append((self.delta + self.drop_delta, set_id, True, lost, None))
+        return changes

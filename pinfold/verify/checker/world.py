@@ -31,20 +31,25 @@ from pinfold.verify.checker import (
     responses,
     scripted_client,
 )
-from pinfold.verify.checker.directory_model import DirectorySite
-from pinfold.verify.checker.formatting import what_happened
-from pinfold.verify.checker.node_model import NodeSite
-from pinfold.verify.checker.participants import TO_CLIENT, TO_DIRECTORY, Cast, said
-from pinfold.verify.checker.scripted_client import ActorSite, parse_script
-from pinfold.verify.checker.step_cache import Label, Parties
+from pinfold.verify.checker.directory_model import DirectoryModel
+from pinfold.verify.checker.formatting import format_step
+from pinfold.verify.checker.node_model import NodeModel
+from pinfold.verify.checker.participants import (
+    TO_CLIENT,
+    TO_DIRECTORY,
+    Participants,
+    outgoing_messages,
+)
+from pinfold.verify.checker.scripted_client import ClientModel, parse_script
+from pinfold.verify.checker.step_cache import Label, StepCache
 from pinfold.verify.checker.storage_model import Cells
+from pinfold.verify.checker.successors import DEPOSED as DEPOSED
 from pinfold.verify.checker.successors import DIR as DIR
 from pinfold.verify.checker.successors import NODES as NODES
-from pinfold.verify.checker.successors import OLD as OLD
 from pinfold.verify.checker.successors import STORE as STORE
-from pinfold.verify.checker.successors import Possible
 from pinfold.verify.checker.successors import State as State
 from pinfold.verify.checker.successors import Successor as PackedSuccessor
+from pinfold.verify.checker.successors import SuccessorGenerator
 from pinfold.verify.checker.world_file import WorldFile, WorldFileError
 
 Successor = tuple[State, bool, Label]
@@ -60,45 +65,51 @@ class World:
 
     def __init__(self, file: WorldFile) -> None:
         self.file = file
-        self.parties = Parties(file)
-        self.cast = self.parties.cast
-        self.possible = possible = Possible(file, self.parties)
-        self.clients, self.budget, self.fixed = possible.clients, possible.budget, possible.fixed
-        self.packed = Packed(self)
+        self.step_cache = StepCache(file)
+        self.participants = self.step_cache.participants
+        self.generator = generator = SuccessorGenerator(file, self.step_cache)
+        self.clients, self.budget, self.fixed = generator.clients, generator.budget, generator.fixed
+        self.packed = PackedWorld(self)
 
     @property
     def trying(self) -> Label:
-        return self.parties.trying
+        return self.step_cache.trying
 
     @trying.setter
     def trying(self, label: Label) -> None:
-        self.parties.trying = label
+        self.step_cache.trying = label
 
     def pack(self, state: State) -> int:
-        possible = self.possible
+        generator = self.generator
         return (
-            possible.fields.pack(state[: self.fixed])
-            | possible.under_way.number(state[self.fixed :]) << possible.top
+            generator.layout.pack(state[: self.fixed])
+            | generator.message_sets.intern_set(state[self.fixed :]) << generator.top
         )
 
     def unpack(self, packed: int) -> State:
-        possible = self.possible
-        return (*possible.fields.unpack(packed), *possible.under_way.items[packed >> possible.top])
+        generator = self.generator
+        return (
+            *generator.layout.unpack(packed),
+            *generator.message_sets.items[packed >> generator.top],
+        )
 
     def initial(self) -> State:
         """Return the state after the setup, with nodes registered and sessions open."""
-        parties = self.parties
-        begin = opened(self.cast)
-        parties.sessions = begin.sessions
-        head = [
-            parties.put_directory(begin.directory),
-            parties.nobody,
-            parties.put_store(begin.store),
+        step_cache = self.step_cache
+        cluster = build_initial_cluster(self.participants)
+        step_cache.sessions = cluster.sessions
+        parts = [
+            step_cache.intern_directory(cluster.directory),
+            step_cache.no_directory,
+            step_cache.intern_store(cluster.store),
         ]
-        head += [parties.put_node(site) for site in begin.nodes]
-        head += [parties.first_actor(at, session) for at, session in enumerate(begin.sessions)]
-        head.append(parties.put_budget(tuple(limit for _, limit in self.file.faults)))
-        state = tuple(head)
+        parts += [step_cache.intern_node(model) for model in cluster.nodes]
+        parts += [
+            step_cache.make_initial_client(index, session)
+            for index, session in enumerate(cluster.sessions)
+        ]
+        parts.append(step_cache.intern_budget(tuple(limit for _, limit in self.file.faults)))
+        state = tuple(parts)
         self.check(state)
         return state
 
@@ -109,7 +120,7 @@ class World:
         """
         return [
             (self.unpack(after), fault, label)
-            for after, fault, label in self.possible.successors(self.pack(state))
+            for after, fault, label in self.generator.successors(self.pack(state))
         ]
 
     def check(self, state: State) -> None:
@@ -125,42 +136,42 @@ class World:
         return self.packed.why_not_quiescent(self.pack(state))
 
 
-class Packed:
+class PackedWorld:
     """The view of a world that `explore` searches, with each state packed into an integer."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.parties = world.parties
-        self.cast = world.cast
-        self.possible = possible = world.possible
-        self.successors: Callable[[int], list[PackedSuccessor]] = possible.successors
-        mask = possible.fields.mask
+        self.step_cache = world.step_cache
+        self.participants = world.participants
+        self.generator = generator = world.generator
+        self.successors: Callable[[int], list[PackedSuccessor]] = generator.successors
+        mask = generator.layout.mask
         self._checks: list[tuple[int, set[int], Callable[[State], None]]] = [
             (mask([DIR, STORE]), set(), self._check_stores),
-            (mask([DIR, possible.budget]), set(), self._check_losses),
+            (mask([DIR, generator.budget]), set(), self._check_losses),
         ]
-        for place in range(NODES, possible.clients):
-            self._checks.append((mask([DIR, place]), set(), self._check_node_at(place)))
-        for place in range(possible.clients, possible.budget):
-            self._checks.append((mask([DIR, place]), set(), self._check_client_at(place)))
+        for position in range(NODES, generator.clients):
+            self._checks.append((mask([DIR, position]), set(), self._make_node_check(position)))
+        for position in range(generator.clients, generator.budget):
+            self._checks.append((mask([DIR, position]), set(), self._make_client_check(position)))
             self._checks.append(
                 (
-                    mask([place, *range(NODES, possible.clients)]),
+                    mask([position, *range(NODES, generator.clients)]),
                     set(),
-                    self._check_reader_at(place),
+                    self._make_reader_check(position),
                 )
             )
-        self._rest: dict[int, str] = {}
-        self._running = mask([OLD, *range(possible.clients, possible.budget)])
-        self._ended: dict[int, str] = {}
+        self._pending_work: dict[int, str] = {}
+        self._running_mask = mask([DEPOSED, *range(generator.clients, generator.budget)])
+        self._still_running: dict[int, str] = {}
 
     @property
     def trying(self) -> Label:
-        return self.parties.trying
+        return self.step_cache.trying
 
     @trying.setter
     def trying(self, label: Label) -> None:
-        self.parties.trying = label
+        self.step_cache.trying = label
 
     def initial(self) -> int:
         return self.world.pack(self.world.initial())
@@ -171,231 +182,260 @@ class Packed:
 
     def told(self, label: Label) -> str:
         """Format a step's label as text."""
-        return what_happened(self.cast, label[0])
+        return format_step(self.participants, label[0])
 
     def check(self, state: int) -> None:
-        for mask, fine, look in self._checks:
+        for mask, passed, run_check in self._checks:
             pair = state & mask
-            if pair not in fine:
-                look(self.possible.fields.unpack(state))
-                fine.add(pair)
+            if pair not in passed:
+                run_check(self.generator.layout.unpack(state))
+                passed.add(pair)
 
-    def _check_stores(self, head: State) -> None:
-        record = self.parties.directories.items[head[DIR]].machine
-        if record is not None:
-            properties.record_and_stores(
-                record.state, self.parties.stores.items[head[STORE]], self.cast.stores
+    def _check_stores(self, parts: State) -> None:
+        directory = self.step_cache.directories.items[parts[DIR]].machine
+        if directory is not None:
+            properties.check_stores_have_objects(
+                directory.state,
+                self.step_cache.stores.items[parts[STORE]],
+                self.participants.stores,
             )
 
-    def _check_losses(self, head: State) -> None:
-        record = self.parties.directories.items[head[DIR]].machine
-        if record is not None:
-            left = self.parties.budgets.items[head[self.possible.budget]]
-            properties.nothing_lost_without_a_fault(record.state, self.world.file, left)
+    def _check_losses(self, parts: State) -> None:
+        directory = self.step_cache.directories.items[parts[DIR]].machine
+        if directory is not None:
+            budgets_left = self.step_cache.budgets.items[parts[self.generator.budget]]
+            properties.check_no_spurious_loss(directory.state, self.world.file, budgets_left)
 
-    def _check_node_at(self, place: int) -> Callable[[State], None]:
-        def look(head: State) -> None:
-            record = self.parties.directories.items[head[DIR]].machine
-            node = self.parties.nodes.items[head[place]]
-            if record is not None and node.machine is not None:
-                properties.record_and_node(
-                    record.state, node.machine, node.machine.boot, node.injured
+    def _make_node_check(self, position: int) -> Callable[[State], None]:
+        def check_node(parts: State) -> None:
+            directory = self.step_cache.directories.items[parts[DIR]].machine
+            node = self.step_cache.nodes.items[parts[position]]
+            if directory is not None and node.machine is not None:
+                properties.check_node_has_copies(
+                    directory.state, node.machine, node.machine.boot, node.had_io_fault
                 )
 
-        return look
+        return check_node
 
-    def _check_client_at(self, place: int) -> Callable[[State], None]:
-        def look(head: State) -> None:
-            record = self.parties.directories.items[head[DIR]].machine
-            site = self.parties.actors.items[head[place]]
-            if record is not None and site.alive:
-                responses.believes_record(site, record.state)
+    def _make_client_check(self, position: int) -> Callable[[State], None]:
+        def check_client(parts: State) -> None:
+            directory = self.step_cache.directories.items[parts[DIR]].machine
+            model = self.step_cache.clients.items[parts[position]]
+            if directory is not None and model.alive:
+                responses.check_acknowledged_state(model, directory.state)
 
-        return look
+        return check_client
 
-    def _check_reader_at(self, place: int) -> Callable[[State], None]:
-        def look(head: State) -> None:
-            site = self.parties.actors.items[head[place]]
-            if site.alive and site.touched:
-                for number in head[NODES : self.possible.clients]:
-                    responses.believes_bytes(self.cast, site, self.parties.nodes.items[number])
+    def _make_reader_check(self, position: int) -> Callable[[State], None]:
+        def check_reader(parts: State) -> None:
+            model = self.step_cache.clients.items[parts[position]]
+            if model.alive and model.guarded_reads:
+                for model_id in parts[NODES : self.generator.clients]:
+                    responses.check_guarded_data(
+                        self.participants, model, self.step_cache.nodes.items[model_id]
+                    )
 
-        return look
+        return check_reader
 
     def why_not_quiescent(self, state: int) -> str:
-        if state >> self.possible.top:
+        if state >> self.generator.top:
             return "messages are in flight"
-        key = state & self._running
-        known = self._ended.get(key)
-        if known is None:
-            known = self._ended[key] = self._who_has_not_ended(state)
-        if known:
-            return known
-        key = state & self.possible.rest_mask
-        known = self._rest.get(key)
-        if known is None:
-            parties, head = self.parties, self.possible.fields.unpack(state)
-            sites = [parties.nodes.items[number] for number in head[NODES : self.possible.clients]]
-            known = quiescence.why_not(
-                self.cast,
-                parties.directories.items[head[DIR]],
-                sites,
-                parties.stores.items[head[STORE]],
+        key = state & self._running_mask
+        cached = self._still_running.get(key)
+        if cached is None:
+            cached = self._still_running[key] = self._find_unfinished_participant(state)
+        if cached:
+            return cached
+        key = state & self.generator.cluster_mask
+        cached = self._pending_work.get(key)
+        if cached is None:
+            step_cache, parts = self.step_cache, self.generator.layout.unpack(state)
+            models = [
+                step_cache.nodes.items[model_id]
+                for model_id in parts[NODES : self.generator.clients]
+            ]
+            cached = quiescence.find_pending_work(
+                self.participants,
+                step_cache.directories.items[parts[DIR]],
+                models,
+                step_cache.stores.items[parts[STORE]],
             )
-            self._rest[key] = known
-        return known
+            self._pending_work[key] = cached
+        return cached
 
-    def _who_has_not_ended(self, state: int) -> str:
-        head = self.possible.fields.unpack(state)
-        if head[OLD] != self.parties.nobody:
+    def _find_unfinished_participant(self, state: int) -> str:
+        parts = self.generator.layout.unpack(state)
+        if parts[DEPOSED] != self.step_cache.no_directory:
             return "a deposed directory runs"
-        for number in head[self.possible.clients : self.possible.budget]:
-            site = self.parties.actors.items[number]
-            if site.alive:
-                return f"client {self.cast.clients[site.at]} has not finished"
+        for model_id in parts[self.generator.clients : self.generator.budget]:
+            model = self.step_cache.clients.items[model_id]
+            if model.alive:
+                return f"client {self.participants.clients[model.index]} has not finished"
         return ""
 
 
-STEPS_MAX = 10_000
+SETUP_STEPS_MAX = 10_000
 SETUP = "setup"
 
 
 @define
-class Beginning:
-    directory: DirectorySite
-    nodes: list[NodeSite]
+class InitialCluster:
+    directory: DirectoryModel
+    nodes: list[NodeModel]
     store: Cells
     sessions: list[SessionId]
 
 
-class _Play:
+class _SetupRun:
     """A sequential, fault-free run that brings a world to its initial state."""
 
-    def __init__(self, cast: Cast) -> None:
-        self.cast = cast
-        self.directory = directory_model.born(cast)
-        self.nodes = [node_model.first(cast, at) for at in range(len(cast.nodes))]
+    def __init__(self, participants: Participants) -> None:
+        self.participants = participants
+        self.directory = directory_model.make_directory(participants)
+        self.nodes = [
+            node_model.make_unstarted_node(participants, index)
+            for index in range(len(participants.nodes))
+        ]
         self.store: Cells = {}
         self.queue: list[int] = []
-        self.heard: list[int] = []
+        self.received: list[int] = []
         self.steps = 0
 
-    def say(self, ready: Ready) -> None:
-        for one in said(ready):
-            self.queue.append(self.cast.post(one.target, one.message))
+    def enqueue_outputs(self, ready: Ready) -> None:
+        for output in outgoing_messages(ready):
+            self.queue.append(self.participants.intern_message(output.target, output.message))
 
-    def directory_takes(self, event: Any) -> None:
-        for ready in self.let_out(directory_model.takes(self.cast, self.directory, event)):
-            self.say(ready)
+    def step_directory(self, event: Any) -> None:
+        for ready in self.commit_directory_step(
+            directory_model.step_directory(self.participants, self.directory, event)
+        ):
+            self.enqueue_outputs(ready)
 
-    def let_out(self, step: directory_model.Step) -> list[Ready]:
+    def commit_directory_step(self, step: directory_model.DirectoryResult) -> list[Ready]:
         """Adopt a directory step, commit any held writes, and return the released outputs."""
-        self.directory = step.site
+        self.directory = step.model
         readies = list(step.readies)
-        if step.site.held:
-            step = directory_model.flushed(self.cast, step.site)
-            self.directory = step.site
+        if step.model.held:
+            step = directory_model.commit_held_steps(self.participants, step.model)
+            self.directory = step.model
             readies += step.readies
         return readies
 
-    def node_step(self, step: node_model.Step) -> None:
-        self.nodes[step.site.at] = step.site
+    def apply_node_step(self, step: node_model.NodeResult) -> None:
+        self.nodes[step.model.index] = step.model
         self.store = step.store
-        self.say(step.ready)
+        self.enqueue_outputs(step.ready)
 
     def run(self) -> None:
         """Deliver messages and complete storage I/O until nothing is in flight."""
         while True:
             self.steps += 1
-            if self.steps > STEPS_MAX:
-                raise WorldFileError(f"world {self.cast.file.name}: the setup does not terminate")
+            if self.steps > SETUP_STEPS_MAX:
+                raise WorldFileError(
+                    f"world {self.participants.file.name}: the setup does not terminate"
+                )
             if self.queue:
-                self._deliver(self.queue.pop(0))
+                self._deliver_message(self.queue.pop(0))
                 continue
-            working = next((site for site in self.nodes if site.works), None)
-            if working is None:
+            busy_node = next((model for model in self.nodes if model.operations), None)
+            if busy_node is None:
                 return
-            moves = node_model.moves(self.cast, working, self.store)
-            self.node_step(
+            actions = node_model.node_actions(self.participants, busy_node, self.store)
+            self.apply_node_step(
                 next(
-                    move
-                    for move in moves
-                    if move.label[0] == "work" and move.when == node_model.FREE
-                ).take()
+                    action
+                    for action in actions
+                    if action.label[0] == "work" and action.trigger == node_model.ANY_TIME
+                ).execute()
             )
 
-    def _deliver(self, number: int) -> None:
-        message = self.cast.messages.items[number]
+    def _deliver_message(self, message_id: int) -> None:
+        message = self.participants.messages.items[message_id]
         if message.kind == TO_DIRECTORY:
-            self.directory_takes(message.body)
+            self.step_directory(message.body)
         elif message.kind == TO_CLIENT:
-            self.heard.append(number)
+            self.received.append(message_id)
         else:
-            self.node_step(
-                node_model.takes(self.cast, self.nodes[message.at], self.store, message.body)
+            self.apply_node_step(
+                node_model.step_node(
+                    self.participants, self.nodes[message.index], self.store, message.body
+                )
             )
 
 
-def opened(cast: Cast) -> Beginning:
+def build_initial_cluster(participants: Participants) -> InitialCluster:
     """Start the cluster, run the setup script and open each client's session."""
-    play = _Play(cast)
-    for at in range(len(cast.nodes)):
-        play.node_step(node_model.start(cast, play.nodes[at], play.store))
-    play.run()
-    if cast.file.setup:
-        _play_setup(cast, play)
-    if cast.file.restored:
-        play.directory = directory_model.restored(cast)
-    sessions = [_open(cast, play, name) for name in cast.clients]
-    play.directory_takes(Tick())
-    play.run()
-    play.directory_takes(Tick())
-    return Beginning(play.directory, play.nodes, play.store, sessions)
+    setup = _SetupRun(participants)
+    for index in range(len(participants.nodes)):
+        setup.apply_node_step(node_model.start_node(participants, setup.nodes[index], setup.store))
+    setup.run()
+    if participants.file.setup:
+        _run_setup_script(participants, setup)
+    if participants.file.restored:
+        setup.directory = directory_model.make_restored_directory(participants)
+    sessions = [_open_session(participants, setup, name) for name in participants.clients]
+    setup.step_directory(Tick())
+    setup.run()
+    setup.step_directory(Tick())
+    return InitialCluster(setup.directory, setup.nodes, setup.store, sessions)
 
 
-def _open(cast: Cast, play: _Play, name: str) -> SessionId:
+def _open_session(participants: Participants, setup: _SetupRun, name: str) -> SessionId:
     event = OpenSession(Peer(f"client/{name}"), f"token-{name}", "", 10_000)
-    told = play.let_out(directory_model.takes(cast, play.directory, event))[0].reply[0].message
-    assert isinstance(told, Told)
-    assert isinstance(told.answer, SessionOpened)
-    return told.answer.session
+    response = (
+        setup.commit_directory_step(
+            directory_model.step_directory(participants, setup.directory, event)
+        )[0]
+        .reply[0]
+        .message
+    )
+    assert isinstance(response, Told)
+    assert isinstance(response.answer, SessionOpened)
+    return response.answer.session
 
 
-def _play_setup(cast: Cast, play: _Play) -> None:
+def _run_setup_script(participants: Participants, setup: _SetupRun) -> None:
     """Run the setup script with a temporary client, which is then closed and removed."""
     script = parse_script(
-        cast.file.name, (*cast.file.setup, "close"), cast.groups, [*cast.nodes, *cast.stores]
+        participants.file.name,
+        (*participants.file.setup, "close"),
+        participants.groups,
+        [*participants.nodes, *participants.stores],
     )
-    clients = cast.clients
-    cast.clients = [*clients, SETUP]
-    site = ActorSite(len(clients), _open(cast, play, SETUP))
-    while site.alive:
-        move = next(
-            m for m in scripted_client.moves(cast, script, site) if m.when == node_model.FREE
+    clients = participants.clients
+    participants.clients = [*clients, SETUP]
+    model = ClientModel(len(clients), _open_session(participants, setup, SETUP))
+    while model.alive:
+        action = next(
+            each
+            for each in scripted_client.client_actions(participants, script, model)
+            if each.trigger == node_model.ANY_TIME
         )
-        site = move.site
-        play.queue += [cast.post(*send) for send in move.send]
-        play.run()
-        while play.heard:
-            site, sends = responses.hears(cast, script, site, play.heard.pop(0))
-            play.queue += [cast.post(*send) for send in sends]
-            play.run()
-        step = _grace(cast, play)
+        model = action.model
+        setup.queue += [participants.intern_message(*send) for send in action.send]
+        setup.run()
+        while setup.received:
+            model, sends = responses.on_message(participants, script, model, setup.received.pop(0))
+            setup.queue += [participants.intern_message(*send) for send in sends]
+            setup.run()
+        step = _expire_grace_period(participants, setup)
         while step is not None:
-            play.run()
-            step = _grace(cast, play)
-    cast.clients = clients
+            setup.run()
+            step = _expire_grace_period(participants, setup)
+    participants.clients = clients
 
 
-def _grace(cast: Cast, play: _Play) -> directory_model.Step | None:
+def _expire_grace_period(
+    participants: Participants, setup: _SetupRun
+) -> directory_model.DirectoryResult | None:
     """End one retiring copy's grace period, and return the step, or None if there is no such copy.
 
     This keeps retiring copies out of a world's initial state.
     """
-    for move in directory_model.moves(cast, play.directory):
-        if move.label[:2] == ("due", "grace over"):
-            step = move.take()
-            for ready in play.let_out(step):
-                play.say(ready)
+    for action in directory_model.directory_actions(participants, setup.directory):
+        if action.label[:2] == ("due", "grace over"):
+            step = action.execute()
+            for ready in setup.commit_directory_step(step):
+                setup.enqueue_outputs(ready)
             return step
     return None

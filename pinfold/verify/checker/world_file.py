@@ -80,7 +80,7 @@ class WorldFileError(WorldError):
 
 
 @define(frozen=True)
-class NodeShape:
+class NodeDeclaration:
     """A node as declared in a world file. `tiers` holds `(tier, slots)`, fastest first."""
 
     name: str
@@ -90,7 +90,7 @@ class NodeShape:
 
 
 @define(frozen=True)
-class GroupShape:
+class GroupDeclaration:
     name: str
     blocks: int
     parent: str
@@ -104,9 +104,9 @@ class WorldFile:
     about: str
     kills: tuple[str, ...]
     setup: tuple[str, ...]
-    nodes: tuple[NodeShape, ...]
+    nodes: tuple[NodeDeclaration, ...]
     stores: tuple[tuple[str, int], ...]
-    groups: tuple[GroupShape, ...]
+    groups: tuple[GroupDeclaration, ...]
     clients: tuple[tuple[str, tuple[str, ...]], ...]
     faults: tuple[tuple[str, int], ...]
     pipelined: bool
@@ -133,7 +133,7 @@ class WorldFile:
         return dict(self.faults).get(fault, 0)
 
 
-_WORDS: Final = {
+_TOP_LEVEL_KEYS: Final = {
     "about",
     "kills",
     "setup",
@@ -160,103 +160,110 @@ def parse_world(name: str, text: str) -> WorldFile:
         data = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise WorldFileError(f"world {name}: {error}") from None
-    faults = _table(name, data, "faults")
-    unknown = sorted(set(data) - _WORDS)
-    strange = sorted(set(faults) - set(FAULTS))
-    if unknown or strange:
-        raise WorldFileError(f"world {name}: unknown keys: {', '.join(unknown + strange)}")
+    faults = _read_table(name, data, "faults")
+    unknown = sorted(set(data) - _TOP_LEVEL_KEYS)
+    unknown_faults = sorted(set(faults) - set(FAULTS))
+    if unknown or unknown_faults:
+        raise WorldFileError(f"world {name}: unknown keys: {', '.join(unknown + unknown_faults)}")
     if not data.get("about") or not data.get("nodes") or not data.get("groups"):
         raise WorldFileError(f"world {name}: it needs `about`, nodes and groups")
     tier = data.get("tier", "fast")
     if tier not in ("fast", "deep"):
         raise WorldFileError(f"world {name}: tier must be fast or deep, not {tier!r}")
-    groups: list[GroupShape] = []
-    for group in _table(name, data, "groups"):
+    groups: list[GroupDeclaration] = []
+    for group in _read_table(name, data, "groups"):
         groups.append(
-            _group(name, group, _table(name, data["groups"], group), [one.name for one in groups])
+            _parse_group(
+                name,
+                group,
+                _read_table(name, data["groups"], group),
+                [each.name for each in groups],
+            )
         )
     return WorldFile(
         name=name,
         about=" ".join(str(data["about"]).split()),
-        kills=_lines(name, data, "kills"),
-        setup=_lines(name, data, "setup"),
+        kills=_read_strings(name, data, "kills"),
+        setup=_read_strings(name, data, "setup"),
         nodes=tuple(
-            _node(name, node, _table(name, data["nodes"], node))
-            for node in _table(name, data, "nodes")
+            _parse_node(name, node, _read_table(name, data["nodes"], node))
+            for node in _read_table(name, data, "nodes")
         ),
         stores=tuple(
-            (store, _number(name, data["stores"], store, 1))
-            for store in _table(name, data, "stores")
+            (store, _read_int(name, data["stores"], store, 1))
+            for store in _read_table(name, data, "stores")
         ),
         groups=tuple(groups),
         clients=tuple(
-            (client, _lines(name, data["clients"], client))
-            for client in _table(name, data, "clients")
+            (client, _read_strings(name, data["clients"], client))
+            for client in _read_table(name, data, "clients")
         ),
-        faults=tuple((fault, _number(name, faults, fault, 0)) for fault in FAULTS),
-        pipelined=_switch(name, data, "pipelined", False),
-        repair=_switch(name, data, "repair", True),
-        spill=_switch(name, data, "spill", False),
-        fetch_tries=_number(name, data, "fetch_tries", 1, 2),
+        faults=tuple((fault, _read_int(name, faults, fault, 0)) for fault in FAULTS),
+        pipelined=_read_bool(name, data, "pipelined", False),
+        repair=_read_bool(name, data, "repair", True),
+        spill=_read_bool(name, data, "spill", False),
+        fetch_tries=_read_int(name, data, "fetch_tries", 1, 2),
         tier=tier,
-        restored=_switch(name, data, "restored", False),
-        restarts=_switch(name, data, "restarts", True),
-        states_max=_number(name, data, "states_max", 1, STATES_MAX),
-        quota=_number(name, data, "quota", 0),
+        restored=_read_bool(name, data, "restored", False),
+        restarts=_read_bool(name, data, "restarts", True),
+        states_max=_read_int(name, data, "states_max", 1, STATES_MAX),
+        quota=_read_int(name, data, "quota", 0),
     )
 
 
-def _table(world: str, data: dict[str, Any], key: str) -> dict[str, Any]:
+def _read_table(world: str, data: dict[str, Any], key: str) -> dict[str, Any]:
     value = data.get(key, {})
     if not isinstance(value, dict):
         raise WorldFileError(f"world {world}: {key} must be a table, not {value!r}")
     return value
 
 
-def _number(world: str, data: dict[str, Any], key: str, least: int, default: int = 0) -> int:
+def _read_int(world: str, data: dict[str, Any], key: str, minimum: int, default: int = 0) -> int:
     value = data.get(key, default)
-    if type(value) is not int or value < least:
+    if type(value) is not int or value < minimum:
         raise WorldFileError(
-            f"world {world}: {key} must be a whole number, {least} or more, not {value!r}"
+            f"world {world}: {key} must be a whole number, {minimum} or more, not {value!r}"
         )
     return value
 
 
-def _switch(world: str, data: dict[str, Any], key: str, default: bool) -> bool:
+def _read_bool(world: str, data: dict[str, Any], key: str, default: bool) -> bool:
     value = data.get(key, default)
     if not isinstance(value, bool):
         raise WorldFileError(f"world {world}: {key} must be true or false, not {value!r}")
     return value
 
 
-def _lines(world: str, data: dict[str, Any], key: str) -> tuple[str, ...]:
+def _read_strings(world: str, data: dict[str, Any], key: str) -> tuple[str, ...]:
     value = data.get(key, [])
-    if not isinstance(value, list) or not all(isinstance(one, str) for one in value):
+    if not isinstance(value, list) or not all(isinstance(each, str) for each in value):
         raise WorldFileError(f"world {world}: {key} must be a list of strings, not {value!r}")
     return tuple(value)
 
 
-def _node(world: str, name: str, shape: dict[str, Any]) -> NodeShape:
-    strange = sorted(set(shape) - set(TIERS) - {"high_percent", "low_percent"})
-    tiers = tuple((TIERS[key], _number(world, shape, key, 1)) for key in shape if key in TIERS)
-    if not tiers or strange:
+def _parse_node(world: str, name: str, table: dict[str, Any]) -> NodeDeclaration:
+    unknown = sorted(set(table) - set(TIERS) - {"high_percent", "low_percent"})
+    tiers = tuple((TIERS[key], _read_int(world, table, key, 1)) for key in table if key in TIERS)
+    if not tiers or unknown:
         raise WorldFileError(
-            f"world {world}: node {name} needs a tier; unknown keys: {', '.join(strange) or 'none'}"
+            f"world {world}: node {name} needs a tier; unknown keys: {', '.join(unknown) or 'none'}"
         )
-    high, low = (_number(world, shape, key, 1, 100) for key in ("high_percent", "low_percent"))
-    return NodeShape(name, tiers, high, low)
+    high, low = (_read_int(world, table, key, 1, 100) for key in ("high_percent", "low_percent"))
+    return NodeDeclaration(name, tiers, high, low)
 
 
-def _group(world: str, name: str, shape: dict[str, Any], before: list[str]) -> GroupShape:
-    strange = sorted(set(shape) - {"blocks", "parent"})
-    parent = shape.get("parent", "")
-    if strange:
-        raise WorldFileError(f"world {world}: group {name} has unknown keys: {', '.join(strange)}")
-    if parent and parent not in before:
+def _parse_group(
+    world: str, name: str, table: dict[str, Any], earlier_groups: list[str]
+) -> GroupDeclaration:
+    unknown = sorted(set(table) - {"blocks", "parent"})
+    parent = table.get("parent", "")
+    if unknown:
+        raise WorldFileError(f"world {world}: group {name} has unknown keys: {', '.join(unknown)}")
+    if parent and parent not in earlier_groups:
         raise WorldFileError(
             f"world {world}: group {name} must be declared after its parent {parent!r}"
         )
-    return GroupShape(name, _number(world, shape, "blocks", 1, 1), parent)
+    return GroupDeclaration(name, _read_int(world, table, "blocks", 1, 1), parent)
 
 
 def worlds_folder() -> Path:
@@ -269,13 +276,17 @@ def load_world(name: str, folder: Path | None = None) -> WorldFile:
 
     Raises `WorldFileError` if the world is unknown or its file cannot be read.
     """
-    where = folder or worlds_folder()
-    written = name.removesuffix("_shipped")
-    path = where / f"{written}.toml"
-    known = world_names(where)
-    if name not in known:
-        near = get_close_matches(name, known, 1, 0.5)
-        hint = f"did you mean {near[0]!r}?" if near else f"{where} has {len(known)} others"
+    source_folder = folder or worlds_folder()
+    stem = name.removesuffix("_shipped")
+    path = source_folder / f"{stem}.toml"
+    available = world_names(source_folder)
+    if name not in available:
+        suggestions = get_close_matches(name, available, 1, 0.5)
+        hint = (
+            f"did you mean {suggestions[0]!r}?"
+            if suggestions
+            else f"{source_folder} has {len(available)} others"
+        )
         raise WorldFileError(f"unknown world {name!r}; {hint}")
     try:
         text = path.read_text(encoding="utf-8-sig")
@@ -284,9 +295,9 @@ def load_world(name: str, folder: Path | None = None) -> WorldFile:
     except UnicodeDecodeError:
         raise WorldFileError(f"world {name} can't be read: {path} is not valid UTF-8") from None
     file = parse_world(name, text)
-    return file if name == written else evolve(file, kills=(), shipped=True)
+    return file if name == stem else evolve(file, kills=(), shipped=True)
 
 
 def world_names(folder: Path | None = None) -> list[str]:
-    written = {path.stem for path in (folder or worlds_folder()).glob("*.toml")}
-    return sorted([*written, *(f"{name}_shipped" for name in SHIPPED if name in written)])
+    stems = {path.stem for path in (folder or worlds_folder()).glob("*.toml")}
+    return sorted([*stems, *(f"{name}_shipped" for name in SHIPPED if name in stems)])

@@ -21,13 +21,13 @@ from typing import Final
 from attrs import define
 
 from pinfold.core.errors import WorldError
-from pinfold.verify.checker.search import Explorable, Outcome, explore
-from pinfold.verify.checker.state_view import step_in_words
+from pinfold.verify.checker.search import CheckOutcome, Explorable, explore
+from pinfold.verify.checker.state_view import format_step_summary
 from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import load_world, parse_world
 from pinfold.verify.course.toy_machine import ShelfWorld
 
-ROWS: Final = "core/directory/records/transitions.py"
+TRANSITIONS_FILE: Final = "core/directory/records/transitions.py"
 SHELF: Final = "shelf"
 """The world of lessons 1 and 6, which is defined in Python (`toy_machine.py`)."""
 
@@ -70,7 +70,7 @@ class Lesson:
 
 
 @define
-class Seen:
+class LessonResult:
     """The result of checking one world against the current code.
 
     `story` is the shortest counterexample, one line per step. `what` describes the violation.
@@ -85,39 +85,39 @@ class Seen:
     seconds: float
 
     @property
-    def fine(self) -> bool:
-        return self.outcome == Outcome.FINE.name
+    def passed(self) -> bool:
+        return self.outcome == CheckOutcome.FINE.name
 
 
-def _yes(check: str, asks: str) -> tuple[str, str]:
+def _make_precondition_edit(check: str, condition: str) -> tuple[str, str]:
     """Return the source of a precondition, and of a version that always passes."""
-    head = f"def {check}(g: Group, c: Copy, k: Known) -> bool:\n    return "
-    return f"{head}{asks}\n", f"{head}True\n"
+    head = f"def {check}(group: Group, copy: Copy, facts: Facts) -> bool:\n    return "
+    return f"{head}{condition}\n", f"{head}True\n"
 
 
-def _evicts(state: str) -> tuple[str, str]:
+def _make_retire_edit(replacement: str) -> tuple[str, str]:
+    """Return the line that retires a move's old owner, and a faulty version of it."""
+    right = "with_role(other, RETIRING, facts.grace_due) if other.role is AUTHORITATIVE else other"
     head = (
-        "def evict(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:\n"
-        '    """`others` counts the copies that stay in the list (the absent ones without pins leave at once)."""\n'
+        "    group: Group, copy: Copy, other: Copy, held: bool, facts: Facts\n) -> Copy | None:\n"
     )
-    return f"{head}    state = EVICTING if k.others else EVICTED\n", f"{head}    state = {state}\n"
+    head = f"def retire_authority(\n{head}    return "
+    return f"{head}{right}\n", f"{head}{replacement}\n"
 
 
-def _retires(otherwise: str) -> tuple[str, str]:
-    """Return the source that retires a move's old owner, and a faulty version of it."""
-    head = (
-        "def authority_retires(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | "
-        "None:\n    return "
-    )
-    return (
-        f"{head}in_role(o, RETIRING, k.grace_due) if o.role is AUTHORITATIVE else o\n",
-        f"{head}{otherwise}\n",
-    )
-
+_COMMIT = "        self._commit_writes([write for ready in buffered for write in ready.persist])\n"
+_SEND = (
+    "        for ready in buffered:\n"
+    "            self._emit_outputs(ready.send, ready.transfer, ready.reply)\n"
+)
 
 LESSONS: Final = (
     Lesson(
-        "0_protocol", "the protocol and its invariants", ROWS, *_retires("o"), ("lost_messages",)
+        "0_protocol",
+        "the protocol and its invariants",
+        TRANSITIONS_FILE,
+        *_make_retire_edit("other"),
+        ("lost_messages",),
     ),
     Lesson(
         "1_machine",
@@ -130,22 +130,25 @@ LESSONS: Final = (
     Lesson(
         "2_life",
         "lifecycle and two-phase deletion",
-        ROWS,
-        *_evicts("EVICTED"),
+        TRANSITIONS_FILE,
+        "    state = EVICTING if facts.others else EVICTED\n"
+        "    return with_new_epoch(group, facts, state, reason=facts.reason), copy\n",
+        "    state = EVICTED\n    return with_new_epoch(group, facts, state, "
+        "reason=facts.reason), copy\n",
         ("lapse_forgotten",),
     ),
     Lesson(
         "3_holds",
         "pins, references and leases",
-        ROWS,
-        *_yes("unpinned", "k.readable_pins == 0"),
+        TRANSITIONS_FILE,
+        *_make_precondition_edit("unpinned", "facts.readable_pins == 0"),
         ("held_group",),
     ),
     Lesson(
         "4_moves",
         "migration and the commit point",
-        ROWS,
-        *_retires("in_role(o, FREEING) if o.role is AUTHORITATIVE else o"),
+        TRANSITIONS_FILE,
+        *_make_retire_edit("with_role(other, FREEING) if other.role is AUTHORITATIVE else other"),
         (READER,),
     ),
     Lesson(
@@ -161,91 +164,93 @@ LESSONS: Final = (
         "6_crashes",
         "durability and crash recovery",
         "core/driver.py",
-        "        self._commit([write for ready in held for write in ready.persist])\n"
-        "        for ready in held:\n            self._run(ready.send, ready.transfer, "
-        "ready.reply)\n",
-        "        for ready in held:\n            self._run(ready.send, ready.transfer, "
-        "ready.reply)\n"
-        "        self._commit([write for ready in held for write in ready.persist])\n",
+        _COMMIT + _SEND,
+        _SEND + _COMMIT,
         (SHELF,),
     ),
     Lesson(
         "7_proof",
         "the limits of model checking",
-        ROWS,
-        *_yes("unreferenced", "k.refs == 0"),
+        TRANSITIONS_FILE,
+        *_make_precondition_edit("unreferenced", "facts.refs == 0"),
         ("held_group", "lost_messages"),
     ),
 )
 
 
-def package() -> Path:
+def package_folder() -> Path:
     return Path(str(files("pinfold")))
 
 
-def standing(lesson: Lesson) -> tuple[str, int]:
+def edit_status(lesson: Lesson) -> tuple[str, int]:
     """Return the status of a lesson's code, and the line of its edit (0 if unknown).
 
     The status is "whole" (original), "broken" (the lesson's edit) or "changed" (another edit).
     """
-    text = (package() / lesson.file).read_text(encoding="utf-8")
+    text = (package_folder() / lesson.file).read_text(encoding="utf-8")
     if lesson.wrong in text and lesson.right not in text.replace(lesson.wrong, ""):
-        word, begins = "broken", text.index(lesson.wrong)
+        status, start = "broken", text.index(lesson.wrong)
     elif text.count(lesson.right) == 1:
-        word, begins = "whole", text.index(lesson.right)
+        status, start = "whole", text.index(lesson.right)
     else:
         return "changed", 0
     pairs = enumerate(zip(lesson.right, lesson.wrong, strict=False))
-    same = next((at for at, (one, other) in pairs if one != other), len(lesson.right))
-    return word, text.count("\n", 0, begins + same) + 1
+    common_length = next(
+        (index for index, (right_char, wrong_char) in pairs if right_char != wrong_char),
+        len(lesson.right),
+    )
+    return status, text.count("\n", 0, start + common_length) + 1
 
 
-def explored(name: str) -> Seen:
+def check_lesson_world(name: str) -> LessonResult:
     """Model-check a world against the current code."""
     world: Explorable
     if name == SHELF:
-        world, told = ShelfWorld(), ShelfWorld().told
+        world, format_step = ShelfWorld(), ShelfWorld().told
     else:
-        whole = World(parse_world(name, OWN[name]) if name in OWN else load_world(name))
-        world, told = whole.packed, partial(step_in_words, whole.cast)
-    found = explore(world)
-    story = [told(label) for _, label in found.path]
-    return Seen(
+        cluster_world = World(parse_world(name, OWN[name]) if name in OWN else load_world(name))
+        world, format_step = (
+            cluster_world.packed,
+            partial(format_step_summary, cluster_world.participants),
+        )
+    result = explore(world)
+    trace = [format_step(label) for _, label in result.path]
+    return LessonResult(
         name,
-        found.outcome.name,
-        found.invariant,
-        found.what,
-        story,
-        found.states,
-        round(found.seconds, 3),
+        result.outcome.name,
+        result.invariant,
+        result.what,
+        trace,
+        result.states,
+        round(result.seconds, 3),
     )
 
 
-_APART: Final = """
+_CHECK_SCRIPT: Final = """
 import json, sys
 from attrs import asdict
-from pinfold.verify.course.lessons import explored
-print(json.dumps([asdict(explored(world)) for world in sys.argv[1:]]))
+from pinfold.verify.course.lessons import check_lesson_world
+print(json.dumps([asdict(check_lesson_world(world)) for world in sys.argv[1:]]))
 """
 
 
-def broken_apart(lesson: Lesson) -> list[Seen]:
+def check_broken_copy(lesson: Lesson) -> list[LessonResult]:
     """Check a lesson's worlds against a temporary copy of the package that has the lesson's bug.
 
     Raises `WorldError` if the lesson's file is already modified or the copy fails to run.
     """
-    if standing(lesson)[0] != "whole":
+    if edit_status(lesson)[0] != "whole":
         raise WorldError(
             f"{lesson.file} is already modified: restore it first (`git checkout {lesson.file}`)"
         )
     with TemporaryDirectory(prefix="pinfold-learn-") as folder:
-        shutil.copytree(package(), Path(folder, "pinfold"))
+        shutil.copytree(package_folder(), Path(folder, "pinfold"))
         edited = Path(folder, "pinfold", lesson.file)
         edited.write_text(
             edited.read_text(encoding="utf-8").replace(lesson.right, lesson.wrong), encoding="utf-8"
         )
         run = subprocess.run(
-            [sys.executable, "-c", _APART, *lesson.worlds],
+            [sys.executable, "-c", _CHECK_SCRIPT, *lesson.worlds],
             cwd=folder,
             env={**os.environ, "PYTHONPATH": folder},
             capture_output=True,
@@ -254,4 +259,4 @@ def broken_apart(lesson: Lesson) -> list[Seen]:
         )
     if run.returncode:
         raise WorldError(f"the broken copy does not run: {run.stderr.strip().splitlines()[-1]}")
-    return [Seen(**told) for told in json.loads(run.stdout)]
+    return [LessonResult(**fields) for fields in json.loads(run.stdout)]

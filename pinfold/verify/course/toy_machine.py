@@ -72,21 +72,21 @@ This state machine cannot tolerate a duplicate `write`. Lesson 5 explains the fi
 """
 
 
-class _PowerCut(Exception):
+class _PowerFailure(Exception):
     """A crash during a commit, which stores none of the commit's writes."""
 
 
 @define
-class _Disk:
+class _FakePorts:
     """A fake metadata store and transport for one process. It records the replies that are sent."""
 
     record: Record
     cut: bool
-    said: tuple[str, ...] = ()
+    replies: tuple[str, ...] = ()
 
     def commit(self, writes: Any) -> Commit:
         if self.cut:
-            raise _PowerCut
+            raise _PowerFailure
         ((_, _, self.record),) = writes
         return Commit.DONE
 
@@ -94,11 +94,11 @@ class _Disk:
         return {"shelf": {"place": self.record}}
 
     def send(self, target: str, message: Any) -> None:
-        self.said += (message,)
+        self.replies += (message,)
 
 
 @define(frozen=True)
-class Now:
+class ShelfState:
     """One state of `ShelfWorld`.
 
     `done` is each client's position in its script. `late` and `cuts` are the remaining budgets of
@@ -117,55 +117,62 @@ class ShelfWorld:
     clients = (Peer("a"), Peer("b"))
     trying: Label = NOTHING
 
-    def initial(self) -> Now:
-        return Now()
+    def initial(self) -> ShelfState:
+        return ShelfState()
 
-    def successors(self, state: Now) -> list[tuple[Now, bool, Label]]:
-        found: list[tuple[Now, bool, Label]] = []
-        for at, who in enumerate(self.clients):
-            done = state.done[at]
-            for what in SCRIPT[done : done + 1]:
-                found.append(
-                    (self._asked(state, at, Ask(who, what)), False, ((f"{who} asks: {what}",), ()))
+    def successors(self, state: ShelfState) -> list[tuple[ShelfState, bool, Label]]:
+        steps: list[tuple[ShelfState, bool, Label]] = []
+        for index, client in enumerate(self.clients):
+            done = state.done[index]
+            for request in SCRIPT[done : done + 1]:
+                steps.append(
+                    (
+                        self._after_request(state, index, Ask(client, request)),
+                        False,
+                        ((f"{client} asks: {request}",), ()),
+                    )
                 )
                 if state.cuts:
                     cut = evolve(
-                        self._asked(state, at, Ask(who, what), cut=True), cuts=state.cuts - 1
+                        self._after_request(state, index, Ask(client, request), cut=True),
+                        cuts=state.cuts - 1,
                     )
-                    found.append(
+                    steps.append(
                         (
                             cut,
                             True,
-                            ((f"{who} asks: {what}, and the power fails in the commit",), ()),
+                            ((f"{client} asks: {request}, and the power fails in the commit",), ()),
                         )
                     )
-            for what in LATE:
-                if state.late and what in SCRIPT[:done]:
-                    record, _ = _run(state.record, Ask(who, what))
+            for request in LATE:
+                if state.late and request in SCRIPT[:done]:
+                    record, _ = _handle_request(state.record, Ask(client, request))
                     after = evolve(state, record=record, late=state.late - 1)
-                    found.append((after, True, ((f"{who}'s old `{what}` comes again",), ())))
-        return found
+                    steps.append((after, True, ((f"{client}'s old `{request}` comes again",), ())))
+        return steps
 
-    def _asked(self, state: Now, at: int, ask: Ask, cut: bool = False) -> Now:
+    def _after_request(
+        self, state: ShelfState, index: int, ask: Ask, cut: bool = False
+    ) -> ShelfState:
         """Return the state after a request. The client advances only if it receives `yes`."""
-        record, said = _run(state.record, ask, cut)
+        record, replies = _handle_request(state.record, ask, cut)
         done = list(state.done)
-        done[at] += "yes" in said
+        done[index] += "yes" in replies
         return evolve(state, record=record, done=tuple(done))
 
-    def check(self, state: Now) -> None:
+    def check(self, state: ShelfState) -> None:
         """Check that a client whose `write` was accepted remains the writer until its `end`."""
-        for who, done in zip(self.clients, state.done, strict=True):
-            if done == 1 and state.record != Record(Place.WRITING, who):
-                there = f"{state.record.place.name} {state.record.writer}".strip()
+        for client, done in zip(self.clients, state.done, strict=True):
+            if done == 1 and state.record != Record(Place.WRITING, client):
+                actual = f"{state.record.place.name} {state.record.writer}".strip()
                 raise InvariantViolation(
-                    "COPY-1", f"{who} is still writing, but the shelf is {there}"
+                    "COPY-1", f"{client} is still writing, but the shelf is {actual}"
                 )
 
-    def why_not_quiescent(self, state: Now) -> str:
+    def why_not_quiescent(self, state: ShelfState) -> str:
         return "the shelf waits for a writer" if state.record.place is Place.WRITING else ""
 
-    def shown(self, state: Now) -> tuple[int, ...]:
+    def shown(self, state: ShelfState) -> tuple[int, ...]:
         """Return the state as a tuple of integers, for counterexamples."""
         return (int(state.record.place), *state.done, state.late, state.cuts)
 
@@ -174,13 +181,13 @@ class ShelfWorld:
         return str(label[0][0])
 
 
-def _run(record: Record, ask: Ask, cut: bool = False) -> tuple[Record, tuple[str, ...]]:
+def _handle_request(record: Record, ask: Ask, cut: bool = False) -> tuple[Record, tuple[str, ...]]:
     """Handle one request in a new process, and return the stored record and the replies."""
-    disk = _Disk(record, cut)
-    driver = Driver(Shelf(record), store=disk, wire=disk)
+    ports = _FakePorts(record, cut)
+    driver = Driver(Shelf(record), store=ports, wire=ports)
     try:
         driver.handle(ask, 0)
         driver.flush()
-    except _PowerCut:
+    except _PowerFailure:
         pass
-    return disk.record, disk.said
+    return ports.record, ports.replies

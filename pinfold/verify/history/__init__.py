@@ -1,5 +1,12 @@
 """Client histories: their format (`specs/history.md`), recording and linearizability checking."""
 
-from pinfold.verify.history.format import BadHistory, History, Op, Verdict, load, parse
+from pinfold.verify.history.format import (
+    BadHistory,
+    History,
+    HistoryVerdict,
+    Op,
+    load_history,
+    parse_history,
+)
 
-__all__ = ["BadHistory", "History", "Op", "Verdict", "load", "parse"]
+__all__ = ["BadHistory", "History", "HistoryVerdict", "Op", "load_history", "parse_history"]

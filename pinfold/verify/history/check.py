@@ -27,32 +27,34 @@ from typing import Final
 
 from attrs import define, field
 
-from pinfold.verify.history.format import RELEASES, TAKES, History, Op, Verdict, Violation
+from pinfold.verify.history.format import ACQUIRES, RELEASES, History, HistoryVerdict, Op, Violation
 from pinfold.verify.history.search import (
-    BUDGET,
-    decided_by_order,
-    may_have_taken,
-    pins_are_firm,
-    search,
+    SEARCH_STEPS_MAX,
+    is_checkable_by_sorting,
+    may_have_acquired,
+    pins_block_eviction,
+    search_orderings,
 )
 
-Found = Iterator[Violation]
+Violations = Iterator[Violation]
 
 
-def check(history: History, budget: int = BUDGET) -> Verdict:
+def check_history(history: History, budget: int = SEARCH_STEPS_MAX) -> HistoryVerdict:
     """Check a history against all rules, and return the verdict.
 
     If a response lacks the revision that would order it, all orderings of its group's operations
     are searched, for up to `budget` steps per group.
     """
-    begun = time.perf_counter()
-    violations = tuple(violation for rule in RULES for violation in _first(rule(history)))
-    word = "violated" if violations else "ok"
-    loose = [op for op in history.ops if not decided_by_order(op)]
+    started = time.perf_counter()
+    violations = tuple(violation for rule in RULES for violation in _first_violation(rule(history)))
+    status = "violated" if violations else "ok"
+    unordered = [op for op in history.ops if not is_checkable_by_sorting(op)]
     bounds = "all answers ordered by revision, complete in O(n log n)"
-    if loose:
-        word, bounds, found = _searched(history, loose, word, budget)
-        violations += found
+    if unordered:
+        status, bounds, search_violations = _search_unordered_groups(
+            history, unordered, status, budget
+        )
+        violations += search_violations
     groups = {op.group for op in history.ops if op.group}
     sessions = {op.session for op in history.ops if op.session}
     clock = (
@@ -60,34 +62,34 @@ def check(history: History, budget: int = BUDGET) -> Verdict:
         if history.clock == "common"
         else "per-client clocks: real-time order between clients is not checked"
     )
-    whole = (
+    completeness = (
         "complete"
         if history.complete
         else "partial history: unrecorded operations may have occurred"
     )
-    return Verdict(
-        word,
+    return HistoryVerdict(
+        status,
         len(history.ops),
         len(groups),
         len(sessions),
-        f"{bounds}; {clock}; {whole}",
+        f"{bounds}; {clock}; {completeness}",
         violations,
-        time.perf_counter() - begun,
+        time.perf_counter() - started,
     )
 
 
-def _searched(
-    history: History, loose: list[Op], word: str, budget: int
+def _search_unordered_groups(
+    history: History, unordered: list[Op], status: str, budget: int
 ) -> tuple[str, str, tuple[Violation, ...]]:
-    affected = sorted({op.group for op in loose})
-    open_groups = []
-    found: list[Violation] = []
+    affected = sorted({op.group for op in unordered})
+    undecided = []
+    violations: list[Violation] = []
     for group in affected:
-        result = search([op for op in history.ops if op.group == group], history, budget)
-        if result.word == "unknown":
-            open_groups.append(group)
-        elif result.word == "violated" and not found:
-            found.append(
+        result = search_orderings([op for op in history.ops if op.group == group], history, budget)
+        if result.status == "unknown":
+            undecided.append(group)
+        elif result.status == "violated" and not violations:
+            violations.append(
                 Violation(
                     "LIN-1",
                     f"no order of the operations on {group[:8]} explains their answers",
@@ -95,50 +97,50 @@ def _searched(
                 )
             )
     bounds = (
-        f"{len(loose)} answers without a revision: all orders of {len(affected)} groups searched, "
-        f"{budget} steps each"
+        f"{len(unordered)} answers without a revision: all orders of {len(affected)} groups "
+        f"searched, {budget} steps each"
     )
-    if open_groups:
-        bounds += f"; {len(open_groups)} reached the limit, starting with {open_groups[0][:8]}"
-    if word == "violated" or found:
-        return "violated", bounds, tuple(found)
-    return ("unknown" if open_groups else "ok"), bounds, ()
+    if undecided:
+        bounds += f"; {len(undecided)} reached the limit, starting with {undecided[0][:8]}"
+    if status == "violated" or violations:
+        return "violated", bounds, tuple(violations)
+    return ("unknown" if undecided else "ok"), bounds, ()
 
 
-def _first(found: Found) -> Iterator[Violation]:
-    for violation in found:
+def _first_violation(violations: Violations) -> Iterator[Violation]:
+    for violation in violations:
         yield violation
         return
 
 
-def told(op: Op) -> bool:
+def has_revision(op: Op) -> bool:
     """Return whether the operation has a response that carries a directory revision."""
     return op.returned is not None and op.revision > 0
 
 
-def real_time(history: History) -> Found:
+def check_real_time(history: History) -> Violations:
     """Check LIN-1 across all clients, if the history has a common clock.
 
     Queries are compared only within their term: a directory that does not yet know that it was
     deposed may still answer them, and each client discards responses older than those it has seen.
     """
     if history.clock == "common":
-        yield from _agrees(
-            (op for op in history.ops if told(op)), lambda op: 0 if op.number else op.term
+        yield from _check_revision_order(
+            (op for op in history.ops if has_revision(op)), lambda op: 0 if op.number else op.term
         )
 
 
-def sessions_agree(history: History) -> Found:
+def check_session_order(history: History) -> Violations:
     """Check LIN-1 within each client, by that client's own clock."""
     by_client: dict[str, list[Op]] = defaultdict(list)
     for op in history.ops:
-        if told(op):
+        if has_revision(op):
             by_client[op.client].append(op)
     for ops in by_client.values():
-        yield from _agrees(ops, lambda op: 0)
+        yield from _check_revision_order(ops, lambda op: 0)
 
 
-def _agrees(ops: Iterable[Op], kind: Callable[[Op], int]) -> Found:
+def _check_revision_order(ops: Iterable[Op], scope_of: Callable[[Op], int]) -> Violations:
     """Check that the revision order of `ops` agrees with their real-time order.
 
     Each operation is placed as early as possible: a change at its revision, followed by the reads
@@ -147,19 +149,19 @@ def _agrees(ops: Iterable[Op], kind: Callable[[Op], int]) -> Found:
     with those of that term (see `check_terms_monotonic`).
     """
     latest: dict[int, Op] = {}
-    at = [(op.revision, not op.effect, op.invoke, index, op) for index, op in enumerate(ops)]
-    at.sort()  # indexes are unique, so the operations themselves are never compared
-    for _, _, _, _, op in at:
-        mine = kind(op)
-        for other in (0, op.term):
-            later = latest.get(other)
+    ordered = [(op.revision, not op.effect, op.invoke, index, op) for index, op in enumerate(ops)]
+    ordered.sort()  # indexes are unique, so the operations themselves are never compared
+    for _, _, _, _, op in ordered:
+        scope = scope_of(op)
+        for other_scope in (0, op.term):
+            later = latest.get(other_scope)
             if later is not None and op.returned is not None and later.invoke > op.returned:
-                yield Violation("LIN-1", _sentence(op, later), (op, later))
-        if mine not in latest or op.invoke > latest[mine].invoke:
-            latest[mine] = op
+                yield Violation("LIN-1", _describe_anomaly(op, later), (op, later))
+        if scope not in latest or op.invoke > latest[scope].invoke:
+            latest[scope] = op
 
 
-def _sentence(op: Op, later: Op) -> str:
+def _describe_anomaly(op: Op, later: Op) -> str:
     """Name the anomaly in which `later` began after `op` returned, but is ordered before it."""
     if later.client == op.client:
         kind = {
@@ -187,25 +189,27 @@ def _sentence(op: Op, later: Op) -> str:
     return f"{kind} (revision {later.revision} after {op.revision})"
 
 
-def terms_rise(history: History) -> Found:
+def check_terms_monotonic(history: History) -> Violations:
     """EPOCH-1: a later revision never belongs to an earlier term."""
     newest: Op | None = None
-    for op in sorted((op for op in history.ops if told(op)), key=lambda op: (op.revision, op.term)):
+    for op in sorted(
+        (op for op in history.ops if has_revision(op)), key=lambda op: (op.revision, op.term)
+    ):
         if newest is not None and op.term < newest.term:
-            sentence = (
+            message = (
                 f"revision {op.revision} has term {op.term}, but the earlier revision "
                 f"{newest.revision} has term {newest.term}"
             )
-            yield Violation("EPOCH-1", sentence, (newest, op))
+            yield Violation("EPOCH-1", message, (newest, op))
         if newest is None or op.term > newest.term:
             newest = op
 
 
-def epochs_agree(history: History) -> Found:
+def check_epochs_current(history: History) -> Violations:
     """LIN-1, EPOCH-1: a group's epoch at revision R is its latest decision at or before R."""
     by_group: dict[str, list[Op]] = defaultdict(list)
     for op in history.ops:
-        if told(op) and op.epoch > 0:
+        if has_revision(op) and op.epoch > 0:
             by_group[op.group].append(op)
     for ops in by_group.values():
         first: dict[int, Op] = {}
@@ -222,14 +226,14 @@ def epochs_agree(history: History) -> Found:
                 )
             newest = decisions[bisect_right(decisions, op.revision) - 1]
             if newest > op.epoch:
-                sentence = (
+                message = (
                     f"stale read: at revision {op.revision} the epoch was already {newest}, but "
                     f"{op.epoch} was returned"
                 )
-                yield Violation("LIN-1", sentence, (first[newest], op))
+                yield Violation("LIN-1", message, (first[newest], op))
 
 
-def owners_agree(history: History) -> Found:
+def check_single_owner(history: History) -> Violations:
     """OWN-1: a group has one owner per epoch."""
     seen: dict[tuple[str, int], Op] = {}
     for op in history.ops:
@@ -243,13 +247,13 @@ def owners_agree(history: History) -> Found:
                 )
 
 
-def numbers_answer_once(history: History) -> Found:
+def check_single_response(history: History) -> Violations:
     """ONCE-1: all responses to one sequence number are identical."""
     seen: dict[tuple[int, int, int], Op] = {}
     for op in history.ops:
         if op.number and op.returned is not None and op.outcome != "unknown":
-            before = seen.setdefault(_number(op), op)
-            if before is not op and _answer(before) != _answer(op):
+            before = seen.setdefault(_command_id(op), op)
+            if before is not op and _response_fields(before) != _response_fields(op):
                 yield Violation(
                     "ONCE-1",
                     f"number {op.number} of session {op.session} has two answers",
@@ -257,159 +261,169 @@ def numbers_answer_once(history: History) -> Found:
                 )
 
 
-def _answer(op: Op) -> tuple[object, ...]:
+def _response_fields(op: Op) -> tuple[object, ...]:
     return op.op, op.outcome, op.reason, op.revision, op.epoch, op.copy, op.hold, op.group
 
 
-def changes_happen_once(history: History) -> Found:
+def check_unique_revisions(history: History) -> Violations:
     """ONCE-1: each change has its own revision, or else the directory's history has forked."""
     seen: dict[int, Op] = {}
     for op in history.ops:
-        if op.effect and told(op):
+        if op.effect and has_revision(op):
             before = seen.setdefault(op.revision, op)
-            if _number(before) != _number(op):
+            if _command_id(before) != _command_id(op):
                 yield Violation(
                     "ONCE-1", f"double effect: two changes at revision {op.revision}", (before, op)
                 )
 
 
-def holds_begin_and_end_once(history: History) -> Found:
+def check_hold_lifecycle(history: History) -> Violations:
     """HOLD-1: exactly one command acquires a hold, and at most one releases it.
 
     If a release finds that the hold has already ended, another operation must have ended it.
     """
-    holds = _by_hold(history)
+    holds = _index_holds(history)
     for op in history.ops:
-        if not op.hold or not told(op):
+        if not op.hold or not has_revision(op):
             continue
-        began = holds.taken.get(op.hold)
+        acquire = holds.acquired_by.get(op.hold)
         if (
-            op.op in TAKES
+            op.op in ACQUIRES
             and op.outcome == "ok"
-            and began is not None
-            and _number(began) != _number(op)
+            and acquire is not None
+            and _command_id(acquire) != _command_id(op)
         ):
             yield Violation(
-                "HOLD-1", f"double effect: {op.hold} is taken by two commands", (began, op)
+                "HOLD-1", f"double effect: {op.hold} is taken by two commands", (acquire, op)
             )
         if op.op in RELEASES and op.outcome == "ok":
-            yield from _released(op, began, holds, history)
-        elif _is_denied(op) and began is not None and op.session == began.session:
+            yield from _check_release(op, acquire, holds, history)
+        elif _is_refused_release(op) and acquire is not None and op.session == acquire.session:
             # Only the holder's session counts: another session correctly gets `UnknownHold`.
-            able = (*holds.ending.get(op.hold, ()), *holds.wide.get(began.session, ()))
-            if began.revision <= op.revision and not any(
-                _may_have_ended(one, op, history) for one in able
+            candidates = (
+                *holds.release_attempts.get(op.hold, ()),
+                *holds.bulk_releases.get(acquire.session, ()),
+            )
+            if acquire.revision <= op.revision and not any(
+                _may_have_ended_hold(other, op, history) for other in candidates
             ):
-                sentence = (
+                message = (
                     f"lost hold: {op.hold} was taken and never ended, but its release returned "
                     f"{op.reason}"
                 )
-                yield Violation("HOLD-1", sentence, (began, op))
+                yield Violation("HOLD-1", message, (acquire, op))
 
 
-def _is_denied(op: Op) -> bool:
+def _is_refused_release(op: Op) -> bool:
     return op.op in RELEASES and op.reason in ("AlreadyDone", "UnknownHold")
 
 
 @define
-class Holds:
+class HoldIndex:
     """The operations of a history that acquire and release each hold, by hold ID.
 
     `released_by` is the successful release, and `release_attempts` lists all attempts.
     `bulk_releases` lists, by session, the operations that end many holds at once.
     """
 
-    taken: dict[str, Op] = field(factory=dict)
-    ended: dict[str, Op] = field(factory=dict)
-    ending: dict[str, list[Op]] = field(factory=dict)
-    wide: dict[int, list[Op]] = field(factory=dict)
+    acquired_by: dict[str, Op] = field(factory=dict)
+    released_by: dict[str, Op] = field(factory=dict)
+    release_attempts: dict[str, list[Op]] = field(factory=dict)
+    bulk_releases: dict[int, list[Op]] = field(factory=dict)
 
 
-def _by_hold(history: History) -> Holds:
-    holds = Holds()
+def _index_holds(history: History) -> HoldIndex:
+    holds = HoldIndex()
     for op in history.ops:
-        if op.op in TAKES and op.outcome == "ok" and op.hold:
-            holds.taken.setdefault(op.hold, op)
+        if op.op in ACQUIRES and op.outcome == "ok" and op.hold:
+            holds.acquired_by.setdefault(op.hold, op)
         elif op.op in RELEASES and op.hold:
-            holds.ending.setdefault(op.hold, []).append(op)
+            holds.release_attempts.setdefault(op.hold, []).append(op)
             if op.outcome == "ok":
-                holds.ended.setdefault(op.hold, op)
+                holds.released_by.setdefault(op.hold, op)
         elif op.op in ("release_request", "close"):
-            holds.wide.setdefault(op.session, []).append(op)
+            holds.bulk_releases.setdefault(op.session, []).append(op)
     return holds
 
 
-def _number(op: Op) -> tuple[int, int, int]:
+def _command_id(op: Op) -> tuple[int, int, int]:
     return op.session, op.number, op.item
 
 
-def _may_have_ended(one: Op, op: Op, history: History) -> bool:
-    """Return whether `other` may have ended the hold before `op` was told that it had ended."""
+def _may_have_ended_hold(other: Op, op: Op, history: History) -> bool:
+    """Return whether `other_scope` may have ended the hold before `op` was told that it had
+    ended.
+    """
     assert op.returned is not None
-    if one is op or _number(one) == _number(op):
+    if other is op or _command_id(other) == _command_id(op):
         return False
-    if one.outcome == "ok" or one.reason == "HoldLost":
-        return not told(one) or one.revision <= op.revision
-    compares = history.clock == "common" or one.client == op.client
-    return one.outcome == "unknown" and (one.invoke <= op.returned or not compares)
+    if other.outcome == "ok" or other.reason == "HoldLost":
+        return not has_revision(other) or other.revision <= op.revision
+    same_clock = history.clock == "common" or other.client == op.client
+    return other.outcome == "unknown" and (other.invoke <= op.returned or not same_clock)
 
 
-def _released(op: Op, began: Op | None, holds: Holds, history: History) -> Found:
-    first = holds.ended[op.hold]
-    if _number(first) != _number(op):
+def _check_release(op: Op, acquire: Op | None, holds: HoldIndex, history: History) -> Violations:
+    first = holds.released_by[op.hold]
+    if _command_id(first) != _command_id(op):
         yield Violation(
             "HOLD-1", f"double effect: {op.hold} is released by two commands", (first, op)
         )
-    for one in holds.ending[op.hold]:
-        if one.reason == "HoldLost" and told(one) and one.revision < op.revision:
+    for other in holds.release_attempts[op.hold]:
+        if other.reason == "HoldLost" and has_revision(other) and other.revision < op.revision:
             yield Violation(
-                "HOLD-1", f"{op.hold} is released after it was reported lost", (one, op)
+                "HOLD-1", f"{op.hold} is released after it was reported lost", (other, op)
             )
-    if began is not None and began.revision >= op.revision:
+    if acquire is not None and acquire.revision >= op.revision:
         yield Violation(
             "HOLD-1",
-            f"{op.hold} is released at revision {op.revision}, and taken at {began.revision}",
-            (op, began),
+            f"{op.hold} is released at revision {op.revision}, and taken at {acquire.revision}",
+            (op, acquire),
         )
     if (
-        began is None
+        acquire is None
         and history.complete
-        and not any(may_have_taken(one, op.hold) for one in history.ops)
+        and not any(may_have_acquired(other, op.hold) for other in history.ops)
     ):
         yield Violation("HOLD-1", f"{op.hold} is released but was never taken", (op,))
 
 
-def no_evict_under_a_hold(history: History) -> Found:
+def check_held_not_evicted(history: History) -> Violations:
     """HOLD-1: a group is not evicted between the acquisition of a ref and its successful release.
 
     The same applies to pins if the history is complete and has no operation that gives up a pinned
     copy (a move or drain of pinned copies, or a dropped replica).
     """
-    kinds = ("ref", "pin") if pins_are_firm(history) else ("ref",)
-    holds = _by_hold(history)
+    kinds = ("ref", "pin") if pins_block_eviction(history) else ("ref",)
+    holds = _index_holds(history)
     spans: dict[str, list[tuple[int, int, Op, Op]]] = defaultdict(list)
-    for hold, began in holds.taken.items():
-        end = holds.ended.get(hold)
-        if end is not None and told(began) and told(end) and began.op in kinds:
-            spans[began.group].append((began.revision, end.revision, began, end))
+    for hold, acquire in holds.acquired_by.items():
+        release = holds.released_by.get(hold)
+        if (
+            release is not None
+            and has_revision(acquire)
+            and has_revision(release)
+            and acquire.op in kinds
+        ):
+            spans[acquire.group].append((acquire.revision, release.revision, acquire, release))
     evicts: dict[str, list[Op]] = defaultdict(list)
     for op in history.ops:
-        if op.op == "evict" and op.outcome == "ok" and not op.waiting and told(op):
+        if op.op == "evict" and op.outcome == "ok" and not op.waiting and has_revision(op):
             evicts[op.group].append(op)
-    for group, found in evicts.items():
-        ordered = sorted(found, key=lambda op: op.revision)
-        at = [op.revision for op in ordered]
-        for start, stop, began, end in spans.get(group, ()):
-            index = bisect_right(at, start)
-            if index < len(at) and at[index] < stop:
-                sentence = (
-                    f"{began.hold} held the group from revision {start} to {stop}, and it was "
-                    f"evicted at {at[index]}"
+    for group, evictions in evicts.items():
+        ordered = sorted(evictions, key=lambda op: op.revision)
+        revisions = [op.revision for op in ordered]
+        for start, stop, acquire, release in spans.get(group, ()):
+            index = bisect_right(revisions, start)
+            if index < len(revisions) and revisions[index] < stop:
+                message = (
+                    f"{acquire.hold} held the group from revision {start} to {stop}, and it was "
+                    f"evicted at {revisions[index]}"
                 )
-                yield Violation("HOLD-1", sentence, (began, ordered[index], end))
+                yield Violation("HOLD-1", message, (acquire, ordered[index], release))
 
 
-def copies_are_one_thing(history: History) -> Found:
+def check_copies_immutable(history: History) -> Violations:
     """COPY-3, BYTES-1: a copy ID has one group, one manifest hash and immutable blocks."""
     groups: dict[str, Op] = {}
     manifests: dict[str, Op] = {}
@@ -433,15 +447,15 @@ def copies_are_one_thing(history: History) -> Found:
                 )
 
 
-RULES: Final[tuple[Callable[[History], Found], ...]] = (
-    real_time,
-    sessions_agree,
-    terms_rise,
-    epochs_agree,
-    owners_agree,
-    numbers_answer_once,
-    changes_happen_once,
-    holds_begin_and_end_once,
-    no_evict_under_a_hold,
-    copies_are_one_thing,
+RULES: Final[tuple[Callable[[History], Violations], ...]] = (
+    check_real_time,
+    check_session_order,
+    check_terms_monotonic,
+    check_epochs_current,
+    check_single_owner,
+    check_single_response,
+    check_unique_revisions,
+    check_hold_lifecycle,
+    check_held_not_evicted,
+    check_copies_immutable,
 )

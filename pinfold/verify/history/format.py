@@ -24,7 +24,7 @@ from pinfold.core.errors import PinfoldError
 VERSION: Final = 1
 CLOCKS: Final = ("common", "own")
 OUTCOMES: Final = ("ok", "refused", "unknown", "cancelled")
-TAKES: Final = ("pin", "pin_prefix", "ref", "create")
+ACQUIRES: Final = ("pin", "pin_prefix", "ref", "create")
 RELEASES: Final = ("unpin", "unref")
 
 
@@ -74,15 +74,15 @@ class Op:
     """The operation's line number in its history file, or 0 if it has none."""
 
     def __str__(self) -> str:
-        told = [f"{name} {value}" for name, value in self._told() if value]
-        until = "never answered" if self.returned is None else f"{self.outcome} at {self.returned}"
+        details = [f"{name} {value}" for name, value in self._summary_fields() if value]
+        ending = "never answered" if self.returned is None else f"{self.outcome} at {self.returned}"
         number = f" #{self.number}" if self.number else ""
         return (
-            f"line {self.line}: {self.client} {self.op}{number} invoked at {self.invoke}, {until}: "
-            f"{', '.join(told)}"
+            f"line {self.line}: {self.client} {self.op}{number} invoked at {self.invoke}, "
+            f"{ending}: {', '.join(details)}"
         )
 
-    def _told(self) -> Iterator[tuple[str, Any]]:
+    def _summary_fields(self) -> Iterator[tuple[str, Any]]:
         for name in (
             "reason",
             "group",
@@ -99,7 +99,7 @@ class Op:
 
 
 DEFAULTS: Final[dict[str, Any]] = {
-    one.name: None if one.name == "content" else one.default for one in fields(Op)
+    each.name: None if each.name == "content" else each.default for each in fields(Op)
 }
 _REQUIRED: Final = ("client", "op", "invoke")
 _TYPES: Final[dict[str, type]] = {
@@ -137,17 +137,17 @@ class History:
     clock: str = "common"
     complete: bool = False
 
-    def lines(self) -> Iterator[str]:
+    def format_lines(self) -> Iterator[str]:
         """Yield the lines of the history file: the header, then one line per operation."""
         yield json.dumps({"history": VERSION, "clock": self.clock, "complete": self.complete})
         for op in self.ops:
-            yield json.dumps(_document(op), separators=(",", ":"))
+            yield json.dumps(_op_to_json(op), separators=(",", ":"))
 
     def save(self, path: Path) -> None:
-        path.write_text("".join(f"{line}\n" for line in self.lines()), encoding="utf-8")
+        path.write_text("".join(f"{line}\n" for line in self.format_lines()), encoding="utf-8")
 
 
-def _document(op: Op) -> dict[str, Any]:
+def _op_to_json(op: Op) -> dict[str, Any]:
     document = asdict(op)
     del document["line"]
     returned = document.pop("returned")
@@ -159,67 +159,67 @@ def _document(op: Op) -> dict[str, Any]:
     return {**kept, "return": returned, "outcome": op.outcome}
 
 
-def load(path: Path) -> History:
+def load_history(path: Path) -> History:
     """Read a history from a file. Raises `BadHistory`."""
     try:
         with path.open(encoding="utf-8-sig") as file:
-            return parse(file, str(path))
+            return parse_history(file, str(path))
     except (OSError, UnicodeDecodeError) as error:
         raise BadHistory(f"cannot read the history {path}: {error}") from None
 
 
-def parse(lines: Iterable[str], name: str = "history") -> History:
+def parse_history(lines: Iterable[str], name: str = "history") -> History:
     """Parse a history from its lines.
 
     An operation without a recorded response is valid, and has a `return` of null.
     """
     history: History | None = None
-    for at, line in enumerate(lines, 1):
+    for line_number, line in enumerate(lines, 1):
         if not line.strip():
             continue
         try:
             document = json.loads(line)
         except ValueError:
-            raise BadHistory(f"{name}:{at}: invalid JSON") from None
+            raise BadHistory(f"{name}:{line_number}: invalid JSON") from None
         if not isinstance(document, dict):
-            raise BadHistory(f"{name}:{at}: each line must be a JSON object")
+            raise BadHistory(f"{name}:{line_number}: each line must be a JSON object")
         if history is None:
-            history = _header(document, f"{name}:{at}")
+            history = _parse_header(document, f"{name}:{line_number}")
         else:
-            history.ops.append(_op(document, at, f"{name}:{at}"))
+            history.ops.append(_parse_op(document, line_number, f"{name}:{line_number}"))
     if history is None:
         raise BadHistory(f"{name}: the version header is missing")
     return history
 
 
-def _header(document: Mapping[str, Any], where: str) -> History:
+def _parse_header(document: Mapping[str, Any], location: str) -> History:
     if document.get("history") != VERSION:
-        raise BadHistory(f'{where}: the first line must have "history": {VERSION}')
+        raise BadHistory(f'{location}: the first line must have "history": {VERSION}')
     if document.get("clock", "common") not in CLOCKS:
-        raise BadHistory(f"{where}: clock must be one of {', '.join(CLOCKS)}")
+        raise BadHistory(f"{location}: clock must be one of {', '.join(CLOCKS)}")
     return History([], document.get("clock", "common"), bool(document.get("complete", False)))
 
 
-def _op(document: dict[str, Any], line: int, where: str) -> Op:
+def _parse_op(document: dict[str, Any], line: int, location: str) -> Op:
     missing = [name for name in _REQUIRED if name not in document]
     if missing:
-        raise BadHistory(f"{where}: missing fields: {', '.join(missing)}")
+        raise BadHistory(f"{location}: missing fields: {', '.join(missing)}")
     returned = document.pop("return", None)
     if returned is not None and type(returned) is not int:
-        raise BadHistory(f"{where}: return must be a number or null")
+        raise BadHistory(f"{location}: return must be a number or null")
     for name, value in document.items():
         kind = _TYPES.get(name)
         if kind is None:
-            raise BadHistory(f"{where}: unknown field {name!r}")
+            raise BadHistory(f"{location}: unknown field {name!r}")
         if type(value) is not kind:
-            raise BadHistory(f"{where}: {name} must be of type {kind.__name__}")
+            raise BadHistory(f"{location}: {name} must be of type {kind.__name__}")
     op = Op(**document, returned=returned, line=line)
     if op.outcome not in OUTCOMES:
-        raise BadHistory(f"{where}: outcome must be one of {', '.join(OUTCOMES)}")
+        raise BadHistory(f"{location}: outcome must be one of {', '.join(OUTCOMES)}")
     if (op.returned is None) != (op.outcome == "unknown"):
-        raise BadHistory(f"{where}: outcome must be unknown if and only if return is null")
+        raise BadHistory(f"{location}: outcome must be unknown if and only if return is null")
     if op.returned is not None and op.returned < op.invoke:
-        raise BadHistory(f"{where}: return precedes invoke")
+        raise BadHistory(f"{location}: return precedes invoke")
     return op
 
 
@@ -236,14 +236,14 @@ class Violation:
 
 
 @define
-class Verdict:
+class HistoryVerdict:
     """The result of checking a history.
 
     `status` is "ok", "violated" or "unknown" (a search reached its limit). `bounds` describes what
     was checked, and to what extent.
     """
 
-    word: str
+    status: str
     ops: int
     groups: int
     sessions: int
@@ -251,28 +251,28 @@ class Verdict:
     violations: tuple[Violation, ...] = ()
     seconds: float = 0.0
 
-    def lines(self) -> Iterator[str]:
+    def format_lines(self) -> Iterator[str]:
         """Yield the verdict as human-readable lines."""
         for violation in self.violations:
             yield f"{violation.rule}: {violation.sentence}"
             yield from (f"    {op}" for op in violation.ops)
         yield (
-            f"{self.word}: {self.ops} operations, {self.groups} groups, {self.sessions} sessions; "
-            f"{self.bounds}"
+            f"{self.status}: {self.ops} operations, {self.groups} groups, {self.sessions} "
+            f"sessions; {self.bounds}"
         )
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Return the verdict as a JSON object."""
         violations = [
             {
                 "rule": each.rule,
                 "sentence": each.sentence,
-                "ops": [{"line": op.line, **_document(op)} for op in each.ops],
+                "ops": [{"line": op.line, **_op_to_json(op)} for op in each.ops],
             }
             for each in self.violations
         ]
         return {
-            "verdict": self.word,
+            "verdict": self.status,
             "ops": self.ops,
             "groups": self.groups,
             "sessions": self.sessions,

@@ -17,46 +17,44 @@ from typing import Any, Final
 
 from attrs import evolve
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
-from pinfold.core import requests as r
+from pinfold.core import answers, commands, requests
 from pinfold.core.client import Client
 from pinfold.core.driver import Driver
 from pinfold.core.effects import Ready
 from pinfold.core.ids import NO_COPY, CopyId, HoldId, Role
 from pinfold.verify.history.format import History, Op
 
-NAMES: Final[dict[type, str]] = {
-    c.Create: "create",
-    c.Pin: "pin",
-    c.PinPrefix: "pin_prefix",
-    c.Unpin: "unpin",
-    c.Ref: "ref",
-    c.Unref: "unref",
-    c.Move: "move",
-    c.CancelMove: "cancel_move",
-    c.Replicate: "replicate",
-    c.DropReplica: "drop_replica",
-    c.Evict: "evict",
-    c.SetLimits: "set_limits",
-    c.ReleaseRequest: "release_request",
-    c.Drain: "drain",
-    c.Purge: "purge",
-    c.Cancel: "cancel",
-    c.OpenSession: "open",
-    c.KeepAlive: "keep_alive",
-    c.CloseSession: "close",
-    c.Locate: "locate",
-    c.Await: "await",
-    c.Describe: "describe",
-    c.ListGroups: "list",
-    c.Status: "status",
-    c.Explain: "explain",
-    r.Read: "read",
-    r.Write: "write",
-    r.EndWrite: "end_write",
-    r.AbortWrite: "abort_write",
-    r.NodeStat: "node_stat",
+OP_NAMES: Final[dict[type, str]] = {
+    commands.Create: "create",
+    commands.Pin: "pin",
+    commands.PinPrefix: "pin_prefix",
+    commands.Unpin: "unpin",
+    commands.Ref: "ref",
+    commands.Unref: "unref",
+    commands.Move: "move",
+    commands.CancelMove: "cancel_move",
+    commands.Replicate: "replicate",
+    commands.DropReplica: "drop_replica",
+    commands.Evict: "evict",
+    commands.SetLimits: "set_limits",
+    commands.ReleaseRequest: "release_request",
+    commands.Drain: "drain",
+    commands.Purge: "purge",
+    commands.Cancel: "cancel",
+    commands.OpenSession: "open",
+    commands.KeepAlive: "keep_alive",
+    commands.CloseSession: "close",
+    commands.Locate: "locate",
+    commands.Await: "await",
+    commands.Describe: "describe",
+    commands.ListGroups: "list",
+    commands.Status: "status",
+    commands.Explain: "explain",
+    requests.Read: "read",
+    requests.Write: "write",
+    requests.EndWrite: "end_write",
+    requests.AbortWrite: "abort_write",
+    requests.NodeStat: "node_stat",
 }
 """The operation name that a history uses for each type of request."""
 
@@ -71,9 +69,9 @@ class Recorder:
     def __init__(self, clock: Callable[[], int] | None = None) -> None:
         self._count = 0
         self._clock = clock
-        self._ended: list[Op] = []
+        self._completed: list[Op] = []
         self._open: dict[tuple[Any, ...], list[Op]] = {}
-        self._first: dict[tuple[Any, ...], tuple[list[Op], Any]] = {}
+        self._first_responses: dict[tuple[Any, ...], tuple[list[Op], Any]] = {}
         self.promised: dict[str, int] = {}
         """By token, the earliest time at which the directory may send a promised notification."""
 
@@ -81,23 +79,25 @@ class Recorder:
         """Start recording the requests and responses of this driver's client."""
         machine = driver.machine
         assert isinstance(machine, Client)
-        driver.machine = _Watched(client, machine, self)
+        driver.machine = _RecordingClient(client, machine, self)
 
     def history(self, *, complete: bool = False, clock: str = "common") -> History:
         """Return the operations so far, in invocation order. Open ones have outcome `unknown`."""
-        ops = [*self._ended, *(op for ops in self._open.values() for op in ops)]
+        ops = [*self._completed, *(op for ops in self._open.values() for op in ops)]
         ops.sort(key=lambda op: (op.invoke, op.client, op.number, op.item))
-        return History([evolve(op, line=at + 2) for at, op in enumerate(ops)], clock, complete)
+        return History(
+            [evolve(op, line=index + 2) for index, op in enumerate(ops)], clock, complete
+        )
 
-    def take(self) -> list[Op]:
+    def take_completed(self) -> list[Op]:
         """Remove and return the operations that have completed since the last call.
 
         This keeps the recorder small in a long run. It is safe to call while the clients run in
         another thread.
         """
-        taken = self._ended[: len(self._ended)]
-        del self._ended[: len(taken)]
-        self._first.clear()
+        taken = self._completed[: len(self._completed)]
+        del self._completed[: len(taken)]
+        self._first_responses.clear()
         self.promised.clear()
         return taken
 
@@ -106,29 +106,31 @@ class Recorder:
         self._count += 1
         return self._count if self._clock is None else self._clock()
 
-    def asked(self, key: tuple[Any, ...], ops: list[Op]) -> None:
+    def on_request(self, key: tuple[Any, ...], ops: list[Op]) -> None:
         """Record a request's operations as open, unless the request is a retransmission."""
         if key not in self._open:
             self._open[key] = ops
 
-    def answered(self, key: tuple[Any, ...], answer: Any, term: int, revision: int) -> None:
+    def on_response(self, key: tuple[Any, ...], answer: Any, term: int, revision: int) -> None:
         """Complete a request's operations with the response that the client accepted."""
         ops = self._open.pop(key, None)
         if ops is not None:
-            self._ended += _end(ops, answer, term, revision, self.now())
-            self._first[key] = ops, answer
+            self._completed += _complete_ops(ops, answer, term, revision, self.now())
+            self._first_responses[key] = ops, answer
 
-    def again(self, key: tuple[Any, ...], event: a.Answered) -> None:
+    def on_repeated_response(self, key: tuple[Any, ...], event: answers.Answered) -> None:
         """Record another response to an answered command, if it differs from the first.
 
         A different response violates ONCE-1, which the checker then reports.
         """
-        ops, first = self._first.get(key, ([], event.answer))
+        ops, first = self._first_responses.get(key, ([], event.answer))
         if event.answer != first:
-            self._ended += _end(ops, event.answer, event.term, _revision(event.answer), self.now())
+            self._completed += _complete_ops(
+                ops, event.answer, event.term, _response_revision(event.answer), self.now()
+            )
 
 
-class _Watched:
+class _RecordingClient:
     """A wrapper of a client state machine that reports each step's messages to a recorder.
 
     Open operations are keyed by session and sequence number, or by token.
@@ -141,111 +143,116 @@ class _Watched:
 
     def step(self, event: Any, now: int) -> Ready:
         state = self._machine.state
-        waiting = tuple(state.numbers) if isinstance(event, a.Answered) else tuple(state.exchanges)
+        waiting = (
+            tuple(state.numbers) if isinstance(event, answers.Answered) else tuple(state.exchanges)
+        )
         session = state.session.id
         ready = self._machine.step(event, now)
-        self._hear(event, waiting, int(session))
-        self._say(ready)
+        self._record_response(event, waiting, int(session))
+        self._record_requests(ready)
         return ready
 
-    def _hear(self, event: Any, waiting: tuple[Any, ...], session: int) -> None:
+    def _record_response(self, event: Any, waiting: tuple[Any, ...], session: int) -> None:
         """Record the event if it is a response that the client accepted.
 
         The client accepted it if the request was pending before the step and no longer is.
         """
         state, recorder = self._machine.state, self._recorder
-        if isinstance(event, a.Answered):
+        if isinstance(event, answers.Answered):
             key = (int(event.session), event.sequence)
             if event.sequence in waiting and event.session == session:
                 if event.sequence not in state.numbers or int(state.session.id) != session:
-                    recorder.answered(key, event.answer, event.term, _revision(event.answer))
-            elif not isinstance(event.answer, a.Refused):
-                recorder.again(key, event)
-        elif isinstance(event, a.Told):
+                    recorder.on_response(
+                        key, event.answer, event.term, _response_revision(event.answer)
+                    )
+            elif not isinstance(event.answer, answers.Refused):
+                recorder.on_repeated_response(key, event)
+        elif isinstance(event, answers.Told):
             if event.token in waiting and event.token not in state.exchanges:
-                recorder.answered((event.token,), event.answer, event.term, event.revision)
+                recorder.on_response((event.token,), event.answer, event.term, event.revision)
         elif (
             hasattr(event, "token")
             and event.token in waiting
             and event.token not in state.exchanges
         ):
-            recorder.answered((event.token,), event, 0, 0)
+            recorder.on_response((event.token,), event, 0, 0)
 
-    def _say(self, ready: Ready) -> None:
-        at = self._recorder.now()
+    def _record_requests(self, ready: Ready) -> None:
+        timestamp = self._recorder.now()
         for send in ready.send:
             message = send.message
-            if isinstance(message, c.Command):
-                self._recorder.promised.update(dict.fromkeys(_promises(message), at))
+            if isinstance(message, commands.Command):
+                self._recorder.promised.update(dict.fromkeys(_promise_tokens(message), timestamp))
                 key: tuple[Any, ...] = (int(message.session), message.sequence)
-                self._recorder.asked(key, list(_numbered(self._client, message, at)))
-            elif type(message) in NAMES:
+                self._recorder.on_request(key, list(_command_ops(self._client, message, timestamp)))
+            elif type(message) in OP_NAMES:
                 key = (message.token,)
                 # The directory may have sent its notification before this query, so date the query
                 # from the `Create` that requested the notification.
-                since = self._recorder.promised.get(message.token, at)
-                self._recorder.asked(
-                    key, [_query(self._client, message, since, int(self._machine.state.session.id))]
+                since = self._recorder.promised.get(message.token, timestamp)
+                self._recorder.on_request(
+                    key,
+                    [_query_op(self._client, message, since, int(self._machine.state.session.id))],
                 )
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._machine, name)
 
 
-def _promises(command: c.Command) -> list[str]:
-    items = command.body.items if isinstance(command.body, c.Batch) else (command.body,)
-    return [body.promise for body in items if isinstance(body, c.Create) and body.promise]
+def _promise_tokens(command: commands.Command) -> list[str]:
+    items = command.body.items if isinstance(command.body, commands.Batch) else (command.body,)
+    return [body.promise for body in items if isinstance(body, commands.Create) and body.promise]
 
 
-def _numbered(client: str, command: c.Command, at: int) -> Iterator[Op]:
-    items = command.body.items if isinstance(command.body, c.Batch) else (command.body,)
+def _command_ops(client: str, command: commands.Command, timestamp: int) -> Iterator[Op]:
+    items = command.body.items if isinstance(command.body, commands.Batch) else (command.body,)
     ordinal = 0
     for body in items:
         yield Op(
             client,
-            NAMES[type(body)],
-            at,
+            OP_NAMES[type(body)],
+            timestamp,
             session=int(command.session),
             number=command.sequence,
             item=ordinal,
-            group=_group(body),
+            group=_format_group_id(body),
             hold=str(getattr(body, "hold", "")),
             request=getattr(body, "request", ""),
-            copy=_copy(getattr(body, "copy", NO_COPY)),
+            copy=_format_copy_id(getattr(body, "copy", NO_COPY)),
             pinned_too=bool(getattr(body, "allow_pinned", False))
-            or isinstance(body, c.Drain | c.Purge),
+            or isinstance(body, commands.Drain | commands.Purge),
         )
-        ordinal += len(body.groups) if isinstance(body, c.PinPrefix) else 1
+        ordinal += len(body.groups) if isinstance(body, commands.PinPrefix) else 1
 
 
-def _query(client: str, message: Any, at: int, session: int) -> Op:
+def _query_op(client: str, message: Any, timestamp: int, session: int) -> Op:
     return Op(
         client,
-        NAMES[type(message)],
-        at,
+        OP_NAMES[type(message)],
+        timestamp,
         session=int(getattr(message, "session", session)),
-        group=_group(message),
-        copy=_copy(getattr(message, "copy", NO_COPY)),
-        content=_content(message),
+        group=_format_group_id(message),
+        copy=_format_copy_id(getattr(message, "copy", NO_COPY)),
+        content=_block_checksums(message),
     )
 
 
-def _group(body: Any) -> str:
-    group = body.spec.group if isinstance(body, c.Create) else getattr(body, "group", b"")
+def _format_group_id(body: Any) -> str:
+    group = body.spec.group if isinstance(body, commands.Create) else getattr(body, "group", b"")
     return bytes(group).hex()
 
 
-def _copy(copy: CopyId) -> str:
+def _format_copy_id(copy: CopyId) -> str:
     return "" if copy == NO_COPY else str(copy)
 
 
-def _hold(hold: HoldId | None) -> str:
+def _format_hold_id(hold: HoldId | None) -> str:
     return "" if hold is None else str(hold)
 
 
-def _content(message: Any) -> dict[str, int]:
+def _block_checksums(message: Any) -> dict[str, int]:
     """Return the checksum of each block of a write or a read response, or {} for other messages."""
-    if not isinstance(message, r.Write | r.Blocks):
+    if not isinstance(message, requests.Write | requests.Blocks):
         return {}
     return {
         str(block): checksum
@@ -253,55 +260,59 @@ def _content(message: Any) -> dict[str, int]:
     }
 
 
-def _revision(answer: Any) -> int:
+def _response_revision(answer: Any) -> int:
     return int(getattr(answer, "revision", 0))
 
 
-def _end(ops: list[Op], answer: Any, term: int, revision: int, at: int) -> list[Op]:
+def _complete_ops(ops: list[Op], answer: Any, term: int, revision: int, timestamp: int) -> list[Op]:
     """Complete the operations of one request with its response.
 
     An operation whose response covers several groups becomes one operation per group.
     """
     ended: list[Op] = []
-    answers = answer.items if isinstance(answer, a.BatchAnswer) else (answer,) * len(ops)
-    for op, part in zip(ops, answers, strict=True):
-        own = _revision(part) if op.number else revision
-        ended += _told(evolve(op, returned=at, outcome="ok", term=term, revision=own), part)
+    parts = answer.items if isinstance(answer, answers.BatchAnswer) else (answer,) * len(ops)
+    for op, part in zip(ops, parts, strict=True):
+        op_revision = _response_revision(part) if op.number else revision
+        ended += _apply_response(
+            evolve(op, returned=timestamp, outcome="ok", term=term, revision=op_revision), part
+        )
     return ended
 
 
-def _told(op: Op, answer: Any) -> list[Op]:
-    if isinstance(answer, a.Refused | r.NodeRefused):
+def _apply_response(op: Op, answer: Any) -> list[Op]:
+    if isinstance(answer, answers.Refused | requests.NodeRefused):
         # The first answer may have been lost, and the session over since.
         if not answer.refusal.info.definite:
             return [evolve(op, returned=None, outcome="unknown", term=0, revision=0)]
         return [evolve(op, outcome="refused", reason=answer.refusal.reason)]
-    if isinstance(answer, a.CommandCancelled):
+    if isinstance(answer, answers.CommandCancelled):
         return [op if op.op == "cancel" else evolve(op, outcome="cancelled")]
-    if isinstance(answer, a.PrefixPinned):
-        return _prefix(op, answer) or [op]
-    if isinstance(answer, a.Located):
-        return [_at_route(op, route) for route in answer.routes] or [op]
-    if isinstance(answer, a.Listed):
+    if isinstance(answer, answers.PrefixPinned):
+        return _split_prefix_pins(op, answer) or [op]
+    if isinstance(answer, answers.Located):
+        return [_apply_route(op, route) for route in answer.routes] or [op]
+    if isinstance(answer, answers.Listed):
         return [
             evolve(op, group=bytes(line.group).hex(), epoch=line.epoch) for line in answer.groups
         ] or [op]
-    if isinstance(answer, a.Exists | a.Pinned):
+    if isinstance(answer, answers.Exists | answers.Pinned):
         return [
             evolve(
-                _at_route(op, answer.route), hold=_hold(answer.hold), effect=answer.hold is not None
+                _apply_route(op, answer.route),
+                hold=_format_hold_id(answer.hold),
+                effect=answer.hold is not None,
             )
         ]
-    if isinstance(answer, a.Described):
+    if isinstance(answer, answers.Described):
         owner = next((line for line in answer.copies if line.role is Role.AUTHORITATIVE), None)
-        who = "" if owner is None else f"{owner.copy} at {owner.node}"
-        return [evolve(op, epoch=answer.epoch, manifest=answer.manifest.hex(), owner=who)]
-    if isinstance(answer, r.Blocks):
-        return [evolve(op, copy=str(answer.copy), content=_content(answer))]
-    return [_changed(op, answer)]
+        location = "" if owner is None else f"{owner.copy} at {owner.node}"
+        return [evolve(op, epoch=answer.epoch, manifest=answer.manifest.hex(), owner=location)]
+    if isinstance(answer, requests.Blocks):
+        return [evolve(op, copy=str(answer.copy), content=_block_checksums(answer))]
+    return [_apply_response_fields(op, answer)]
 
 
-def _prefix(op: Op, answer: a.PrefixPinned) -> list[Op]:
+def _split_prefix_pins(op: Op, answer: answers.PrefixPinned) -> list[Op]:
     """Split a prefix pin into one operation per pin.
 
     Each pin has its own revision, and the response carries the last of them.
@@ -309,17 +320,17 @@ def _prefix(op: Op, answer: a.PrefixPinned) -> list[Op]:
     last = len(answer.routes) - 1
     return [
         evolve(
-            _at_route(op, route),
+            _apply_route(op, route),
             hold=str(hold),
             effect=True,
-            item=op.item + at,
-            revision=answer.revision - last + at,
+            item=op.item + index,
+            revision=answer.revision - last + index,
         )
-        for at, (route, hold) in enumerate(zip(answer.routes, answer.holds, strict=True))
+        for index, (route, hold) in enumerate(zip(answer.routes, answer.holds, strict=True))
     ]
 
 
-def _at_route(op: Op, route: a.Route) -> Op:
+def _apply_route(op: Op, route: answers.Route) -> Op:
     return evolve(
         op,
         group=bytes(route.group).hex(),
@@ -329,28 +340,28 @@ def _at_route(op: Op, route: a.Route) -> Op:
     )
 
 
-def _changed(op: Op, answer: Any) -> Op:
+def _apply_response_fields(op: Op, answer: Any) -> Op:
     """Copy the fields of a single-group response into its operation."""
-    known: dict[str, Any] = {}
-    if isinstance(answer, a.Created):
-        known = {
+    updates: dict[str, Any] = {}
+    if isinstance(answer, answers.Created):
+        updates = {
             "epoch": answer.epoch,
             "copy": str(answer.copy),
-            "hold": _hold(answer.hold),
+            "hold": _format_hold_id(answer.hold),
             "effect": True,
         }
-    elif isinstance(answer, a.Referred | a.Released):
-        known = {"hold": str(answer.hold), "group": bytes(answer.group).hex(), "effect": True}
-    elif isinstance(answer, a.MoveAccepted | a.MoveCancelled):
-        known = {"copy": _copy(answer.move), "epoch": answer.epoch, "effect": True}
-    elif isinstance(answer, a.Joined | a.ReplicaAccepted | a.ReplicaDropped):
-        known = {"copy": str(answer.copy), "effect": not isinstance(answer, a.Joined)}
-    elif isinstance(answer, a.EvictAccepted):
-        known = {"epoch": answer.epoch, "waiting": answer.waiting, "effect": not answer.waiting}
-    elif isinstance(answer, a.RequestReleased):
-        known = {"effect": answer.released > 0}
-    elif isinstance(answer, a.Awaited):
-        known = {"epoch": answer.epoch}
-    elif isinstance(answer, a.SessionOpened):
-        known = {"session": int(answer.session)}
-    return evolve(op, **known)
+    elif isinstance(answer, answers.Referred | answers.Released):
+        updates = {"hold": str(answer.hold), "group": bytes(answer.group).hex(), "effect": True}
+    elif isinstance(answer, answers.MoveAccepted | answers.MoveCancelled):
+        updates = {"copy": _format_copy_id(answer.move), "epoch": answer.epoch, "effect": True}
+    elif isinstance(answer, answers.Joined | answers.ReplicaAccepted | answers.ReplicaDropped):
+        updates = {"copy": str(answer.copy), "effect": not isinstance(answer, answers.Joined)}
+    elif isinstance(answer, answers.EvictAccepted):
+        updates = {"epoch": answer.epoch, "waiting": answer.waiting, "effect": not answer.waiting}
+    elif isinstance(answer, answers.RequestReleased):
+        updates = {"effect": answer.released > 0}
+    elif isinstance(answer, answers.Awaited):
+        updates = {"epoch": answer.epoch}
+    elif isinstance(answer, answers.SessionOpened):
+        updates = {"session": int(answer.session)}
+    return evolve(op, **updates)

@@ -14,14 +14,14 @@ from typing import Final
 
 from attrs import define
 
-from pinfold.verify.history.format import RELEASES, TAKES, History, Op
+from pinfold.verify.history.format import ACQUIRES, RELEASES, History, Op
 
-BUDGET: Final = 200_000
+SEARCH_STEPS_MAX: Final = 200_000
 """The default step limit. A search that exceeds it stops with the result "unknown"."""
 
 
 @define(frozen=True)
-class Model:
+class GroupModel:
     """The sequential model of one group, as its clients observe it.
 
     `epoch` was last observed at revision `epoch_seen_at`. `live` holds can be released, `lost`
@@ -30,14 +30,14 @@ class Model:
 
     revision: int = 0
     epoch: int = 0
-    seen: int = 0
+    epoch_seen_at: int = 0
     live: frozenset[str] = frozenset()
     lost: frozenset[str] = frozenset()
     ended: frozenset[str] = frozenset()
 
 
 @define(frozen=True)
-class Scene:
+class SearchContext:
     """The assumptions that apply to every ordering of a group's operations.
 
     - `common_clock`: the timestamps of different clients are comparable.
@@ -45,54 +45,54 @@ class Scene:
     - `excused`: holds that are released although the history does not show their acquisition.
     """
 
-    common: bool = True
-    firm: frozenset[str] = frozenset()
+    common_clock: bool = True
+    blocking_holds: frozenset[str] = frozenset()
     excused: frozenset[str] = frozenset()
 
 
 @define(frozen=True)
-class Result:
+class OrderingResult:
     """The result of a search. `status` is "ok", "violated" or "unknown".
 
     For a violation, `smallest` is a witness from which no operation can be removed.
     """
 
-    word: str
+    status: str
     steps: int
     smallest: tuple[Op, ...] = ()
 
 
-def decided_by_order(op: Op) -> bool:
+def is_checkable_by_sorting(op: Op) -> bool:
     """Return whether sorting can check an operation: it has a revision, or constrains no order."""
     answered = op.returned is not None and op.outcome == "ok"
-    loose = (
-        answered and op.revision == 0 and (op.epoch > 0 or op.op in (*TAKES, *RELEASES, "evict"))
+    needs_search = (
+        answered and op.revision == 0 and (op.epoch > 0 or op.op in (*ACQUIRES, *RELEASES, "evict"))
     )
-    return not loose
+    return not needs_search
 
 
-def scene_of(ops: Iterable[Op], history: History) -> Scene:
+def build_search_context(ops: Iterable[Op], history: History) -> SearchContext:
     """Return the search context for the operations of one group."""
-    told = list(ops)
-    kinds = ("ref", "pin") if pins_are_firm(history) else ("ref",)
-    taken = {op.hold for op in told if op.op in TAKES and op.outcome == "ok"}
-    lent = {op.hold for op in told if op.op in RELEASES and op.hold not in taken}
+    group_ops = list(ops)
+    kinds = ("ref", "pin") if pins_block_eviction(history) else ("ref",)
+    acquired = {op.hold for op in group_ops if op.op in ACQUIRES and op.outcome == "ok"}
+    excused = {op.hold for op in group_ops if op.op in RELEASES and op.hold not in acquired}
     if history.complete:
-        lent = {hold for hold in lent if any(may_have_taken(op, hold) for op in told)}
-    firm = frozenset(op.hold for op in told if op.op in kinds and op.outcome == "ok")
-    return Scene(history.clock == "common", firm, frozenset(lent))
+        excused = {hold for hold in excused if any(may_have_acquired(op, hold) for op in group_ops)}
+    blocking = frozenset(op.hold for op in group_ops if op.op in kinds and op.outcome == "ok")
+    return SearchContext(history.clock == "common", blocking, frozenset(excused))
 
 
-def pins_are_firm(history: History) -> bool:
+def pins_block_eviction(history: History) -> bool:
     """Return whether pins forbid eviction: the history is complete and gives up no pinned copy."""
     return history.complete and not any(
         op.pinned_too or op.op == "drop_replica" for op in history.ops
     )
 
 
-def may_have_taken(op: Op, hold: str) -> bool:
+def may_have_acquired(op: Op, hold: str) -> bool:
     """Return whether `op` acquired this hold, or may have because its outcome is unknown."""
-    if op.op not in TAKES:
+    if op.op not in ACQUIRES:
         return False
     return (
         op.hold == hold
@@ -101,9 +101,9 @@ def may_have_taken(op: Op, hold: str) -> bool:
     )
 
 
-def after(op: Op, model: Model, scene: Scene) -> Model | None:
+def apply_operation(op: Op, model: GroupModel, context: SearchContext) -> GroupModel | None:
     """Return the model after `op`, or None if the response is impossible in this state."""
-    revision, epoch, seen = model.revision, model.epoch, model.seen
+    revision, epoch, seen_at = model.revision, model.epoch, model.epoch_seen_at
     if op.revision:
         if op.revision < revision or (op.effect and op.revision == revision):
             return None
@@ -112,89 +112,96 @@ def after(op: Op, model: Model, scene: Scene) -> Model | None:
         decided = op.epoch > epoch
         if (
             op.epoch < epoch
-            or (decided and op.epoch <= seen)
+            or (decided and op.epoch <= seen_at)
             or (op.revision and op.epoch > op.revision)
         ):
             return None
-        epoch, seen = op.epoch, max(seen, op.revision)
-    holds = _holds(op, model, scene)
-    return None if holds is None else Model(revision, epoch, seen, *holds)
+        epoch, seen_at = op.epoch, max(seen_at, op.revision)
+    holds = _apply_to_holds(op, model, context)
+    return None if holds is None else GroupModel(revision, epoch, seen_at, *holds)
 
 
-Holds = tuple[frozenset[str], frozenset[str], frozenset[str]]
+HoldSets = tuple[frozenset[str], frozenset[str], frozenset[str]]
 
 
-def _holds(op: Op, model: Model, scene: Scene) -> Holds | None:
+def _apply_to_holds(op: Op, model: GroupModel, context: SearchContext) -> HoldSets | None:
     live, lost, ended = model.live, model.lost, model.ended
-    this = frozenset((op.hold,))
+    this_hold = frozenset((op.hold,))
     if op.op == "evict" and op.outcome == "ok" and not op.waiting:
-        hit = live & scene.firm
-        return live - hit, lost | hit, ended
-    if not op.hold or op.hold in scene.excused:
+        broken = live & context.blocking_holds
+        return live - broken, lost | broken, ended
+    if not op.hold or op.hold in context.excused:
         return live, lost, ended
-    if op.op in TAKES and op.outcome == "ok":
-        return None if op.hold in live | lost | ended else (live | this, lost, ended)
+    if op.op in ACQUIRES and op.outcome == "ok":
+        return None if op.hold in live | lost | ended else (live | this_hold, lost, ended)
     if op.op not in RELEASES:
         return live, lost, ended
     if op.outcome == "ok":
-        return (live - this, lost, ended | this) if op.hold in live else None
+        return (live - this_hold, lost, ended | this_hold) if op.hold in live else None
     if op.reason == "HoldLost":
-        return live - this, lost - this, ended | this
+        return live - this_hold, lost - this_hold, ended | this_hold
     if op.outcome == "unknown":
-        return (live - this, lost, ended | this) if op.hold in live else (live, lost, ended)
+        return (
+            (live - this_hold, lost, ended | this_hold) if op.hold in live else (live, lost, ended)
+        )
     if op.reason in ("AlreadyDone", "UnknownHold") and op.hold in live | lost:
         return None
     return live, lost, ended
 
 
-def search(ops: Iterable[Op], history: History, budget: int = BUDGET) -> Result:
+def search_orderings(
+    ops: Iterable[Op], history: History, budget: int = SEARCH_STEPS_MAX
+) -> OrderingResult:
     """Search for an ordering of one group's operations that explains every response."""
     kept = [op for op in ops if op.returned is not None or op.op in RELEASES]
-    word, steps = _search(kept, scene_of(kept, history), budget)
-    if word != "violated":
-        return Result(word, steps)
+    status, steps = _search_depth_first(kept, build_search_context(kept, history), budget)
+    if status != "violated":
+        return OrderingResult(status, steps)
     for op in list(kept):
-        fewer = [one for one in kept if one is not op]
-        if _search(fewer, scene_of(fewer, history), budget)[0] == "violated":
+        fewer = [other for other in kept if other is not op]
+        if (
+            _search_depth_first(fewer, build_search_context(fewer, history), budget)[0]
+            == "violated"
+        ):
             kept = fewer
-    return Result("violated", steps, tuple(kept))
+    return OrderingResult("violated", steps, tuple(kept))
 
 
-def _search(ops: list[Op], scene: Scene, budget: int) -> tuple[str, int]:
-    before = [_predecessors(op, ops, scene.common) for op in ops]
-    wanted = sum(1 << at for at, op in enumerate(ops) if op.returned is not None)
-    stack: list[tuple[int, Model]] = [(0, Model())]
-    met = {stack[0]}
+def _search_depth_first(ops: list[Op], context: SearchContext, budget: int) -> tuple[str, int]:
+    predecessors = [_predecessor_mask(op, ops, context.common_clock) for op in ops]
+    required = sum(1 << index for index, op in enumerate(ops) if op.returned is not None)
+    stack: list[tuple[int, GroupModel]] = [(0, GroupModel())]
+    visited = {stack[0]}
     steps = 0
     while stack:
         placed, model = stack.pop()
-        if placed & wanted == wanted:
+        if placed & required == required:
             return "ok", steps
-        for at, op in _able(ops, before, placed):
+        for index, op in _placeable_ops(ops, predecessors, placed):
             steps += 1
             if steps > budget:
                 return "unknown", steps
-            new = after(op, model, scene)
-            if new is not None:
-                position = (placed | 1 << at, new)
-                if position not in met:
-                    met.add(position)
+            next_model = apply_operation(op, model, context)
+            if next_model is not None:
+                position = (placed | 1 << index, next_model)
+                if position not in visited:
+                    visited.add(position)
                     stack.append(position)
     return "violated", steps
 
 
-def _predecessors(op: Op, ops: list[Op], common: bool) -> int:
+def _predecessor_mask(op: Op, ops: list[Op], common_clock: bool) -> int:
     """Return the bit mask of the operations that returned before `op` was invoked."""
     return sum(
-        1 << at
-        for at, one in enumerate(ops)
-        if one.returned is not None
-        and one.returned < op.invoke
-        and (common or one.client == op.client)
+        1 << index
+        for index, other in enumerate(ops)
+        if other.returned is not None
+        and other.returned < op.invoke
+        and (common_clock or other.client == op.client)
     )
 
 
-def _able(ops: list[Op], before: list[int], placed: int) -> Iterator[tuple[int, Op]]:
-    for at, op in enumerate(ops):
-        if not placed >> at & 1 and before[at] & ~placed == 0:
-            yield at, op
+def _placeable_ops(ops: list[Op], predecessors: list[int], placed: int) -> Iterator[tuple[int, Op]]:
+    for index, op in enumerate(ops):
+        if not placed >> index & 1 and predecessors[index] & ~placed == 0:
+            yield index, op

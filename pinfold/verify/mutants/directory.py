@@ -8,11 +8,11 @@ from pinfold.core import effects
 from pinfold.core.answers import Answered
 from pinfold.core.commands import Command
 from pinfold.core.directory import Directory, timers
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.handlers import membership, pinning, sessions
 from pinfold.core.directory.policy import ranking
 from pinfold.core.directory.records import capacity, holds, indexes, ledger, migration, transitions
-from pinfold.core.directory.records.transitions import Known
+from pinfold.core.directory.records.transitions import Facts
 from pinfold.core.directory.recovery import adoption, reconcile, restoration
 from pinfold.core.directory.state import Copy, Group, Node
 from pinfold.core.effects import Ready
@@ -25,33 +25,34 @@ from pinfold.verify.mutants.patching import Planting
 
 
 def reports_of_any_incarnation(p: Planting) -> None:
-    def is_current(turn: Turn, name: Any, incarnation: int) -> Node | None:
+    def is_current(turn: StepContext, name: Any, incarnation: int) -> Node | None:
         return turn.state.nodes.get(name)
 
-    p.function(membership.is_current, is_current)
+    p.function(membership.find_live_node, is_current)
 
 
 # ---- holds
 
 
 def holds_outlive_sessions(p: Planting) -> None:
-    p.function(holds.release_taken, lambda turn, owner, taker=0: 0)
-    p.function(holds.release_all, lambda turn, owner: 0)
+    p.function(holds.release_session_holds, lambda turn, owner, taker=0: 0)
+    p.function(holds.release_owner_holds, lambda turn, owner: 0)
 
 
 def lost_holds_vanish(p: Planting) -> None:
-    lose = holds.lose
+    lose = holds.mark_hold_lost
 
-    def gone(turn: Turn, hold_id: Any) -> None:
+    def gone(turn: StepContext, hold_id: Any) -> None:
         lose(turn, hold_id)
-        holds.drop(turn, turn.state.holds[hold_id])
+        holds.delete_hold(turn, turn.state.holds[hold_id])
 
     p.function(lose, gone)
 
 
 def pinned_copies_are_freed(p: Planting) -> None:
     p.function(
-        indexes.stays, lambda state, g, c: c.role is Role.RETIRING and indexes.is_kept(state, g, c)
+        indexes.must_keep_retiring_copy,
+        lambda state, g, c: c.role is Role.RETIRING and indexes.is_last_intact_copy(state, g, c),
     )
     p.says_yes(transitions.no_pins_on_it)
 
@@ -61,11 +62,11 @@ def evicts_ignore_pins(p: Planting) -> None:
 
 
 def seals_forget_evicts(p: Planting) -> None:
-    def sealed(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
+    def sealed(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
         after, copy = body(g, c, k)
         return evolve(after, leaving=False), copy
 
-    body = transitions.sealed
+    body = transitions.seal_write
     p.body(body, sealed)
 
 
@@ -83,7 +84,7 @@ def moves_ignore_pins(p: Planting) -> None:
 def writes_outlive_sessions(p: Planting) -> None:
     end_session = sessions.end_session
 
-    def end(turn: Turn, number: SessionId) -> int:
+    def end(turn: StepContext, number: SessionId) -> int:
         state = turn.state
         before = state.writes.pop(number, None)
         released = end_session(turn, number)
@@ -95,25 +96,25 @@ def writes_outlive_sessions(p: Planting) -> None:
 
 
 def source_goes_at_the_commit(p: Planting) -> None:
-    def freed(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
-        return transitions.in_role(o, Role.FREEING) if o.role is Role.AUTHORITATIVE else o
+    def freed(g: Group, c: Copy, o: Copy, held: bool, k: Facts) -> Copy | None:
+        return transitions.with_role(o, Role.FREEING) if o.role is Role.AUTHORITATIVE else o
 
-    p.body(transitions.authority_retires, freed)
+    p.body(transitions.retire_authority, freed)
 
 
 def two_owners(p: Planting) -> None:
-    p.body(transitions.authority_retires, lambda g, c, o, held, k: o)
+    p.body(transitions.retire_authority, lambda g, c, o, held, k: o)
 
 
 def freeing_comes_back(p: Planting) -> None:
-    def can_take_over(g: Group, c: Copy, k: Known) -> bool:
+    def can_take_over(g: Group, c: Copy, k: Facts) -> bool:
         return (
             c.role in (Role.REPLICA, Role.RETIRING, Role.FREEING)
             and not c.absent
             and c.id.revision >= g.created
         )
 
-    def already_there(turn: Turn, group: Group, target: Any) -> list[Copy]:
+    def already_there(turn: StepContext, group: Group, target: Any) -> list[Copy]:
         return [
             copy
             for copy in turn.state.copies.get(group.id, ())
@@ -122,20 +123,20 @@ def freeing_comes_back(p: Planting) -> None:
 
     p.says_yes(transitions.can_take_over)
     p.function(transitions.can_take_over, can_take_over)
-    p.function(migration.already_there, already_there)
+    p.function(migration.current_copies_at, already_there)
 
 
 def last_bytes_go(p: Planting) -> None:
     p.says_yes(transitions.not_the_last)
-    p.function(indexes.is_kept, lambda state, g, c: False)
+    p.function(indexes.is_last_intact_copy, lambda state, g, c: False)
 
 
 def retired_are_no_heirs(p: Planting) -> None:
-    read_off = ledger.read_off
+    read_off = ledger.gather_facts
 
-    def without(turn: Turn, g: Group, c: Copy, **known: Any) -> Known:
+    def without(turn: StepContext, g: Group, c: Copy, **known: Any) -> Facts:
         k = read_off(turn, g, c, **known)
-        named = ledger.copy_in(turn.state.copies.get(g.id, ()), k.promote)
+        named = ledger.find_copy(turn.state.copies.get(g.id, ()), k.promote)
         if named is not None and named.role is Role.RETIRING:
             k.promote, k.promote_store = NO_COPY, False
         return k
@@ -144,42 +145,42 @@ def retired_are_no_heirs(p: Planting) -> None:
 
 
 def aborts_keep_the_epoch(p: Planting) -> None:
-    def ended(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-        after, left = transitions.move_ended(g, c, k)
+    def ended(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
+        after, left = transitions.abort_move(g, c, k)
         after.epoch = g.epoch
         return after, left
 
-    p.body(transitions.move_ended, ended)
+    p.body(transitions.abort_move, ended)
 
 
 def lost_source_ends_the_move(p: Planting) -> None:
-    def gone(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-        after, left = transitions.authority_gone(g, c, k)
+    def gone(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
+        after, left = transitions.remove_authority(g, c, k)
         if after.target != NO_COPY:
             after.state, after.target, after.reason = State.EVICTING, NO_COPY, Reason.LOST
         return after, left
 
-    def rest(g: Group, c: Copy, o: Copy, held: bool, k: Known) -> Copy | None:
-        return transitions.create_others(g, c, o, held, k)
+    def rest(g: Group, c: Copy, o: Copy, held: bool, k: Facts) -> Copy | None:
+        return transitions.supersede_others(g, c, o, held, k)
 
-    p.body(transitions.authority_gone, gone)
-    p.body(transitions.authority_gone_others, rest)
+    p.body(transitions.remove_authority, gone)
+    p.body(transitions.promote_after_loss, rest)
 
 
 # ---- capacity
 
 
 def space_back_at_the_abort(p: Planting) -> None:
-    def ended(g: Group, c: Copy, k: Known) -> tuple[Group, Copy | None]:
-        return transitions.move_ended(g, c, k)[0], None
+    def ended(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
+        return transitions.abort_move(g, c, k)[0], None
 
-    p.body(transitions.move_ended, ended)
+    p.body(transitions.abort_move, ended)
 
 
 def freeing_takes_no_room(p: Planting) -> None:
-    has_room = capacity.has_room
+    has_room = capacity.has_capacity
 
-    def room(turn: Turn, place: Any, slots: int) -> bool:
+    def room(turn: StepContext, place: Any, slots: int) -> bool:
         state = turn.state
         freeing = sum(
             copy.slots
@@ -201,9 +202,9 @@ def quotas_ignore_holds(p: Planting) -> None:
 
 
 def commands_apply_twice(p: Planting) -> None:
-    admit = sessions.admit
+    admit = sessions.check_sequence
 
-    def admitted(turn: Turn, command: Command) -> Refusal | Answered | None:
+    def admitted(turn: StepContext, command: Command) -> Refusal | Answered | None:
         said = admit(turn, command)
         return None if isinstance(said, Answered) else said
 
@@ -211,9 +212,9 @@ def commands_apply_twice(p: Planting) -> None:
 
 
 def numbers_in_any_order(p: Planting) -> None:
-    admit = sessions.admit
+    admit = sessions.check_sequence
 
-    def admitted(turn: Turn, command: Command) -> Refusal | Answered | None:
+    def admitted(turn: StepContext, command: Command) -> Refusal | Answered | None:
         said = admit(turn, command)
         return None if isinstance(said, Refusal) and said.reason == "Early" else said
 
@@ -221,9 +222,9 @@ def numbers_in_any_order(p: Planting) -> None:
 
 
 def answers_are_not_durable(p: Planting) -> None:
-    record = sessions.record
+    record = sessions.store_response
 
-    def recorded(turn: Turn, command: Command, answered: Answered) -> None:
+    def recorded(turn: StepContext, command: Command, answered: Answered) -> None:
         before = len(turn.persist)
         record(turn, command, answered)
         turn.persist[before:] = [
@@ -234,10 +235,10 @@ def answers_are_not_durable(p: Planting) -> None:
 
 
 def holds_are_not_durable(p: Planting) -> None:
-    take = holds.take
+    take = holds.take_hold
 
     def taken(
-        turn: Turn, hold_id: Any, kind: HoldKind, group: Any, copy: CopyId, request: str
+        turn: StepContext, hold_id: Any, kind: HoldKind, group: Any, copy: CopyId, request: str
     ) -> None:
         take(turn, hold_id, kind, group, copy, request)
         turn.persist.pop()
@@ -256,16 +257,16 @@ def terms_do_not_rise(p: Planting) -> None:
 
 
 def speaks_before_the_commit(p: Planting) -> None:
-    takes = directory_model.takes
+    takes = directory_model.step_directory
 
     def hasty(cast: Any, site: Any, event: Any, prepared: Any = None) -> Any:
         step = takes(cast, site, event, prepared)
-        if not step.site.held or step.site.held == site.held:
+        if not step.model.held or step.model.held == site.held:
             return step
-        *before, last = step.site.held
+        *before, last = step.model.held
         held = (*before, Ready(last.persist))
-        silent = directory_model.DirectorySite(step.site.machine, step.site.tables, held)
-        return directory_model.Step(silent, (last,), step.persisted)
+        silent = directory_model.DirectoryModel(step.model.machine, step.model.tables, held)
+        return directory_model.DirectoryResult(silent, (last,), step.persisted)
 
     p.function(takes, hasty)
 
@@ -274,7 +275,7 @@ def speaks_before_the_commit(p: Planting) -> None:
 
 
 def absence_always_counts(p: Planting) -> None:
-    compare = reconcile._compare
+    compare = reconcile._reconcile_copy
     p.function(
         compare,
         lambda turn, node, group, copy, entry, counts: compare(
@@ -284,12 +285,14 @@ def absence_always_counts(p: Planting) -> None:
 
 
 def reserved_means_lost(p: Planting) -> None:
-    compare = reconcile._compare
+    compare = reconcile._reconcile_copy
 
-    def compared(turn: Turn, node: Any, group: Group, copy: Copy, entry: Any, counts: bool) -> None:
+    def compared(
+        turn: StepContext, node: Any, group: Group, copy: Copy, entry: Any, counts: bool
+    ) -> None:
         kept = copy.role in (Role.AUTHORITATIVE, Role.REPLICA, Role.RETIRING)
         if kept and counts and entry is not None and entry.condition is Condition.RESERVED:
-            migration.gone(turn, group, copy, Reason.LOST)
+            migration.on_copy_gone(turn, group, copy, Reason.LOST)
         else:
             compare(turn, node, group, copy, entry, counts)
 
@@ -297,11 +300,11 @@ def reserved_means_lost(p: Planting) -> None:
 
 
 def unknown_copies_stay(p: Planting) -> None:
-    p.function(reconcile._unknown, lambda turn, node, copy_id, entry: None)
+    p.function(reconcile._free_unknown_copy, lambda turn, node, copy_id, entry: None)
 
 
 def orders_are_not_repeated(p: Planting) -> None:
-    p.function(reconcile._order_again, lambda turn, group, copy: None)
+    p.function(reconcile._resend_order, lambda turn, group, copy: None)
 
 
 # ---- lapse and return
@@ -311,29 +314,29 @@ def absent_copies_are_pinned(p: Planting) -> None:
     def readable(c: Copy) -> bool:
         return c.role is Role.AUTHORITATIVE or c.role is Role.REPLICA
 
-    def best(turn: Turn, group: Any, near: Any) -> Copy | None:
+    def best(turn: StepContext, group: Any, near: Any) -> Copy | None:
         there = [copy for copy in turn.state.copies.get(group, ()) if readable(copy)]
-        return pinning.best(there, near) if there else None
+        return pinning.pick_best_copy(there, near) if there else None
 
-    p.function(pinning.readable_copy, best)
+    p.function(pinning.choose_readable_copy, best)
     p.says_yes(transitions.copy_is_readable)
 
 
 def lapse_breaks_holds(p: Planting) -> None:
-    lapse_copy = membership._lapse_copy
+    lapse_copy = membership._mark_expired_copy
 
-    def lapsed(turn: Turn, copy_id: CopyId, group_id: Any, limit_ms: int) -> None:
+    def lapsed(turn: StepContext, copy_id: CopyId, group_id: Any, limit_ms: int) -> None:
         for hold in turn.holds_on(copy_id):
-            holds.lose(turn, hold)
+            holds.mark_hold_lost(turn, hold)
         lapse_copy(turn, copy_id, group_id, limit_ms)
 
     p.function(lapse_copy, lapsed)
 
 
 def lapse_keeps_what_was_coming(p: Planting) -> None:
-    lapse_copy = membership._lapse_copy
+    lapse_copy = membership._mark_expired_copy
 
-    def lapsed(turn: Turn, copy_id: CopyId, group_id: Any, limit_ms: int) -> None:
+    def lapsed(turn: StepContext, copy_id: CopyId, group_id: Any, limit_ms: int) -> None:
         copy = next(one for one in turn.state.copies[group_id] if one.id == copy_id)
         if copy.role is not Role.INCOMING:
             lapse_copy(turn, copy_id, group_id, limit_ms)
@@ -342,33 +345,35 @@ def lapse_keeps_what_was_coming(p: Planting) -> None:
 
 
 def recreated_owner_stays(p: Planting) -> None:
-    p.body(transitions.create_others, lambda g, c, o, held, k: o)
+    p.body(transitions.supersede_others, lambda g, c, o, held, k: o)
 
 
 # ---- stores
 
 
 def stores_are_not_scanned(p: Planting) -> None:
-    def only_frees(turn: Turn) -> None:
+    def only_frees(turn: StepContext) -> None:
         for store in turn.config.stores:
             for copy_id in list(turn.state.unfreed.get(store.name, ())):
-                timers._repeat_free(turn, copy_id)
+                timers._resend_free_order(turn, copy_id)
 
-    p.function(timers._stores, only_frees)
+    p.function(timers._maintain_stores, only_frees)
 
 
 def frees_of_objects_are_not_repeated(p: Planting) -> None:
-    p.function(timers._repeat_free, lambda turn, copy_id: None)
+    p.function(timers._resend_free_order, lambda turn, copy_id: None)
 
 
 # ---- restores
 
 
 def newer_copies_are_freed(p: Planting) -> None:
-    def take(turn: Turn, place: Any, unknown: Any, **_: Any) -> tuple[list[CopyId], list[CopyId]]:
+    def take(
+        turn: StepContext, place: Any, unknown: Any, **_: Any
+    ) -> tuple[list[CopyId], list[CopyId]]:
         return [entry.copy for entry in unknown], []
 
-    p.function(adoption.take, take)
+    p.function(adoption.adopt_unknown_copies, take)
 
 
 def numbers_come_again(p: Planting) -> None:

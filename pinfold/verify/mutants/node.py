@@ -12,42 +12,42 @@ from pinfold.core.ids import CopyId
 from pinfold.core.node import copy_jobs, freeing, guards
 from pinfold.core.node import io as node_io
 from pinfold.core.node import registration as node_links
-from pinfold.core.node.context import Turn
-from pinfold.core.node.state import Copy, Kind, Stage, Work
+from pinfold.core.node.context import StepContext
+from pinfold.core.node.state import Copy, OpKind, Stage, StorageOp
 from pinfold.core.orders import Order
 from pinfold.core.reports import Condition, CopyDone, Freed, Sealed
 from pinfold.verify.mutants.patching import Planting
 
 
-def _take(turn: Turn, order: Order) -> bool:
+def _take(turn: StepContext, order: Order) -> bool:
     link = turn.state.links[order.shard]
     if (order.term, order.incarnation) > (link.term, link.incarnation):
-        node_links.adopt(turn, link, order.term, order.incarnation)
+        node_links.adopt_registration(turn, link, order.term, order.incarnation)
     turn.state.links[order.shard] = evolve(turn.state.links[order.shard], number=order.number)
     return True
 
 
 def orders_under_any_number(p: Planting) -> None:
-    def passes(turn: Turn, order: Order) -> bool:
+    def passes(turn: StepContext, order: Order) -> bool:
         link = turn.state.links[order.shard]
         return (
             not turn.state.fenced and order.incarnation == link.incarnation and _take(turn, order)
         )
 
-    p.function(node_links.passes, passes)
+    p.function(node_links.try_accept_order, passes)
 
 
 def orders_of_any_incarnation(p: Planting) -> None:
-    def passes(turn: Turn, order: Order) -> bool:
+    def passes(turn: StepContext, order: Order) -> bool:
         link = turn.state.links[order.shard]
         fresh = (order.term, order.number) > (link.term, link.number)
         return not turn.state.fenced and fresh and link.incarnation > 0 and _take(turn, order)
 
-    p.function(node_links.passes, passes)
+    p.function(node_links.try_accept_order, passes)
 
 
 def orders_compared_without_term(p: Planting) -> None:
-    def passes(turn: Turn, order: Order) -> bool:
+    def passes(turn: StepContext, order: Order) -> bool:
         link = turn.state.links[order.shard]
         if (
             turn.state.fenced
@@ -58,83 +58,83 @@ def orders_compared_without_term(p: Planting) -> None:
         turn.state.links[order.shard] = evolve(link, number=order.number)
         return True
 
-    def adopt(turn: Turn, link: Any, term: int, incarnation: int) -> None:
+    def adopt(turn: StepContext, link: Any, term: int, incarnation: int) -> None:
         if (term, incarnation) != (link.term, link.incarnation):
             turn.state.links[link.shard] = evolve(link, term=term, incarnation=incarnation)
-            turn.inventories[link.shard] = None
+            turn.inventories_due[link.shard] = None
 
-    p.function(node_links.passes, passes)
-    p.function(node_links.adopt, adopt)
+    p.function(node_links.try_accept_order, passes)
+    p.function(node_links.adopt_registration, adopt)
 
 
 # ---- guards
 
 
 def free_ignores_guards(p: Planting) -> None:
-    def settle(turn: Turn, copy_id: CopyId) -> None:
+    def settle(turn: StepContext, copy_id: CopyId) -> None:
         copy = turn.state.copies.get(copy_id)
         if copy is None:
             return
         for place in copy.places:
             if place.stage is Stage.RETIRING:
-                copy = turn.set_place(copy, evolve(place, stage=Stage.RELEASING))
-                freeing.release(turn, copy_id, place.instance)
+                copy = turn.update_place(copy, evolve(place, stage=Stage.RELEASING))
+                freeing.submit_release(turn, copy_id, place.instance)
         if not copy.places and copy.condition is Condition.FREEING:
             del turn.state.copies[copy_id]
-            turn.tell(Freed(copy_id), copy_id.shard)
+            turn.report_fact(Freed(copy_id), copy_id.shard)
 
-    p.function(freeing.settle, settle)
+    p.function(freeing.reclaim_unguarded, settle)
 
 
 def guards_end_with_the_lease(p: Planting) -> None:
-    register_again = node_links.register_again
+    register_again = node_links.on_register_again
 
-    def again(turn: Turn, event: Any) -> None:
+    def again(turn: StepContext, event: Any) -> None:
         register_again(turn, event)
         for guard in list(turn.state.guards.values()):
-            guards.end_guard(turn, guard)
+            guards.release_guard(turn, guard)
 
     p.function(register_again, again)
 
 
 def exits_are_not_noticed(p: Planting) -> None:
-    p.function(guards.owner_gone, lambda turn, event: turn.drop())
+    p.function(guards.on_owner_gone, lambda turn, event: turn.ignore_event())
 
 
 def acquires_are_not_remembered(p: Planting) -> None:
-    def acquire(turn: Turn, request: requests.Acquire) -> None:
-        turn.state.grants.pop((request.client, request.token), None)
-        guards.acquire(turn, request)
+    def acquire(turn: StepContext, request: requests.Acquire) -> None:
+        turn.state.guard_by_token.pop((request.client, request.token), None)
+        guards.on_acquire(turn, request)
 
     p.entry(node.HANDLERS, requests.Acquire, acquire)
 
 
 def loads_are_no_guards(p: Planting) -> None:
-    begin = Turn.begin
+    begin = StepContext.begin_op
 
-    def begun(self: Turn, kind: Kind, *arguments: Any, **more: Any) -> int:
+    def begun(self: StepContext, kind: OpKind, *arguments: Any, **more: Any) -> int:
         return (
             begin(self, kind, *arguments[:2], **more)
-            if kind is Kind.LOAD
+            if kind is OpKind.LOAD
             else begin(self, kind, *arguments, **more)
         )
 
-    p.method(Turn, "begin", begun)
+    p.method(StepContext, "begin_op", begun)
 
 
 # ---- writing and fetching
 
 
 def seals_without_looking(p: Planting) -> None:
-    verify = node_io.verify
+    verify = node_io.start_verification
 
-    def sealed(turn: Turn, copy: Copy, manifest: bytes) -> None:
-        if copy.ending is None:
+    def sealed(turn: StepContext, copy: Copy, manifest: bytes) -> None:
+        if copy.pending_seal is None:
             verify(turn, copy, manifest)
             return
-        ending = copy.ending
-        node_io.become_verified(turn, copy, manifest)
-        turn.tell(Sealed(copy.id, manifest), copy.id.shard)
+        ending = copy.pending_seal
+        node_io.mark_verified(turn, copy, manifest)
+        turn.report_fact(Sealed(copy.id, manifest), copy.id.shard)
         turn.reply(
             ending.client,
             requests.WriteEnded(turn.config.name, ending.token, copy.id, manifest),
@@ -145,25 +145,25 @@ def seals_without_looking(p: Planting) -> None:
 
 
 def done_without_looking(p: Planting) -> None:
-    verify = node_io.verify
+    verify = node_io.start_verification
 
-    def done(turn: Turn, copy: Copy, manifest: bytes) -> None:
+    def done(turn: StepContext, copy: Copy, manifest: bytes) -> None:
         job = turn.state.jobs.get(copy.id)
         if job is None:
             verify(turn, copy, manifest)
             return
-        node_io.become_verified(turn, copy, manifest)
-        copy_jobs._done(turn, job)
+        node_io.mark_verified(turn, copy, manifest)
+        copy_jobs._complete_copy_job(turn, job)
 
     p.function(verify, done)
 
 
 def spill_done_at_once(p: Planting) -> None:
-    take_spill = copy_jobs.take_spill
+    take_spill = copy_jobs.on_spill
 
-    def taken(turn: Turn, order: Order, body: Any) -> None:
+    def taken(turn: StepContext, order: Order, body: Any) -> None:
         take_spill(turn, order, body)
-        turn.tell(CopyDone(body.copy, body.manifest), order.shard)
+        turn.report_fact(CopyDone(body.copy, body.manifest), order.shard)
 
     p.function(take_spill, taken)
 
@@ -172,14 +172,16 @@ def spill_done_at_once(p: Planting) -> None:
 
 
 def slots_back_before_release(p: Planting) -> None:
-    release = freeing.release
+    release = freeing.submit_release
 
-    def released(turn: Turn, copy_id: CopyId, instance: Instance) -> None:
-        job = turn.begin(Kind.RELEASE, copy_id, instance.tier)
-        turn.transfer(ReleaseInstance(job, instance))
-        work = turn.state.works.pop(job)
-        freeing.released(
-            turn, Work(job, work.kind, copy_id, instance.tier, 0), InstanceReleased(job, copy_id)
+    def released(turn: StepContext, copy_id: CopyId, instance: Instance) -> None:
+        job = turn.begin_op(OpKind.RELEASE, copy_id, instance.tier)
+        turn.submit_io(ReleaseInstance(job, instance))
+        work = turn.state.ops.pop(job)
+        freeing.on_instance_released(
+            turn,
+            StorageOp(job, work.kind, copy_id, instance.tier, 0),
+            InstanceReleased(job, copy_id),
         )
 
     p.function(release, released)

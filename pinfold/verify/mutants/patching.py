@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Any
 
 from pinfold.core.directory.records import table
-from pinfold.core.directory.records.table import Check, Row
+from pinfold.core.directory.records.table import Precondition, Transition
 from pinfold.core.evolve import evolve
 
 PACKAGES = ("pinfold.core.", "pinfold.loops.", "pinfold.verify.")
@@ -69,7 +69,7 @@ class Planting:
         """Replace one entry of a table of handlers."""
         self._set(handlers, key, new)
 
-    def rows(self, change: Callable[[Row], Row]) -> None:
+    def rows(self, change: Callable[[Transition], Transition]) -> None:
         """Replace rows of the table."""
         changed = 0
         for key, row in list(table.TABLE.items()):
@@ -83,11 +83,11 @@ class Planting:
     def says_yes(self, asked: Callable[..., bool]) -> None:
         """Make a check of the table always say yes."""
 
-        def agreed(row: Row) -> Row:
+        def agreed(row: Transition) -> Transition:
             if not any(check.name == asked.__name__ for check in row.checks):
                 return row
             checks = [
-                Check(one.name, _yes, one.refusal) if one.name == asked.__name__ else one
+                Precondition(one.name, _yes, one.refusal) if one.name == asked.__name__ else one
                 for one in row.checks
             ]
             return evolve(row, checks=tuple(checks))
@@ -97,7 +97,7 @@ class Planting:
     def body(self, old: Callable[..., Any], new: Callable[..., Any]) -> None:
         """Another body, or another `rest`, in each row that has the old one."""
 
-        def changed(row: Row) -> Row:
+        def changed(row: Transition) -> Transition:
             if row.body is old:
                 return evolve(row, body=new)
             return evolve(row, others=new) if row.others is old else row

@@ -12,14 +12,13 @@ from functools import cache
 from inspect import signature
 from typing import Any
 
-from pinfold.core import commands as c
-from pinfold.core import requests as r
+from pinfold.core import commands, requests
 from pinfold.core.client.calls import Ask, CloseSessionOp, Do, GetGroup, ReadRoute
 from pinfold.core.ids import NO_COPY, HoldKind, MovePolicy, NodeName, Peer
 from pinfold.core.reports import Condition
-from pinfold.verify.simulator.config import STORE, STORMS
-from pinfold.verify.simulator.model import CLIENTS, ENGINE, GROUPS, SPECS, Kept, Run
-from pinfold.verify.simulator.process import Member
+from pinfold.verify.simulator.config import NETWORK_FAULT_LEVELS, STORE
+from pinfold.verify.simulator.model import CLIENTS, ENGINE, GROUPS, SPECS, GrantedHold, Run
+from pinfold.verify.simulator.process import SimProcess
 
 POOLS: dict[str, range] = {
     "client": range(len(CLIENTS)),
@@ -37,59 +36,59 @@ POOLS: dict[str, range] = {
     "pause": range(100, 2_500),
     "kind": range(4),
     "tier": range(3),
-    "storm": range(len(STORMS)),
+    "storm": range(len(NETWORK_FAULT_LEVELS)),
     "length": range(8),
 }
-TIMEOUTS = (200, 600, 1_500, 4_000)
-LENGTHS = (5, 50, 50, 200, 600, 1_500, 3_000, 6_000)
+TIMEOUTS_MS = (200, 600, 1_500, 4_000)
+FAULT_DURATIONS_MS = (5, 50, 50, 200, 600, 1_500, 3_000, 6_000)
 """Fault durations in ms, both shorter and longer than the leases."""
-QUERY = Peer("")
-TWIN = "node/n1x"
+QUERY_PEER = Peer("")
+DUPLICATE_NODE = "node/n1x"
 
 
-def _place(run: Run, place: int) -> NodeName:
+def _select_location(run: Run, place: int) -> NodeName:
     """Return the location that `place` selects: a node, the shared store, or "" for any node."""
     names = [*map(NodeName, run.world.shape.names), NodeName(""), STORE]
     return names[place % len(names)]
 
 
-def _goal(run: Run, goal: int) -> NodeName:
+def _select_target(run: Run, goal: int) -> NodeName:
     """Return the target that `goal` selects: a node or the shared store."""
     names = [*map(NodeName, run.world.shape.names), STORE]
     return names[goal % len(names)]
 
 
-def process_of(run: Run, node: int) -> Member | None:
+def select_node_process(run: Run, node: int) -> SimProcess | None:
     """Return the process of the selected node or of the duplicate node, or None if it is down."""
     names = [f"node/{name}" for name in run.world.shape.names]
-    return run.world.members.get((*names, TWIN)[node % (len(names) + 1)])
+    return run.world.members.get((*names, DUPLICATE_NODE)[node % (len(names) + 1)])
 
 
-def _kept(run: Run, client: int, which: int) -> Kept | None:
+def _select_hold(run: Run, client: int, which: int) -> GrantedHold | None:
     """Return one of the client's holds, or None if the client has none."""
-    kept = list(run.kept[CLIENTS[client]].values())
-    return kept[which % len(kept)] if kept else None
+    holds = list(run.held[CLIENTS[client]].values())
+    return holds[which % len(holds)] if holds else None
 
 
-def _do(run: Run, client: int, body: Any, timeout: int = 2) -> None:
+def _submit_command(run: Run, client: int, body: Any, timeout: int = 2) -> None:
     if CLIENTS[client] in run.world.members:
-        run.ask(CLIENTS[client], Do(body), run.world.shape.ms(TIMEOUTS[timeout]))
+        run.submit_call(CLIENTS[client], Do(body), run.world.shape.ms(TIMEOUTS_MS[timeout]))
 
 
-def _ask(run: Run, client: int, op: Any, timeout: int = 2) -> None:
+def _submit_call(run: Run, client: int, op: Any, timeout: int = 2) -> None:
     if CLIENTS[client] in run.world.members:
-        run.ask(CLIENTS[client], op, run.world.shape.ms(TIMEOUTS[timeout]))
+        run.submit_call(CLIENTS[client], op, run.world.shape.ms(TIMEOUTS_MS[timeout]))
 
 
 def put(run: Run, client: int, group: int, place: int, flag: int, timeout: int) -> None:
     if CLIENTS[client] in run.world.members:
-        place = place if _place(run, place) != STORE else 0
-        run.put(
+        place = place if _select_location(run, place) != STORE else 0
+        run.submit_put(
             CLIENTS[client],
             group,
-            _place(run, place),
+            _select_location(run, place),
             bool(flag),
-            run.world.shape.ms(TIMEOUTS[timeout]),
+            run.world.shape.ms(TIMEOUTS_MS[timeout]),
         )
 
 
@@ -99,11 +98,11 @@ def get(
     op = GetGroup(
         SPECS[group].group,
         MovePolicy(policy),
-        _place(run, place),
-        request=run.request(),
+        _select_location(run, place),
+        request=run.make_request_id(),
         keep_pin=bool(flag),
     )
-    _ask(run, client, op, timeout)
+    _submit_call(run, client, op, timeout)
 
 
 def hot_spot(run: Run, client: int, group: int, flag: int) -> None:
@@ -112,9 +111,9 @@ def hot_spot(run: Run, client: int, group: int, flag: int) -> None:
     If `flag` is set, the put asks for two copies.
     """
     if CLIENTS[client] in run.world.members:
-        run.put(CLIENTS[client], group, NodeName(""), False, TIMEOUTS[2], 1 + flag)
+        run.submit_put(CLIENTS[client], group, NodeName(""), False, TIMEOUTS_MS[2], 1 + flag)
     for _ in range(20):
-        _ask(run, client, GetGroup(SPECS[group].group))
+        _submit_call(run, client, GetGroup(SPECS[group].group))
         run.world.advance(30)
     if run.world.directory is not None and SPECS[group].group in run.world.directory.state.hot:
         run.world.counts.note("hot spots replicated")
@@ -126,153 +125,180 @@ def pin(run: Run, client: int, group: int, policy: int, place: int) -> None:
     If `place` selects a node, pin any copy near that node. Otherwise pin the copy from the group's
     first put, which may no longer exist.
     """
-    of, near = SPECS[group].group, _place(run, place)
-    copy = run.first.get(of, NO_COPY) if near in ("", STORE) else NO_COPY
-    _do(run, client, c.Pin(of, copy, MovePolicy(policy), run.request(), near))
+    group_id, near = SPECS[group].group, _select_location(run, place)
+    copy = run.first_copies.get(group_id, NO_COPY) if near in ("", STORE) else NO_COPY
+    _submit_command(
+        run, client, commands.Pin(group_id, copy, MovePolicy(policy), run.make_request_id(), near)
+    )
 
 
 def pin_prefix(run: Run, client: int, group: int) -> None:
     first = group - group % 3
-    _do(
+    _submit_command(
         run,
         client,
-        c.PinPrefix(tuple(spec.group for spec in SPECS[first : first + 3]), run.request()),
+        commands.PinPrefix(
+            tuple(spec.group for spec in SPECS[first : first + 3]), run.make_request_id()
+        ),
     )
 
 
 def ref(run: Run, client: int, group: int) -> None:
     """Take a ref on a group."""
-    _do(run, client, c.Ref(SPECS[group].group, run.request()))
+    _submit_command(run, client, commands.Ref(SPECS[group].group, run.make_request_id()))
 
 
 def release(run: Run, client: int, which: int) -> None:
     """Release one of the client's holds, and sometimes repeat an earlier release."""
-    kept = _kept(run, client, which)
-    if kept is not None and CLIENTS[client] in run.world.members:
-        again, kept.releasing = kept.releasing, True
-        if not again or which % 4 == 0:
-            _do(
-                run, client, c.Unpin(kept.hold) if kept.kind is HoldKind.PIN else c.Unref(kept.hold)
+    held = _select_hold(run, client, which)
+    if held is not None and CLIENTS[client] in run.world.members:
+        is_repeat, held.releasing = held.releasing, True
+        if not is_repeat or which % 4 == 0:
+            _submit_command(
+                run,
+                client,
+                commands.Unpin(held.hold)
+                if held.kind is HoldKind.PIN
+                else commands.Unref(held.hold),
             )
 
 
 def release_request(run: Run, client: int, which: int) -> None:
-    kept = _kept(run, client, which)
-    _do(run, client, c.ReleaseRequest(kept.request if kept is not None else run.request()))
+    held = _select_hold(run, client, which)
+    _submit_command(
+        run,
+        client,
+        commands.ReleaseRequest(held.request if held is not None else run.make_request_id()),
+    )
 
 
 def create(run: Run, client: int, group: int, place: int) -> None:
     """Create a group and never write its data."""
-    _do(
+    _submit_command(
         run,
         client,
-        c.Create(SPECS[group], NodeName("") if _place(run, place) == STORE else _place(run, place)),
+        commands.Create(
+            SPECS[group],
+            NodeName("") if _select_location(run, place) == STORE else _select_location(run, place),
+        ),
     )
 
 
 def move(run: Run, client: int, group: int, goal: int, flag: int) -> None:
     """Move a group to a node or the shared store. `flag` allows moving a pinned group."""
-    _do(run, client, c.Move(SPECS[group].group, _goal(run, goal), allow_pinned=bool(flag)))
+    _submit_command(
+        run,
+        client,
+        commands.Move(SPECS[group].group, _select_target(run, goal), allow_pinned=bool(flag)),
+    )
 
 
 def cancel_move(run: Run, client: int, which: int) -> None:
     moves = list(run.moves[CLIENTS[client]].items())
     if moves:
-        _do(run, client, c.CancelMove(*moves[which % len(moves)]))
+        _submit_command(run, client, commands.CancelMove(*moves[which % len(moves)]))
 
 
 def replicate(run: Run, client: int, group: int, goal: int) -> None:
-    _do(run, client, c.Replicate(SPECS[group].group, _goal(run, goal)))
+    _submit_command(run, client, commands.Replicate(SPECS[group].group, _select_target(run, goal)))
 
 
 def drop_replica(run: Run, client: int, group: int, which: int) -> None:
     directory = run.world.directory
     copies = () if directory is None else directory.state.copies.get(SPECS[group].group, ())
     if copies:
-        _do(run, client, c.DropReplica(SPECS[group].group, copies[which % len(copies)].id))
+        _submit_command(
+            run, client, commands.DropReplica(SPECS[group].group, copies[which % len(copies)].id)
+        )
 
 
 def evict(run: Run, client: int, group: int, flag: int) -> None:
-    _do(run, client, c.Evict(SPECS[group].group, wait=bool(flag)))
+    _submit_command(run, client, commands.Evict(SPECS[group].group, wait=bool(flag)))
 
 
 def purge(run: Run, client: int) -> None:
     """Purge all groups. The client then waits until all of their data is deleted."""
-    _do(run, client, c.Purge(SPECS[0].key.tenant))
+    _submit_command(run, client, commands.Purge(SPECS[0].key.tenant))
 
 
 def batch(run: Run, client: int, group: int, other: int, which: int) -> None:
     """Send a batch of a ref, a pin and possibly an unpin."""
-    kept = _kept(run, client, which)
+    held = _select_hold(run, client, which)
     items: list[Any] = [
-        c.Ref(SPECS[group].group, run.request()),
-        c.Pin(SPECS[other].group, request=run.request()),
+        commands.Ref(SPECS[group].group, run.make_request_id()),
+        commands.Pin(SPECS[other].group, request=run.make_request_id()),
     ]
-    if kept is not None and kept.kind is HoldKind.PIN:
-        kept.releasing = True
-        items.append(c.Unpin(kept.hold))
-    _do(run, client, c.Batch(tuple(items)))
+    if held is not None and held.kind is HoldKind.PIN:
+        held.releasing = True
+        items.append(commands.Unpin(held.hold))
+    _submit_command(run, client, commands.Batch(tuple(items)))
 
 
 def drain(run: Run, client: int, node: int, flag: int) -> None:
     """Start draining a node if `flag` is set, or else cancel its drain."""
     names = run.world.shape.names
-    _do(run, client, c.Drain(NodeName(names[node % len(names)]), bool(flag)))
+    _submit_command(run, client, commands.Drain(NodeName(names[node % len(names)]), bool(flag)))
 
 
 def locate(run: Run, client: int, group: int, flag: int) -> None:
     groups = tuple(spec.group for spec in SPECS[group:])
-    _ask(run, client, Ask(c.Locate(QUERY, "", groups, prefix=bool(flag), prefetch=True)))
+    _submit_call(
+        run, client, Ask(commands.Locate(QUERY_PEER, "", groups, prefix=bool(flag), prefetch=True))
+    )
 
 
 def look(run: Run, client: int, group: int, kind: int) -> None:
     """Send the read-only query that `kind` selects."""
-    of = SPECS[group].group
+    group_id = SPECS[group].group
     queries = (
-        c.Describe(QUERY, "", of),
-        c.ListGroups(QUERY, ""),
-        c.Status(QUERY, ""),
-        c.Await(QUERY, "", "gone", of),
+        commands.Describe(QUERY_PEER, "", group_id),
+        commands.ListGroups(QUERY_PEER, ""),
+        commands.Status(QUERY_PEER, ""),
+        commands.Await(QUERY_PEER, "", "gone", group_id),
     )
-    _ask(run, client, Ask(queries[kind]))
+    _submit_call(run, client, Ask(queries[kind]))
 
 
 def read_kept(run: Run, client: int, which: int) -> None:
     """Read a copy through the route of one of the client's pins."""
-    kept = _kept(run, client, which)
-    if kept is not None and kept.route is not None and kept.route.address:
-        _ask(run, client, ReadRoute(kept.route))
+    held = _select_hold(run, client, which)
+    if held is not None and held.route is not None and held.route.address:
+        _submit_call(run, client, ReadRoute(held.route))
 
 
 def cancel_call(run: Run, client: int, which: int) -> None:
-    mine = [number for number, asked in run.asked.items() if asked.client == CLIENTS[client]]
-    if mine and CLIENTS[client] in run.world.members:
-        number = mine[which % len(mine)]
+    call_ids = [number for number, call in run.pending.items() if call.client == CLIENTS[client]]
+    if call_ids and CLIENTS[client] in run.world.members:
+        number = call_ids[which % len(call_ids)]
         if which % 4:  # cancel just as the response arrives
-            run.world.members[CLIENTS[client]].meanwhile.append(lambda: run.cancel(number))
+            run.world.members[CLIENTS[client]].concurrent_calls.append(
+                lambda: run.cancel_call(number)
+            )
         else:
-            run.cancel(number)
+            run.cancel_call(number)
 
 
 def close_session(run: Run, client: int, which: int) -> None:
     if which == 0:
-        _ask(run, client, CloseSessionOp(), 1)
+        _submit_call(run, client, CloseSessionOp(), 1)
 
 
 def guard(run: Run, node: int, which: int) -> None:
     """Make the engine acquire a guard on a verified copy, for direct access to its data."""
-    member = process_of(run, node)
-    if member is not None:
+    process = select_node_process(run, node)
+    if process is not None:
         copies = [
-            one
-            for one, copy in member.machine.state.copies.items()
+            copy_id
+            for copy_id, copy in process.machine.state.copies.items()
             if copy.condition is Condition.VERIFIED
         ]
         if copies:
-            wanted = copies[which % len(copies)]
+            chosen = copies[which % len(copies)]
             run.engine.send(
-                member.address,
-                r.Acquire(ENGINE, run.token(), "process:engine", wanted, stay=which > 12),
+                process.address,
+                requests.Acquire(
+                    ENGINE, run.next_token(), "process:engine", chosen, stay=which > 12
+                ),
             )
 
 
@@ -280,7 +306,7 @@ def let(run: Run, which: int) -> None:
     """Release one of the engine's guards."""
     guards = list(run.guards.values())
     if guards:
-        run.let_go(guards[which % len(guards)])
+        run.release_guard(guards[which % len(guards)])
 
 
 def advance(run: Run, ms: int) -> None:
@@ -295,7 +321,7 @@ def wait(run: Run, pause: int) -> None:
 
 Action = Callable[..., None]
 
-CALLS: dict[Action, int] = {
+CLIENT_ACTIONS: dict[Action, int] = {
     put: 16,
     get: 10,
     pin: 3,
@@ -325,6 +351,6 @@ CALLS: dict[Action, int] = {
 
 
 @cache
-def arguments(action: Action) -> dict[str, range]:
+def argument_ranges(action: Action) -> dict[str, range]:
     """Return the range of each of the action's arguments, in parameter order."""
     return {name: POOLS[name] for name in list(signature(action).parameters)[1:]}

@@ -28,37 +28,37 @@ from typing import Any, Final
 from attrs import asdict, define, evolve, field
 
 from pinfold.core.errors import InvariantViolation, PinfoldError
-from pinfold.verify.coverage import Coverage, watched
+from pinfold.verify.coverage import Coverage, record_coverage
 from pinfold.verify.mutants import planted
-from pinfold.verify.simulator.actions import arguments
-from pinfold.verify.simulator.config import Chance, shape_of
-from pinfold.verify.simulator.custom import registered
+from pinfold.verify.simulator.actions import argument_ranges
+from pinfold.verify.simulator.config import Rng, shape_for_seed
+from pinfold.verify.simulator.custom import register_custom_faults
 from pinfold.verify.simulator.fault_actions import ACTIONS
 from pinfold.verify.simulator.model import Run
 from pinfold.verify.simulator.run import (
-    EXTRA_MAX,
+    EXTRA_STEPS_MAX,
     PROFILES,
-    Dice,
+    ActionGenerator,
     Failure,
     Profile,
     Step,
-    drive,
-    first_steps,
-    missing,
-    scenario,
-    shrink,
-    wheel_for,
-    wheel_towards,
+    build_profile_table,
+    build_targeted_table,
+    format_scenario,
+    list_missing_faults,
+    make_initial_steps,
+    run_simulation,
+    shrink_failure,
 )
-from pinfold.verify.simulator.scenarios import FAULTS_FILE, describe
+from pinfold.verify.simulator.scenarios import FAULTS_COMMENT_PREFIX, describe_step
 from pinfold.verify.simulator.scenarios import replay as replay
-from pinfold.verify.simulator.trace import first_difference
-from pinfold.verify.workers import workers
+from pinfold.verify.simulator.trace import find_first_difference
+from pinfold.verify.workers import make_worker_pool
 
-STEPS: Final = 400
-LAST: Final = 40
+DEFAULT_STEPS: Final = 400
+DEFAULT_LAST_EVENTS: Final = 40
 SHRINK_SECONDS: Final = 60.0
-CODES: Final = {"fine": 0, "hollow": 3, "unsure": 3, "broken": 1, "stuck": 13, "violated": 12}
+EXIT_CODES: Final = {"fine": 0, "hollow": 3, "unsure": 3, "broken": 1, "stuck": 13, "violated": 12}
 """The exit code of each verdict, from the best verdict to the worst.
 
 - `hollow`: a fault that the profile requires never occurred.
@@ -75,7 +75,7 @@ class BadRun(PinfoldError):
 
 
 @define
-class Outcome:
+class SimulationResult:
     """The result of one simulated run.
 
     `events` counts state machine steps, and `actions` counts client actions and faults. `what`
@@ -113,7 +113,7 @@ class Outcome:
 
 
 @define
-class Plan:
+class RunPlan:
     """The parameters of one simulated run.
 
     `actions`, if given, replaces the actions that the seed generates. `seconds`, if not 0, limits
@@ -122,82 +122,85 @@ class Plan:
 
     seed: int
     profile: Profile
-    steps: int = STEPS
+    steps: int = DEFAULT_STEPS
     seconds: float = 0.0
     mutant: str = ""
     actions: Sequence[Step] | None = None
     trace: Path | None = None
     history: Path | None = None
-    last: int = LAST
+    last: int = DEFAULT_LAST_EVENTS
     faults: Path | None = None
     scenario: Path | None = None
     shrink_seconds: float = SHRINK_SECONDS
 
-    def words(self, steps: Sequence[Step] | None = None) -> list[str]:
+    def cli_args(self, steps: Sequence[Step] | None = None) -> list[str]:
         """Return the `pinfold` arguments for this run, with `steps` as its actions if given."""
-        words = ["simulate", "--seed", str(self.seed), "--profile", self.profile.name]
-        given = self.actions if steps is None else steps
-        if given is not None:
-            words += ["--actions", json.dumps(given, separators=(",", ":"))]
+        args = ["simulate", "--seed", str(self.seed), "--profile", self.profile.name]
+        actions = self.actions if steps is None else steps
+        if actions is not None:
+            args += ["--actions", json.dumps(actions, separators=(",", ":"))]
         elif self.seconds:
-            words += ["--seconds", f"{self.seconds:g}"]
+            args += ["--seconds", f"{self.seconds:g}"]
         else:
-            words += ["--steps", str(self.steps)]
-        words += ["--faults", str(self.faults)] if self.faults else []
-        return words + (["--mutant", self.mutant] if self.mutant else [])
+            args += ["--steps", str(self.steps)]
+        args += ["--faults", str(self.faults)] if self.faults else []
+        return args + (["--mutant", self.mutant] if self.mutant else [])
 
-    def command(self, steps: Sequence[Step] | None = None) -> str:
+    def shell_command(self, steps: Sequence[Step] | None = None) -> str:
         """Return the shell command for this run, with `steps` as its actions if given."""
-        return shlex.join(["pinfold", *self.words(steps)])
+        return shlex.join(["pinfold", *self.cli_args(steps)])
 
-    def choose(self, run: Run) -> Iterator[Step]:
+    def generate_actions(self, run: Run) -> Iterator[Step]:
         """Yield the run's actions, then extra ones until every required fault has occurred."""
         if self.actions is not None:
             yield from self.actions
             return
-        dice = Dice(Chance(self.seed), wheel_for(self.seed, self.profile))
-        done = 0
-        for step in first_steps():
-            done += 1
+        generator = ActionGenerator(Rng(self.seed), build_profile_table(self.seed, self.profile))
+        count = 0
+        for step in make_initial_steps():
+            count += 1
             yield step
-        while run.world.now < self.seconds * 1_000 if self.seconds else done < self.steps:
-            done += 1
-            yield dice.step()
-        wanted: list[str] = []
-        for _ in range(EXTRA_MAX):
-            if not (names := missing(run, self.profile)):
+        while run.world.now < self.seconds * 1_000 if self.seconds else count < self.steps:
+            count += 1
+            yield generator.next_action()
+        targeted: list[str] = []
+        for _ in range(EXTRA_STEPS_MAX):
+            if not (missing_names := list_missing_faults(run, self.profile)):
                 return
-            if names != wanted:
-                wanted, dice.wheel = names, wheel_towards(names)
-            yield dice.step()
+            if missing_names != targeted:
+                targeted, generator.table = missing_names, build_targeted_table(missing_names)
+            yield generator.next_action()
 
-    def play(self, choose: Callable[[Run], Iterator[Step]] | None = None) -> Run | Failure:
-        shape = evolve(shape_of(self.seed), **self.profile.shape)
-        return drive(
-            self.seed, shape, choose or self.choose, None if self.trace is not None else self.last
+    def execute(self, generate: Callable[[Run], Iterator[Step]] | None = None) -> Run | Failure:
+        shape = evolve(shape_for_seed(self.seed), **self.profile.shape)
+        return run_simulation(
+            self.seed,
+            shape,
+            generate or self.generate_actions,
+            None if self.trace is not None else self.last,
         )
 
 
-def plan(
-    seed: int, *, profile: str = "storm", actions: Sequence[Any] | None = None, **more: Any
-) -> Plan:
+def make_plan(
+    seed: int, *, profile: str = "storm", actions: Sequence[Any] | None = None, **options: Any
+) -> RunPlan:
     """Validate the arguments and build a plan.
 
     Raises `BadRun` for an unknown profile or an invalid action.
     """
     if profile not in PROFILES:
         raise BadRun(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}")
-    with registered(more.get("faults")):
-        steps = None if actions is None else [_step(each) for each in actions]
-    return Plan(seed, PROFILES[profile], actions=steps, **more)
+    with register_custom_faults(options.get("faults")):
+        steps = None if actions is None else [_parse_action(each) for each in actions]
+    return RunPlan(seed, PROFILES[profile], actions=steps, **options)
 
 
-def _step(given: Any) -> Step:
-    match given:
+def _parse_action(action: Any) -> Step:
+    match action:
         case [str(name), [*numbers]] if name in ACTIONS:
-            pools = arguments(ACTIONS[name])
+            pools = argument_ranges(ACTIONS[name])
             if [type(each) for each in numbers] != [int] * len(pools) or any(
-                map(_is_outside, numbers, pools.values())
+                map(_is_out_of_range, numbers, pools.values())
             ):
                 ranges = ", ".join(
                     f"{each} {pool.start} to {pool.stop - 1}" for each, pool in pools.items()
@@ -208,17 +211,22 @@ def _step(given: Any) -> Step:
             return name, tuple(numbers)
     raise BadRun(
         f"an action must be [name, [numbers]] with a name among {', '.join(ACTIONS)}; got "
-        f"{json.dumps(given)}"
+        f"{json.dumps(action)}"
     )
 
 
-def _is_outside(number: int, pool: range) -> bool:
+def _is_out_of_range(number: int, pool: range) -> bool:
     return number not in pool
 
 
 def simulate(
-    seed: int, *, steps: int = STEPS, profile: str = "storm", mutant: str = "", seconds: float = 0.0
-) -> Outcome:
+    seed: int,
+    *,
+    steps: int = DEFAULT_STEPS,
+    profile: str = "storm",
+    mutant: str = "",
+    seconds: float = 0.0,
+) -> SimulationResult:
     """Run one simulation and return its result.
 
     The run takes `steps` actions (or `seconds` of virtual time), continues until each fault of the
@@ -226,158 +234,162 @@ def simulate(
     `pinfold.verify.mutants` to inject. Raises `KeyError` for an unknown mutant and `BadRun` for an
     unknown profile.
     """
-    return run_plan(plan(seed, profile=profile, steps=steps, seconds=seconds, mutant=mutant))
+    return run_plan(make_plan(seed, profile=profile, steps=steps, seconds=seconds, mutant=mutant))
 
 
-def run_plan(wanted: Plan, *, shorten: bool = False) -> Outcome:
+def run_plan(plan: RunPlan, *, shorten: bool = False) -> SimulationResult:
     """Execute a plan, check the run and write the requested files.
 
     With `shorten`, search for a shorter list of actions that fails in the same way.
     """
-    with registered(wanted.faults) as faults:
-        return _run(
-            evolve(
-                wanted, profile=evolve(wanted.profile, faults={**wanted.profile.faults, **faults})
-            ),
+    with register_custom_faults(plan.faults) as faults:
+        return _execute_plan(
+            evolve(plan, profile=evolve(plan.profile, faults={**plan.profile.faults, **faults})),
             shorten,
         )
 
 
-def _run(wanted: Plan, shorten: bool) -> Outcome:
-    with planted(wanted.mutant) if wanted.mutant else nullcontext(), watched() as coverage:
-        outcome = wanted.play()
+def _execute_plan(plan: RunPlan, shorten: bool) -> SimulationResult:
+    with planted(plan.mutant) if plan.mutant else nullcontext(), record_coverage() as coverage:
+        outcome = plan.execute()
         if shorten and isinstance(outcome, Failure):
-            outcome = shrink(
-                outcome, lambda steps: wanted.play(lambda run: iter(steps)), wanted.shrink_seconds
+            outcome = shrink_failure(
+                outcome, lambda steps: plan.execute(lambda run: iter(steps)), plan.shrink_seconds
             )
     run = outcome.run if isinstance(outcome, Failure) else outcome
     history = run.world.recorder.history(complete=True)
-    if wanted.trace is not None:
-        _write(wanted.trace, run.world.trace.lines)
-    if wanted.history is not None:
-        _write(wanted.history, history.lines())
+    if plan.trace is not None:
+        _write_lines(plan.trace, run.world.trace.lines)
+    if plan.history is not None:
+        _write_lines(plan.history, history.format_lines())
     if isinstance(outcome, Failure):
-        if wanted.scenario is not None:
-            notes = [f"Found by `{wanted.command()}`", f"{outcome.kind}: {outcome.error}"]
+        if plan.scenario is not None:
+            notes = [f"Found by `{plan.shell_command()}`", f"{outcome.kind}: {outcome.error}"]
             notes += (
-                [FAULTS_FILE + os.path.relpath(wanted.faults, wanted.scenario.parent)]
-                if wanted.faults
+                [FAULTS_COMMENT_PREFIX + os.path.relpath(plan.faults, plan.scenario.parent)]
+                if plan.faults
                 else []
             )
-            _write(
-                wanted.scenario,
-                scenario(wanted.seed, wanted.profile.name, outcome.steps, notes).splitlines(),
+            _write_lines(
+                plan.scenario,
+                format_scenario(plan.seed, plan.profile.name, outcome.steps, notes).splitlines(),
             )
-        return _told(
-            wanted, run, coverage, _failed(outcome.error), outcome.steps if shorten else None
+        return _build_result(
+            plan,
+            run,
+            coverage,
+            _classify_failure(outcome.error),
+            outcome.steps if shorten else None,
         )
-    return _told(wanted, run, coverage, _ended(wanted, run), None)
+    return _build_result(plan, run, coverage, _classify_completed_run(plan, run), None)
 
 
 def run_all(
-    plans: Iterable[Plan],
+    plans: Iterable[RunPlan],
     *,
     jobs: int = 1,
-    how: Callable[[Plan], Outcome] = run_plan,
-    tell: Callable[[Outcome], None] | None = None,
+    run_one: Callable[[RunPlan], SimulationResult] = run_plan,
+    on_result: Callable[[SimulationResult], None] | None = None,
     seconds: float = inf,
     stop_at_first: bool = False,
-) -> list[Outcome]:
+) -> list[SimulationResult]:
     """Run plans in order, `jobs` at a time in separate processes.
 
     `run_one` executes a plan, and `on_result` receives each result. No run starts after `seconds`,
     or with `stop_at_first` after a failure.
     """
-    outcomes, waiting, deadline = list[Outcome](), iter(plans), monotonic() + seconds
-    with workers(jobs) if jobs > 1 else nullcontext() as pool:
-        while (not outcomes or monotonic() < deadline) and (batch := list(islice(waiting, jobs))):
-            for outcome in map(how, batch) if pool is None else pool.map(how, batch):
+    outcomes, remaining, deadline = list[SimulationResult](), iter(plans), monotonic() + seconds
+    with make_worker_pool(jobs) if jobs > 1 else nullcontext() as pool:
+        while (not outcomes or monotonic() < deadline) and (batch := list(islice(remaining, jobs))):
+            for outcome in map(run_one, batch) if pool is None else pool.map(run_one, batch):
                 outcomes.append(outcome)
-                if tell is not None:
-                    tell(outcome)
+                if on_result is not None:
+                    on_result(outcome)
                 if stop_at_first and outcome.wrong:
                     return outcomes
     return outcomes
 
 
-def _write(path: Path, lines: Any) -> None:
+def _write_lines(path: Path, lines: Any) -> None:
     try:
         path.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
     except OSError as error:
         raise BadRun(f"cannot write {path}: {error}") from None
 
 
-def _failed(error: Exception) -> tuple[str, str, str]:
+def _classify_failure(error: Exception) -> tuple[str, str, str]:
     """Return the verdict, the violated invariant and the description of a failed run."""
     if isinstance(error, InvariantViolation):
         return "stuck" if error.invariant == "LIVE-1" else "violated", error.invariant, str(error)
     return "broken", "", "".join(traceback.format_exception(error)).rstrip()
 
 
-def _ended(wanted: Plan, run: Run) -> tuple[str, str, str]:
+def _classify_completed_run(plan: RunPlan, run: Run) -> tuple[str, str, str]:
     """Return the verdict, the invariant (always "") and the description of a completed run."""
     absent = (
-        [name for name in wanted.profile.promises if name not in run.faults]
-        if wanted.actions is None
+        [name for name in plan.profile.required_faults if name not in run.faults]
+        if plan.actions is None
         else []
     )
     if absent:
         return "hollow", "", f"never happened: {', '.join(absent)}"
     assert run.verdict is not None
-    return ("unsure", "", run.verdict.bounds) if run.verdict.word == "unknown" else ("fine", "", "")
+    return (
+        ("unsure", "", run.verdict.bounds) if run.verdict.status == "unknown" else ("fine", "", "")
+    )
 
 
-def _told(
-    wanted: Plan,
+def _build_result(
+    plan: RunPlan,
     run: Run,
     coverage: Coverage,
-    said: tuple[str, str, str],
-    shorter: Sequence[Step] | None,
-) -> Outcome:
+    classification: tuple[str, str, str],
+    shrunk_steps: Sequence[Step] | None,
+) -> SimulationResult:
     world = run.world
-    verdict, invariant, what = said
-    judged = run.verdict is not None
-    return Outcome(
-        seed=wanted.seed,
-        profile=wanted.profile.name,
-        mutant=wanted.mutant,
+    verdict, invariant, description = classification
+    history_checked = run.verdict is not None
+    return SimulationResult(
+        seed=plan.seed,
+        profile=plan.profile.name,
+        mutant=plan.mutant,
         verdict=verdict,
-        code=CODES[verdict],
+        code=EXIT_CODES[verdict],
         invariant=invariant,
-        what=what,
+        what=description,
         digest=world.trace.digest(),
         actions=world.trace.count - world.steps,
         events=world.steps,
         virtual_ms=world.now,
         faults=run.faults,
-        missing=[name for name in wanted.profile.promises if name not in run.faults],
+        missing=[name for name in plan.profile.required_faults if name not in run.faults],
         answers=dict(sorted(run.answers.items())),
         rows_taken=sorted(coverage.taken),
         checks_refused=sorted(coverage.refused),
-        history=run.verdict.word if run.verdict is not None else "not judged",
+        history=run.verdict.status if run.verdict is not None else "not judged",
         history_ops=len(world.recorder.history().ops),
-        story=list(world.trace.story)[-wanted.last :]
-        if verdict in ("violated", "stuck", "broken") and not judged
+        story=list(world.trace.notable_lines)[-plan.last :]
+        if verdict in ("violated", "stuck", "broken") and not history_checked
         else [],
-        reproduce=wanted.command(shorter),
-        steps=[describe(step, world.shape) for step in shorter or ()],
+        reproduce=plan.shell_command(shrunk_steps),
+        steps=[describe_step(step, world.shape) for step in shrunk_steps or ()],
     )
 
 
-def line(outcome: Outcome) -> str:
+def format_result(outcome: SimulationResult) -> str:
     """Format a run's verdict and size as one line."""
-    told = outcome
-    mutant = f" with {told.mutant}" if told.mutant else ""
+    result = outcome
+    mutant = f" with {result.mutant}" if result.mutant else ""
     return (
-        f"seed {told.seed} {told.profile}{mutant}: "
-        f"{told.verdict}{f' ({told.invariant})' if told.invariant else ''}, {told.actions} "
-        f"actions, {told.events:,} events in {told.virtual_ms / 1_000:.1f} s of virtual time, "
-        f"{sum(told.faults.values()):,} faults of {len(told.faults)} kinds, history "
-        f"{told.history} ({told.history_ops} operations), digest {told.digest}"
+        f"seed {result.seed} {result.profile}{mutant}: "
+        f"{result.verdict}{f' ({result.invariant})' if result.invariant else ''}, {result.actions} "
+        f"actions, {result.events:,} events in {result.virtual_ms / 1_000:.1f} s of virtual time, "
+        f"{sum(result.faults.values()):,} faults of {len(result.faults)} kinds, history "
+        f"{result.history} ({result.history_ops} operations), digest {result.digest}"
     )
 
 
-def story_of(outcome: Outcome) -> list[str]:
+def format_failure(outcome: SimulationResult) -> list[str]:
     """Return a run's last events, its problem and the command that reproduces it.
 
     The list is empty for the verdict `fine`.
@@ -388,14 +400,16 @@ def story_of(outcome: Outcome) -> list[str]:
     return [*(steps or outcome.story), outcome.what, f"REPRODUCE: {outcome.reproduce}"]
 
 
-def worst(outcomes: Sequence[Outcome]) -> int:
+def worst_exit_code(outcomes: Sequence[SimulationResult]) -> int:
     """Return the exit code of the worst verdict among the runs."""
-    order = list(CODES)
-    return CODES[max((outcome.verdict for outcome in outcomes), key=order.index, default="fine")]
+    order = list(EXIT_CODES)
+    return EXIT_CODES[
+        max((outcome.verdict for outcome in outcomes), key=order.index, default="fine")
+    ]
 
 
 @define
-class Sum:
+class RunTotals:
     """Totals over several runs."""
 
     runs: int = 0
@@ -409,38 +423,38 @@ class Sum:
     checks_never_refused: list[str] = field(factory=list)
 
 
-def sum_of(outcomes: Sequence[Outcome]) -> Sum:
+def sum_results(outcomes: Sequence[SimulationResult]) -> RunTotals:
     """Add up the counts of several runs and merge their coverage."""
-    total, coverage = Sum(), Coverage()
+    total, coverage = RunTotals(), Coverage()
     for outcome in outcomes:
         total.runs += 1
         total.actions += outcome.actions
         total.events += outcome.events
         total.virtual_ms += outcome.virtual_ms
         total.history_ops += outcome.history_ops
-        for mine, its in ((total.faults, outcome.faults), (total.answers, outcome.answers)):
-            for name, count in its.items():
-                mine[name] = mine.get(name, 0) + count
-        coverage.join(Coverage(set(outcome.rows_taken), set(outcome.checks_refused)))
-    total.rows_never_taken = coverage.rows_never_taken()
-    total.checks_never_refused = coverage.checks_never_refused()
+        for sums, counts in ((total.faults, outcome.faults), (total.answers, outcome.answers)):
+            for name, count in counts.items():
+                sums[name] = sums.get(name, 0) + count
+        coverage.merge(Coverage(set(outcome.rows_taken), set(outcome.checks_refused)))
+    total.rows_never_taken = coverage.untaken_transitions()
+    total.checks_never_refused = coverage.unfailed_preconditions()
     return total
 
 
-def document(outcomes: Sequence[Outcome]) -> dict[str, Any]:
+def build_json_report(outcomes: Sequence[SimulationResult]) -> dict[str, Any]:
     """Return the results and their totals as a JSON-compatible dictionary."""
     return {
         "runs": [asdict(outcome) for outcome in outcomes],
-        "sum": asdict(sum_of(outcomes)),
-        "code": worst(outcomes),
+        "sum": asdict(sum_results(outcomes)),
+        "code": worst_exit_code(outcomes),
     }
 
 
-def summary(outcomes: Sequence[Outcome]) -> list[str]:
+def format_summary(outcomes: Sequence[SimulationResult]) -> list[str]:
     """Format the totals of several runs as lines of text."""
-    total = sum_of(outcomes)
+    total = sum_results(outcomes)
     faults = ", ".join(f"{name} {count:,}" for name, count in sorted(total.faults.items()))
-    rows, checks = len(total.rows_never_taken), len(total.checks_never_refused)
+    transitions, checks = len(total.rows_never_taken), len(total.checks_never_refused)
     return [
         (
             f"{total.runs} runs, {total.actions:,} actions, {total.events:,} events, "
@@ -448,18 +462,18 @@ def summary(outcomes: Sequence[Outcome]) -> list[str]:
         ),
         f"faults: {faults or 'none'}",
         (
-            f"{len(total.answers)} response kinds; {rows} transitions never taken, {checks} "
+            f"{len(total.answers)} response kinds; {transitions} transitions never taken, {checks} "
             "checks that never refused (see --json)"
         ),
     ]
 
 
 HASH_SEEDS: Final = ("1", "4242")
-SECONDS_MAX: Final = 600
+SUBPROCESS_TIMEOUT_S: Final = 600
 PINFOLD: Final = (sys.executable, "-m", "pinfold")
 
 
-def run_twice(wanted: Plan, pinfold: Sequence[str] = PINFOLD) -> Outcome:
+def run_twice(plan: RunPlan, pinfold: Sequence[str] = PINFOLD) -> SimulationResult:
     """Check determinism by running a plan in two processes with different hash seeds.
 
     Return the common result, or a DET-1 violation that names the first differing event. `pinfold`
@@ -468,53 +482,62 @@ def run_twice(wanted: Plan, pinfold: Sequence[str] = PINFOLD) -> Outcome:
     with TemporaryDirectory(prefix="pinfold-") as folder:
         traces = [Path(folder) / hash_seed for hash_seed in HASH_SEEDS]
         first, second = [
-            _outcome(wanted, [*pinfold, *_arguments(wanted, trace)], hash_seed)
+            _run_subprocess(plan, [*pinfold, *_subprocess_args(plan, trace)], hash_seed)
             for trace, hash_seed in zip(traces, HASH_SEEDS, strict=True)
         ]
-        if wanted.trace is not None:
-            wanted.trace.write_bytes(traces[0].read_bytes())
+        if plan.trace is not None:
+            plan.trace.write_bytes(traces[0].read_bytes())
         if first.digest == second.digest and first.code == second.code:
             return first
         lines = [trace.read_text(encoding="utf-8").splitlines() for trace in traces]
-    at, one, other = first_difference(*lines) or (
+    line_number, first_line, second_line = find_first_difference(*lines) or (
         0,
         f"verdict {first.verdict}",
         f"verdict {second.verdict}",
     )
-    what = (
-        f"two runs of seed {wanted.seed} differ from line {at} of their traces on:\n{one}\n{other}"
+    description = (
+        f"two runs of seed {plan.seed} differ from line {line_number} of their traces on:\n"
+        f"{first_line}\n{second_line}"
     )
     return evolve(
         first,
         verdict="violated",
         code=12,
         invariant="DET-1",
-        what=what,
+        what=description,
         story=[],
         reproduce=f"{first.reproduce} --twice",
     )
 
 
-def _arguments(wanted: Plan, trace: Path) -> list[str]:
+def _subprocess_args(plan: RunPlan, trace: Path) -> list[str]:
     """Return the `pinfold` arguments for a subprocess that writes its trace to `trace`."""
-    more = [] if wanted.history is None else ["--history", str(wanted.history)]
-    return [*wanted.words(), "--json", "--last", str(wanted.last), "--trace", str(trace), *more]
+    history_args = [] if plan.history is None else ["--history", str(plan.history)]
+    return [
+        *plan.cli_args(),
+        "--json",
+        "--last",
+        str(plan.last),
+        "--trace",
+        str(trace),
+        *history_args,
+    ]
 
 
-def _outcome(wanted: Plan, command: Sequence[str], hash_seed: str) -> Outcome:
-    ended = subprocess.run(
+def _run_subprocess(plan: RunPlan, command: Sequence[str], hash_seed: str) -> SimulationResult:
+    process = subprocess.run(
         command,
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
         capture_output=True,
         text=True,
         check=False,
-        timeout=SECONDS_MAX,
+        timeout=SUBPROCESS_TIMEOUT_S,
     )
     try:
-        return Outcome(**json.loads(ended.stdout)["runs"][0])
+        return SimulationResult(**json.loads(process.stdout)["runs"][0])
     except ValueError:
-        last = (ended.stderr.strip().splitlines() or ["nothing"])[-1]
+        last_error = (process.stderr.strip().splitlines() or ["nothing"])[-1]
         raise BadRun(
-            f"seed {wanted.seed} under PYTHONHASHSEED={hash_seed} exited with code "
-            f"{ended.returncode}: {last}"
+            f"seed {plan.seed} under PYTHONHASHSEED={hash_seed} exited with code "
+            f"{process.returncode}: {last_error}"
         ) from None

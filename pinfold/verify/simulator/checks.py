@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from pinfold.core.audit import lacking
+from pinfold.core.audit import audit_recorded_copies
 from pinfold.core.commands import Batch, Command, KeepAlive, Move
 from pinfold.core.directory import Directory
-from pinfold.core.directory.handlers.purging import is_old
+from pinfold.core.directory.handlers.purging import is_copy_purged
 from pinfold.core.directory.invariants import check_all, check_progress
 from pinfold.core.directory.records.transitions import is_readable
 from pinfold.core.directory.state import DURABLE, Copy, DirectoryState, Group
@@ -23,21 +23,21 @@ from pinfold.core.node.invariants import check_node
 from pinfold.core.node.state import Stage
 from pinfold.core.orders import Free, FreeObject, Order
 from pinfold.core.reports import Condition, Heartbeat
-from pinfold.verify.simulator.config import STRANGE
+from pinfold.verify.simulator.config import FOREIGN_COPY
 
 if TYPE_CHECKING:
     from pinfold.loops.directory import DirectoryLoop
-    from pinfold.verify.simulator.process import Member
+    from pinfold.verify.simulator.process import SimProcess
     from pinfold.verify.simulator.world import World
 
-GOING = (State.EVICTING, State.EVICTED)
+EVICTION_STATES = (State.EVICTING, State.EVICTED)
 
 
-def broken(invariant: str, what: str) -> InvariantViolation:
-    return InvariantViolation(invariant, what)
+def make_violation(invariant: str, message: str) -> InvariantViolation:
+    return InvariantViolation(invariant, message)
 
 
-def decisions_have_reasons(
+def check_losses_and_evictions(
     world: World, event: Any, before: DirectoryState, after: DirectoryState
 ) -> None:
     """Check that a directory step reports only real losses and evicts no held group.
@@ -47,19 +47,23 @@ def decisions_have_reasons(
     """
     batch = event.body.items if isinstance(event, Command) and isinstance(event.body, Batch) else ()
     moved = {item.group for item in batch if isinstance(item, Move) and item.allow_pinned}
-    for of, was in before.groups.items():
-        now = after.groups.get(of)
-        if now is was:
+    for group_id, previous in before.groups.items():
+        current = after.groups.get(group_id)
+        if current is previous:
             continue
-        left = {copy.id: copy for copy in after.copies.get(of, ())}
-        for copy in before.copies[of]:
-            if copy.id not in left:
-                _has_gone(world, after, was, copy)
-        if now is not None and now.state in GOING and was.state not in GOING:
-            _is_going(before, after, now, left, of in moved)
+        remaining = {copy.id: copy for copy in after.copies.get(group_id, ())}
+        for copy in before.copies[group_id]:
+            if copy.id not in remaining:
+                _check_copy_removed(world, after, previous, copy)
+        if (
+            current is not None
+            and current.state in EVICTION_STATES
+            and previous.state not in EVICTION_STATES
+        ):
+            _check_group_eviction(before, after, current, remaining, group_id in moved)
 
 
-def _has_gone(world: World, after: DirectoryState, group: Group, copy: Copy) -> None:
+def _check_copy_removed(world: World, after: DirectoryState, group: Group, copy: Copy) -> None:
     """Check that a copy dropped from its record without a free is really gone (INV-1).
 
     This applies only while the copy's node is alive.
@@ -72,46 +76,54 @@ def _has_gone(world: World, after: DirectoryState, group: Group, copy: Copy) -> 
     ):
         return
     record = after.nodes[copy.node]
-    for member in world.nodes():
-        node = member.machine
+    for process in world.nodes():
+        node = process.machine
         if record.alive and record.incarnation == copy.incarnation and node.boot == record.boot:
-            there = node.state.copies.get(copy.id)
+            stored = node.state.copies.get(copy.id)
             if (
-                there is not None
-                and there.condition is Condition.VERIFIED
-                and there.manifest == group.manifest
+                stored is not None
+                and stored.condition is Condition.VERIFIED
+                and stored.manifest == group.manifest
             ):
-                raise broken("INV-1", f"{copy.id} is recorded as gone, but {node.boot} has it")
+                raise make_violation(
+                    "INV-1", f"{copy.id} is recorded as gone, but {node.boot} has it"
+                )
 
 
-def _is_going(
-    before: DirectoryState, after: DirectoryState, now: Group, left: dict[CopyId, Copy], moved: bool
+def _check_group_eviction(
+    before: DirectoryState,
+    after: DirectoryState,
+    group: Group,
+    remaining: dict[CopyId, Copy],
+    moved: bool,
 ) -> None:
     """Check that a lost group has no readable copy, and that an evicted group had no hold."""
-    readable = [copy.id for copy in before.copies[now.id] if is_readable(copy)]
-    if now.reason is Reason.LOST:
-        if kept := [copy_id for copy_id in readable if copy_id in left]:
-            raise broken("MOVE-1", f"reported lost while {kept[0]} was readable")
-    elif now.reason in (Reason.EVICTED, Reason.DRAINED):
+    readable = [copy.id for copy in before.copies[group.id] if is_readable(copy)]
+    if group.reason is Reason.LOST:
+        if surviving := [copy_id for copy_id in readable if copy_id in remaining]:
+            raise make_violation("MOVE-1", f"reported lost while {surviving[0]} was readable")
+    elif group.reason in (Reason.EVICTED, Reason.DRAINED):
         # Pins on an absent copy keep that copy in the record as retiring, but do not block the
         # group's eviction.
         pinned = [
-            copy_id for copy_id in readable if copy_id in after.pinned and not left[copy_id].absent
+            copy_id
+            for copy_id in readable
+            if copy_id in after.pinned and not remaining[copy_id].absent
         ]
         if pinned and not moved:
-            raise broken("USE-1", f"evicted while {pinned[0]} is pinned")
+            raise make_violation("USE-1", f"evicted while {pinned[0]} is pinned")
         for hold_id in set(after.holds) & set(before.holds):
             hold = after.holds[hold_id]
             if (
                 hold.kind is HoldKind.REF
-                and hold.group == now.id
+                and hold.group == group.id
                 and hold.lost
                 and not before.holds[hold_id].lost
             ):
-                raise broken("HOLD-1", f"evicted while {hold_id} refers to it")
+                raise make_violation("HOLD-1", f"evicted while {hold_id} refers to it")
 
 
-def store_has_what_was_committed(world: World, found: DirectoryState) -> None:
+def check_recovered_state(world: World, loaded: DirectoryState) -> None:
     """Check that a new term starts from committed state (DUR-1).
 
     The loaded state must be the last one known to be durable, or that of a later commit whose
@@ -121,33 +133,35 @@ def store_has_what_was_committed(world: World, found: DirectoryState) -> None:
         return
     meta = world.durable.meta
     # An advance of the clock alone is not committed.
-    world.durable.meta = evolve(meta, clock_ms=min(meta.clock_ms, found.meta.clock_ms))
-    check_progress(world.durable, found)
+    world.durable.meta = evolve(meta, clock_ms=min(meta.clock_ms, loaded.meta.clock_ms))
+    check_progress(world.durable, loaded)
     if not any(
-        all(getattr(one, name) == getattr(found, name) for name in DURABLE)
-        for one in [world.durable, *world.committed]
+        all(getattr(candidate, name) == getattr(loaded, name) for name in DURABLE)
+        for candidate in [world.durable, *world.committed]
     ):
-        raise broken("DUR-1", "the store returned different records than were committed")
-    world.durable = found.copy()
+        raise make_violation("DUR-1", "the store returned different records than were committed")
+    world.durable = loaded.copy()
     world.committed.clear()
-    nobody_knows_more(world, found)
+    check_no_newer_revision(world, loaded)
 
 
-def nobody_knows_more(world: World, found: DirectoryState) -> None:
+def check_no_newer_revision(world: World, loaded: DirectoryState) -> None:
     """Check that no client or node has seen a revision above the recovered one (DUR-1)."""
-    for member in world.clients():
-        newest = max(member.machine.state.revision, member.machine.state.session.id)
-        if newest > found.meta.revision:
-            raise broken(
-                "DUR-1", f"{member.address} received revision {newest}, which is not durable"
+    for process in world.clients():
+        newest = max(process.machine.state.revision, process.machine.state.session.id)
+        if newest > loaded.meta.revision:
+            raise make_violation(
+                "DUR-1", f"{process.address} received revision {newest}, which is not durable"
             )
-    for member in world.nodes():
-        for copy_id in member.machine.state.copies:
-            if copy_id.revision > found.meta.revision and copy_id != STRANGE:
-                raise broken("DUR-1", f"{member.address} received {copy_id}, which is not durable")
+    for process in world.nodes():
+        for copy_id in process.machine.state.copies:
+            if copy_id.revision > loaded.meta.revision and copy_id != FOREIGN_COPY:
+                raise make_violation(
+                    "DUR-1", f"{process.address} received {copy_id}, which is not durable"
+                )
 
 
-def whole_copies_are_taken_in(
+def check_sole_copies_kept(
     world: World, before: DirectoryState, after: DirectoryState, ready: Ready
 ) -> None:
     """Check that a directory that started without records does not free an only copy (COPY-2).
@@ -162,47 +176,53 @@ def whole_copies_are_taken_in(
         if (
             copy_id is None
             or copy_id in before.group_of
-            or copy_id.revision > world.anew_at
+            or copy_id.revision > world.blank_start_revision
             or copy_id in world.damaged
         ):
             continue
-        for member in world.nodes():
-            copy = member.machine.state.copies.get(copy_id)
-            told = before.restored.get(member.machine.config.name)
+        for process in world.nodes():
+            copy = process.machine.state.copies.get(copy_id)
+            restored = before.restored.get(process.machine.config.name)
             if (
                 copy is None
                 or copy.condition is not Condition.VERIFIED
-                or (told and told.revision == world.anew_at)
+                or (restored and restored.revision == world.blank_start_revision)
             ):
                 continue
-            if copy.spec.group not in after.groups and not is_old(
+            if copy.spec.group not in after.groups and not is_copy_purged(
                 before, copy.spec, copy_id.revision
             ):
-                raise broken(
-                    "COPY-2", f"{member.address} was ordered to free the only copy, {copy_id}"
+                raise make_violation(
+                    "COPY-2", f"{process.address} was ordered to free the only copy, {copy_id}"
                 )
 
 
-def renewals_come_first(loop: DirectoryLoop, before: DirectoryState, after: DirectoryState) -> None:
+def check_lease_expiries(
+    loop: DirectoryLoop, before: DirectoryState, after: DirectoryState
+) -> None:
     """Check that no lease expires while its renewal is in the input queue (LEASE-1)."""
-    lapsed = {
-        name: was.incarnation
-        for name, was in before.nodes.items()
-        if was.alive and not after.nodes[name].alive
+    expired = {
+        name: previous.incarnation
+        for name, previous in before.nodes.items()
+        if previous.alive and not after.nodes[name].alive
     }
     ended = before.sessions.keys() - after.sessions.keys()
-    for _, message in loop.waiting if lapsed or ended else ():
+    for _, message in loop.queued_messages if expired or ended else ():
         if (
             isinstance(message, Heartbeat)
             and not message.last
-            and lapsed.get(message.node) == message.incarnation
+            and expired.get(message.node) == message.incarnation
         ):
-            raise broken("LEASE-1", f"the lease of {message.node} expired with a heartbeat queued")
+            raise make_violation(
+                "LEASE-1", f"the lease of {message.node} expired with a heartbeat queued"
+            )
         if isinstance(message, KeepAlive) and message.session in ended:
-            raise broken("LEASE-1", f"session {message.session} expired with a renewal queued")
+            raise make_violation(
+                "LEASE-1", f"session {message.session} expired with a renewal queued"
+            )
 
 
-def copies_are_there(world: World) -> None:
+def check_recorded_copies(world: World) -> None:
     """Check that each registered node has its recorded copies, verified (COPY-2, USE-1).
 
     Copies that an injected fault damaged are exempt.
@@ -210,8 +230,8 @@ def copies_are_there(world: World) -> None:
     if world.directory is None:
         return
     state = world.directory.state
-    for member in world.nodes():
-        node = member.machine
+    for process in world.nodes():
+        node = process.machine
         record = state.nodes.get(node.config.name)
         if (
             record is not None
@@ -219,29 +239,31 @@ def copies_are_there(world: World) -> None:
             and record.boot == node.boot
             and not node.state.fenced
         ):
-            for finding in lacking(state, record.name, node.state.copies, world.damaged):
-                raise broken(finding.invariant, finding.what)
+            for finding in audit_recorded_copies(
+                state, record.name, node.state.copies, world.damaged
+            ):
+                raise make_violation(finding.invariant, finding.what)
 
 
-def answers_are_kept(world: World) -> None:
+def check_responses_retained(world: World) -> None:
     """Check that the directory retains every response that is still unacknowledged (ONCE-1)."""
     if world.directory is not None:
-        for member in world.clients():
-            _answers_of(world.directory.state, member)
+        for process in world.clients():
+            _check_client_responses(world.directory.state, process)
 
 
-def _answers_of(state: DirectoryState, member: Member) -> None:
-    session = member.machine.state.session.id
+def _check_client_responses(state: DirectoryState, process: SimProcess) -> None:
+    session = process.machine.state.session.id
     applied, _ = state.progress.get(session, (0, 0))
-    for number in member.machine.state.numbers:
+    for number in process.machine.state.numbers:
         if number <= applied and (session, number) not in state.answers:
-            raise broken(
+            raise make_violation(
                 "ONCE-1",
-                f"the response to {member.address}'s command {number} was dropped before delivery",
+                f"the response to {process.address}'s command {number} was dropped before delivery",
             )
 
 
-def whole_state(world: World) -> None:
+def check_whole_cluster(world: World) -> None:
     """Check the whole cluster, regardless of what the last step changed.
 
     This covers the directory's and the nodes' invariants, the metadata store's records and the data
@@ -250,21 +272,23 @@ def whole_state(world: World) -> None:
     if world.directory is not None:
         check_all(world.directory.state, world.config)
         if not world.committed and world.durable is not None and not world.shape.memory:
-            same_facts(Directory.load(world.store.load()), world.durable)
-    for member in world.nodes():
-        check_node(member.machine.state, member.machine.config)
-        for copy in member.machine.state.copies.values():
+            check_same_records(Directory.load(world.store.load()), world.durable)
+    for process in world.nodes():
+        check_node(process.machine.state, process.machine.config)
+        for copy in process.machine.state.copies.values():
             for place in copy.places:
-                tier = world.remote if place.instance.place else member.tiers[place.instance.tier]
+                tier = world.remote if place.instance.place else process.tiers[place.instance.tier]
                 whole = place.stage in (Stage.VERIFIED, Stage.SPARE)
-                if whole and copy.id not in world.damaged and not tier.bytes_of(copy.id):
-                    raise broken(
-                        "COPY-2", f"{member.address} has verified {copy.id} but lacks its data"
+                if whole and copy.id not in world.damaged and not tier.blocks_of(copy.id):
+                    raise make_violation(
+                        "COPY-2", f"{process.address} has verified {copy.id} but lacks its data"
                     )
 
 
-def same_facts(found: DirectoryState, wanted: DirectoryState) -> None:
+def check_same_records(loaded: DirectoryState, expected: DirectoryState) -> None:
     """Check that the durable records in the metadata store equal the committed ones (DUR-1)."""
     for name in DURABLE:
-        if getattr(found, name) != getattr(wanted, name):
-            raise broken("DUR-1", f"{name} in the store differ from those that were committed")
+        if getattr(loaded, name) != getattr(expected, name):
+            raise make_violation(
+                "DUR-1", f"{name} in the store differ from those that were committed"
+            )

@@ -18,22 +18,22 @@ from pinfold.core.ids import CopyId, NodeName, Peer, Tier
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.core.prng import GAMMA, splitmix64
 from pinfold.loops import directory, node
-from pinfold.transport.inproc import PERFECT, Faults
+from pinfold.transport.inproc import NO_FAULTS, Faults
 
 DIRECTORY = Peer("directory/0")
 CLUSTER = "sim"
 STORE = NodeName("s1")
-SHELLS = (Peer("client/b+"), Peer("client/b!"))
+SIBLING_CLIENTS = (Peer("client/b+"), Peer("client/b!"))
 """Sibling clients: other processes with the session name of `client/b`.
 
 The first joins the session. The second resumes it, which ends the older sessions of that name.
 """
-STRANGE = CopyId(0, 2**40, 0)
+FOREIGN_COPY = CopyId(0, 2**40, 0)
 """The ID of a copy on a disk that belongs to another cluster."""
 T = TypeVar("T")
 
 
-class Chance:
+class Rng:
     """A SplitMix64 random number generator, with the same output on every platform and version."""
 
     def __init__(self, seed: int) -> None:
@@ -50,7 +50,7 @@ class Chance:
 
 
 @frozen
-class Shape:
+class ClusterShape:
     """The configuration of one simulated cluster. Times are in ms."""
 
     seed: int = 0
@@ -85,7 +85,7 @@ class Shape:
     """Whether the directory keeps its records only in memory."""
     drift: bool = False
     """Whether each process's clock runs up to 10% fast or slow."""
-    wire: Faults = PERFECT
+    wire: Faults = NO_FAULTS
     through_codec: bool = False
     eviction: str = "lru"
     placement: str = "least_loaded"
@@ -96,46 +96,44 @@ class Shape:
     def names(self) -> list[str]:
         return [f"n{index + 1}" for index in range(self.nodes)]
 
-    def ms(self, quick: int) -> int:
+    def ms(self, short_ms: int) -> int:
         """Scale a duration chosen for short leases to this cluster's timeouts."""
-        return quick * PACE if self.shipped else quick
+        return short_ms * SHIPPED_TIME_FACTOR if self.shipped else short_ms
 
 
-PACE = 15
+SHIPPED_TIME_FACTOR = 15
 
-STORMS = (
+NETWORK_FAULT_LEVELS = (
     Faults(delay_ms=(0, 2)),
     Faults(loss=0.05, duplicate=0.05, reorder=0.1, reorder_ms=30, delay_ms=(0, 5)),
     Faults(loss=0.25, duplicate=0.2, reorder=0.3, reorder_ms=400, delay_ms=(0, 20)),
 )
 
 
-def shape_of(seed: int) -> Shape:
+def shape_for_seed(seed: int) -> ClusterShape:
     """Return the cluster configuration that a seed selects."""
-    chance = Chance(seed * 7919 + 1)
-    return Shape(
+    rng = Rng(seed * 7919 + 1)
+    return ClusterShape(
         seed=seed,
-        nodes=2 + chance.below(2),
-        with_store=chance.below(3) > 0,
-        spill=chance.below(2) == 0,
+        nodes=2 + rng.below(2),
+        with_store=rng.below(3) > 0,
+        spill=rng.below(2) == 0,
         groups=5 if seed % 16 == 9 else 6,
         quota=6 if seed % 16 == 5 else 0,
-        dram=chance.pick((4, 6, 8)),
-        ssd=chance.pick((6, 8, 12)),
-        window=chance.pick((1, 4, 32)),
-        batch=1 if chance.below(4) == 0 else 8,
-        commit_ms=chance.pick((0, 0, 3, 20)),
-        work_ms=chance.pick((0, 3, 30)),
-        wire=STORMS[chance.pick((0, 0, 0, 1, 1, 2))],
-        through_codec=chance.below(16) == 0,
-        eviction=chance.pick(("lru" if seed % 2 else "adaptive", "lfu", "fifo", "ttl", "cost")),
-        placement=chance.pick(
-            ("round_robin", "least_loaded", "power_of_two", "locality", "affinity")
-        ),
+        dram=rng.pick((4, 6, 8)),
+        ssd=rng.pick((6, 8, 12)),
+        window=rng.pick((1, 4, 32)),
+        batch=1 if rng.below(4) == 0 else 8,
+        commit_ms=rng.pick((0, 0, 3, 20)),
+        work_ms=rng.pick((0, 3, 30)),
+        wire=NETWORK_FAULT_LEVELS[rng.pick((0, 0, 0, 1, 1, 2))],
+        through_codec=rng.below(16) == 0,
+        eviction=rng.pick(("lru" if seed % 2 else "adaptive", "lfu", "fifo", "ttl", "cost")),
+        placement=rng.pick(("round_robin", "least_loaded", "power_of_two", "locality", "affinity")),
     )
 
 
-def directory_config(shape: Shape) -> DirectoryConfig:
+def make_directory_config(shape: ClusterShape) -> DirectoryConfig:
     """Build the directory's configuration, with short timeouts unless `shape.shipped` is set."""
     stores = (StoreSpec(STORE, 12),) if shape.with_store else ()
     if shape.shipped:
@@ -169,14 +167,14 @@ def directory_config(shape: Shape) -> DirectoryConfig:
     )
 
 
-def node_config(shape: Shape, name: str, address: str) -> NodeConfig:
+def make_node_config(shape: ClusterShape, name: str, address: str) -> NodeConfig:
     slabs = {Tier.HBM: shape.hbm, Tier.DRAM: shape.dram}
-    rooms = [
+    slab_tiers = [
         TierRoom(tier, slots, high_percent=75, low_percent=50)
         for tier, slots in slabs.items()
         if slots
     ]
-    tiers = (*rooms, *([TierRoom(Tier.SSD, shape.ssd, slab=False)] if shape.ssd else []))
+    tiers = (*slab_tiers, *([TierRoom(Tier.SSD, shape.ssd, slab=False)] if shape.ssd else []))
     node = NodeConfig(
         NodeName(name),
         Peer(address),
@@ -207,7 +205,7 @@ def node_config(shape: Shape, name: str, address: str) -> NodeConfig:
     )
 
 
-def client_config(shape: Shape, client: str, life: int) -> ClientConfig:
+def make_client_config(shape: ClusterShape, client: str, incarnation: int) -> ClientConfig:
     """Build the configuration of one incarnation of a client.
 
     `client/b` has a named session, which its next incarnation resumes. A sibling client uses the
@@ -217,10 +215,10 @@ def client_config(shape: Shape, client: str, life: int) -> ClientConfig:
     config = ClientConfig(
         Peer(client),
         (DIRECTORY,),
-        f"{client}-{life}",
-        seed=shape.seed + life,
+        f"{client}-{incarnation}",
+        seed=shape.seed + incarnation,
         session_name=session,
-        join_session=client == SHELLS[0],
+        join_session=client == SIBLING_CLIENTS[0],
     )
     if shape.shipped:
         return config

@@ -12,7 +12,7 @@ from typing import Final
 
 from pinfold.core.errors import PinfoldError
 from pinfold.verify.simulator.actions import POOLS, Action
-from pinfold.verify.simulator.fault_actions import ACTIONS, SHOWS
+from pinfold.verify.simulator.fault_actions import ACTIONS, FAULT_COUNTERS
 from pinfold.verify.simulator.model import Run
 
 WEIGHT_MAX: Final = 1_000
@@ -25,21 +25,23 @@ class BadFaults(PinfoldError):
 
 
 @contextmanager
-def registered(path: Path | None) -> Iterator[dict[Action, int]]:
+def register_custom_faults(path: Path | None) -> Iterator[dict[Action, int]]:
     """Register the file's faults as actions for the `with` block, and yield their weights."""
     faults = (
-        {} if path is None else {_counted(fault): weight for fault, weight in _load(path).items()}
+        {}
+        if path is None
+        else {_wrap_with_counter(fault): weight for fault, weight in _load_faults(path).items()}
     )
     for fault in faults:
-        ACTIONS[fault.__name__], SHOWS[fault] = fault, (fault.__name__,)
+        ACTIONS[fault.__name__], FAULT_COUNTERS[fault] = fault, (fault.__name__,)
     try:
         yield faults
     finally:
         for fault in faults:
-            del ACTIONS[fault.__name__], SHOWS[fault]
+            del ACTIONS[fault.__name__], FAULT_COUNTERS[fault]
 
 
-def _load(path: Path) -> dict[Action, int]:
+def _load_faults(path: Path) -> dict[Action, int]:
     try:
         faults = runpy.run_path(str(path)).get("FAULTS")
     except Exception as error:
@@ -62,12 +64,12 @@ def _load(path: Path) -> dict[Action, int]:
     return faults
 
 
-def _counted(fault: Action) -> Action:
+def _wrap_with_counter(fault: Action) -> Action:
     """Wrap a custom fault so that each call is counted under the fault's name."""
 
     @wraps(fault)
-    def action(run: Run, *numbers: int) -> None:
+    def count_and_inject(run: Run, *numbers: int) -> None:
         run.world.counts.note(fault.__name__)
         fault(run, *numbers)
 
-    return action
+    return count_and_inject

@@ -19,83 +19,98 @@ from pinfold.core.events import QuarantineLifted, WriterUncertain
 from pinfold.core.ids import Role, Tier
 from pinfold.verify.simulator import recovery
 from pinfold.verify.simulator.actions import (
-    CALLS,
-    LENGTHS,
-    TWIN,
+    CLIENT_ACTIONS,
+    DUPLICATE_NODE,
+    FAULT_DURATIONS_MS,
     Action,
     hot_spot,
-    process_of,
     purge,
+    select_node_process,
 )
-from pinfold.verify.simulator.checks import broken
-from pinfold.verify.simulator.config import DIRECTORY, SHELLS, STORMS, STRANGE
+from pinfold.verify.simulator.checks import make_violation
+from pinfold.verify.simulator.config import (
+    DIRECTORY,
+    FOREIGN_COPY,
+    NETWORK_FAULT_LEVELS,
+    SIBLING_CLIENTS,
+)
 from pinfold.verify.simulator.faulty_io import SimTier
-from pinfold.verify.simulator.model import CLIENTS, CROWD, SPECS, Run, checksums, content, manifest
-from pinfold.verify.simulator.process import Member
+from pinfold.verify.simulator.model import (
+    BURST_CLIENT,
+    CLIENTS,
+    SPECS,
+    Run,
+    compute_checksums,
+    compute_manifest,
+    make_content,
+)
+from pinfold.verify.simulator.process import SimProcess
 
-LOST, REPEATED, LATE, CUT = (
+MESSAGES_LOST, MESSAGES_REPEATED, MESSAGES_OVERTAKEN, MESSAGES_CUT_OFF = (
     "messages lost",
     "messages repeated",
     "messages overtaken",
     "messages cut off",
 )
 
-JUMPS: Final = (-2_000, -200, 200, 1_200, 3_000, 8_000)
+CLOCK_JUMPS_MS: Final = (-2_000, -200, 200, 1_200, 3_000, 8_000)
 """Sizes of clock jumps in ms. A negative jump sets the clock back."""
 
-BURST: Final = 64
+BURST_MESSAGES: Final = 64
 """Messages per burst. This exceeds the directory's batch size, except with default settings."""
 
-FOREIGN: Final = "elsewhere n1"
+FOREIGN_MARK: Final = "elsewhere n1"
 """The ownership mark on a disk from another cluster's node."""
 
 SLOW_MS: Final = 600
 """The longest duration of a slow commit or a slow storage operation."""
 
 
-def _in_a_while(run: Run, length: int, what: Callable[[], object]) -> None:
+def _schedule_recovery(run: Run, length: int, callback: Callable[[], object]) -> None:
     """Schedule `callback` after the fault duration that `length` selects."""
-    run.world.after(run.world.shape.ms(LENGTHS[length]), what)
+    run.world.after(run.world.shape.ms(FAULT_DURATIONS_MS[length]), callback)
 
 
 def storm(run: Run, storm: int, length: int) -> None:
     """Change the network's rates of loss, duplication and reordering temporarily."""
-    run.world.wire.set_all_faults(STORMS[storm])
-    _in_a_while(run, length, lambda: run.world.wire.set_all_faults(run.world.shape.wire))
+    run.world.wire.set_all_faults(NETWORK_FAULT_LEVELS[storm])
+    _schedule_recovery(run, length, lambda: run.world.wire.set_all_faults(run.world.shape.wire))
 
 
 def cut(run: Run, node: int, kind: int, peer: int, length: int) -> None:
     """Partition a node from the directory, another node or a client."""
-    _cut(run, *_ends(run, node, kind, peer), length)
+    _partition_link(run, *_select_link(run, node, kind, peer), length)
 
 
 def cut_one_way(run: Run, node: int, kind: int, peer: int, flag: int, length: int) -> None:
     """Partition a node from a peer like `cut`, but in one direction only."""
-    one, other = _ends(run, node, kind, peer)
-    _cut(run, *((one, other) if flag else (other, one)), length, one_way=True)
+    first, second = _select_link(run, node, kind, peer)
+    _partition_link(run, *((first, second) if flag else (second, first)), length, one_way=True)
 
 
 def cut_client(run: Run, client: int, length: int) -> None:
     """Partition a client from the directory."""
-    _cut(run, CLIENTS[client], DIRECTORY, length)
+    _partition_link(run, CLIENTS[client], DIRECTORY, length)
 
 
-def _ends(run: Run, node: int, kind: int, peer: int) -> tuple[str, str]:
+def _select_link(run: Run, node: int, kind: int, peer: int) -> tuple[str, str]:
     names = [f"node/{name}" for name in run.world.shape.names]
     return names[node % len(names)], (DIRECTORY, names[peer % len(names)], *CLIENTS)[kind]
 
 
-def _cut(run: Run, one: str, other: str, length: int, one_way: bool = False) -> None:
+def _partition_link(run: Run, first: str, second: str, length: int, one_way: bool = False) -> None:
     run.world.counts.note("partitions one way" if one_way else "partitions")
-    run.world.wire.cut(one, other, one_way=one_way)
-    _in_a_while(run, length, lambda: run.world.wire.heal(one, other))
+    run.world.wire.cut(first, second, one_way=one_way)
+    _schedule_recovery(run, length, lambda: run.world.wire.heal(first, second))
 
 
 def hold(run: Run, node: int, kind: int, peer: int, length: int) -> None:
     """Buffer a link's messages in both directions, then deliver them all at once."""
-    one, other = _ends(run, node, kind, peer)
+    first, second = _select_link(run, node, kind, peer)
     run.world.counts.note("links that kept everything for a while")
-    run.world.wire.hold(one, other, run.world.now + run.world.shape.ms(LENGTHS[length]))
+    run.world.wire.hold(
+        first, second, run.world.now + run.world.shape.ms(FAULT_DURATIONS_MS[length])
+    )
 
 
 def burst(run: Run, length: int) -> None:
@@ -105,37 +120,37 @@ def burst(run: Run, length: int) -> None:
     """
     slow_commits(run, length)
     run.world.counts.note("bursts")
-    for _ in range(BURST):
-        run.crowd.send(DIRECTORY, OpenSession(CROWD, run.token(), lease_ms=500))
+    for _ in range(BURST_MESSAGES):
+        run.burst_port.send(DIRECTORY, OpenSession(BURST_CLIENT, run.next_token(), lease_ms=500))
 
 
 def crash_node(run: Run, node: int, length: int) -> None:
-    member = process_of(run, node)
-    if member is not None:
-        _node_dies(run, member, length)
+    process = select_node_process(run, node)
+    if process is not None:
+        _crash_and_restart_node(run, process, length)
 
 
-def _node_dies(run: Run, member: Member, length: int) -> None:
+def _crash_and_restart_node(run: Run, process: SimProcess, length: int) -> None:
     run.world.counts.note("node crashes")
-    run.world.crash_node(member.address)
-    if not member.address.endswith("x"):
-        _in_a_while(run, length, lambda: run.world.revive_node(member.machine.config.name))
+    run.world.crash_node(process.address)
+    if not process.address.endswith("x"):
+        _schedule_recovery(run, length, lambda: run.world.revive_node(process.machine.config.name))
 
 
 def stop_node(run: Run, node: int) -> None:
     """Stop a node gracefully: it flushes its memory-only copies to SSD, exits and is restarted."""
-    member = process_of(run, node)
-    if member is not None and not member.reason:
+    process = select_node_process(run, node)
+    if process is not None and not process.stop_reason:
         run.world.counts.note("nodes asked to end")
-        member.end()
+        process.request_stop()
 
 
 def power_cut(run: Run, length: int) -> None:
     """Crash every process at the same instant."""
     run.world.counts.note("power cuts")
     crash_directory(run, length, 2)
-    for member in run.world.nodes():
-        _node_dies(run, member, length)
+    for process in run.world.nodes():
+        _crash_and_restart_node(run, process, length)
     for client in range(len(CLIENTS)):
         client_dies(run, client, length)
 
@@ -143,34 +158,45 @@ def power_cut(run: Run, length: int) -> None:
 def other_disk(run: Run, node: int, length: int) -> None:
     """Restart a node with a disk from another cluster, and restore its own disk later."""
     world, names = run.world, run.world.shape.names
-    member = world.members.get(f"node/{names[node % len(names)]}")
-    if member is None:
+    process = world.members.get(f"node/{names[node % len(names)]}")
+    if process is None:
         return
-    right, wrong = world.disks[member.address], SimTier(world.counts, world.damaged, durable=True)
-    if right.mark in ("", FOREIGN):
+    own_disk, foreign_disk = (
+        world.disks[process.address],
+        SimTier(world.counts, world.damaged, durable=True),
+    )
+    if own_disk.mark in ("", FOREIGN_MARK):
         return
-    wrong.mark = FOREIGN
-    data, strange = content(0, 0), Instance(STRANGE, Tier.SSD)
-    wrong.write(strange, SPECS[0], range(len(data)), checksums(data), data)
-    wrong.verify(strange, SPECS[0], manifest(0, 0))
-    world.disks[member.address] = wrong
-    _node_dies(run, member, 0)
+    foreign_disk.mark = FOREIGN_MARK
+    data, foreign_instance = make_content(0, 0), Instance(FOREIGN_COPY, Tier.SSD)
+    foreign_disk.write(foreign_instance, SPECS[0], range(len(data)), compute_checksums(data), data)
+    foreign_disk.verify(foreign_instance, SPECS[0], compute_manifest(0, 0))
+    world.disks[process.address] = foreign_disk
+    _crash_and_restart_node(run, process, 0)
 
-    def put_right() -> None:
-        if not wrong.bytes_of(STRANGE) and STRANGE not in world.damaged:
-            raise broken("OWN-1", f"{member.address} has deleted what belongs to another cluster")
-        world.disks[member.address] = right
+    def restore_own_disk() -> None:
+        if not foreign_disk.blocks_of(FOREIGN_COPY) and FOREIGN_COPY not in world.damaged:
+            raise make_violation(
+                "OWN-1", f"{process.address} has deleted what belongs to another cluster"
+            )
+        world.disks[process.address] = own_disk
 
-    run.world.after(run.world.shape.ms(LENGTHS[length]), put_right, surely=True)
+    run.world.after(run.world.shape.ms(FAULT_DURATIONS_MS[length]), restore_own_disk, surely=True)
 
 
 def twin(run: Run, kind: int, length: int) -> None:
     """Start a duplicate node: a second process with the name n1."""
-    if kind == 0 and TWIN not in run.world.members:
+    if kind == 0 and DUPLICATE_NODE not in run.world.members:
         run.world.counts.note("second processes of one name")
-        run.world.start_node("n1", TWIN)
-        _in_a_while(
-            run, length, lambda: run.world.crash_node(TWIN) if TWIN in run.world.members else None
+        run.world.start_node("n1", DUPLICATE_NODE)
+        _schedule_recovery(
+            run,
+            length,
+            lambda: (
+                run.world.crash_node(DUPLICATE_NODE)
+                if DUPLICATE_NODE in run.world.members
+                else None
+            ),
         )
 
 
@@ -184,12 +210,12 @@ def crash_directory(run: Run, length: int, which: int) -> None:
     run.world.counts.note("directory crashes")
     run.world.crash_directory()
 
-    def start() -> None:
+    def restart_directory() -> None:
         if which < 2 and DIRECTORY not in run.world.members:
             run.world.store.inject((Fault.UNKNOWN_DONE, Fault.UNKNOWN_LOST)[which])
         run.world.revive_directory()
 
-    _in_a_while(run, length, start)
+    _schedule_recovery(run, length, restart_directory)
 
 
 def depose(run: Run, length: int) -> None:
@@ -202,7 +228,7 @@ def depose(run: Run, length: int) -> None:
         return
     world.counts.note("directories deposed")
     world.depose()
-    _in_a_while(run, length, lambda: setattr(world, "deposed", None))
+    _schedule_recovery(run, length, lambda: setattr(world, "deposed", None))
 
 
 def metadata_lost(run: Run, kind: int, length: int) -> None:
@@ -222,9 +248,9 @@ def metadata_lost(run: Run, kind: int, length: int) -> None:
         world.backup = world.store.copy()
         return
     world.counts.note("metadata begun anew" if kind == 1 else "metadata put back from a backup")
-    recovery.restore(world, None if kind == 1 else world.backup)
-    run.goes_back()
-    _in_a_while(run, length, world.revive_directory)
+    recovery.restore_metadata(world, None if kind == 1 else world.backup)
+    run.on_metadata_restored()
+    _schedule_recovery(run, length, world.revive_directory)
 
 
 def client_dies(run: Run, client: int, length: int) -> None:
@@ -237,12 +263,12 @@ def client_dies(run: Run, client: int, length: int) -> None:
         return
     run.world.counts.note("client crashes")
     run.world.crash_client(name)
-    run.asked = {number: asked for number, asked in run.asked.items() if asked.client != name}
+    run.pending = {number: call for number, call in run.pending.items() if call.client != name}
     if client == 0:
-        run.kept[name].clear()
+        run.held[name].clear()
     run.moves[name].clear()
     run.seen[name] = (0, 0)
-    _in_a_while(
+    _schedule_recovery(
         run, length, lambda: None if name in run.world.members else run.world.start_client(name)
     )
 
@@ -252,21 +278,25 @@ def shell(run: Run, flag: int, group: int, kind: int, length: int) -> None:
 
     The sibling pins a group and later exits, with or without closing its session.
     """
-    name = SHELLS[flag]
+    name = SIBLING_CLIENTS[flag]
     if name in run.world.members:
         return
     run.world.counts.note(
         "shells that join a session" if flag == 0 else "second lives of a session"
     )
     run.world.start_client(name)
-    run.ask(name, Do(Pin(SPECS[group].group, request=run.request())), 2_000)
+    run.submit_call(name, Do(Pin(SPECS[group].group, request=run.make_request_id())), 2_000)
     if kind:
-        _in_a_while(
+        _schedule_recovery(
             run,
             length,
-            lambda: run.ask(name, CloseSessionOp(), 1_000) if name in run.world.members else None,
+            lambda: (
+                run.submit_call(name, CloseSessionOp(), 1_000)
+                if name in run.world.members
+                else None
+            ),
         )
-    _in_a_while(run, min(length + 1, 7), lambda: run.shell_ends(name))
+    _schedule_recovery(run, min(length + 1, 7), lambda: run.kill_sibling(name))
 
 
 def dies_speaking(run: Run, kind: int, node: int, which: int, length: int) -> None:
@@ -275,41 +305,45 @@ def dies_speaking(run: Run, kind: int, node: int, which: int, length: int) -> No
     The process is the directory (after its commit), a node or a client.
     """
     if kind == 0:
-        member = run.world.members.get(DIRECTORY)
+        process = run.world.members.get(DIRECTORY)
     else:
-        member = process_of(run, node) if kind == 1 else run.world.members.get(CLIENTS[kind - 2])
-    if member is None:
+        process = (
+            select_node_process(run, node)
+            if kind == 1
+            else run.world.members.get(CLIENTS[kind - 2])
+        )
+    if process is None:
         return
-    dying = member
+    victim = process
 
-    def death() -> None:
+    def crash_process() -> None:
         if kind == 0:
             crash_directory(run, length, which)
         elif kind == 1:
-            _node_dies(run, dying, length)
+            _crash_and_restart_node(run, victim, length)
         else:
             client_dies(run, kind - 2, length)
 
-    dying.fuse, dying.died = which % 4, death
+    victim.outputs_until_crash, victim.on_crash = which % 4, crash_process
 
 
 def pause_node(run: Run, node: int, length: int) -> None:
-    member = process_of(run, node)
-    if member is not None:
-        _pause(run, member, length)
+    process = select_node_process(run, node)
+    if process is not None:
+        _pause_temporarily(run, process, length)
 
 
 def pause_other(run: Run, kind: int, length: int) -> None:
     """Pause the directory or a client. The directory loses no input during the pause."""
-    member = run.world.members.get((DIRECTORY, *CLIENTS, DIRECTORY)[kind])
-    if member is not None:
-        _pause(run, member, length)
+    process = run.world.members.get((DIRECTORY, *CLIENTS, DIRECTORY)[kind])
+    if process is not None:
+        _pause_temporarily(run, process, length)
 
 
-def _pause(run: Run, member: Member, length: int) -> None:
-    if not member.paused:
-        run.world.pause(member)
-    _in_a_while(run, length, lambda: run.world.resume(member))
+def _pause_temporarily(run: Run, process: SimProcess, length: int) -> None:
+    if not process.paused:
+        run.world.pause(process)
+    _schedule_recovery(run, length, lambda: run.world.resume(process))
 
 
 def clock_jumps(run: Run, node: int, which: int) -> None:
@@ -318,10 +352,12 @@ def clock_jumps(run: Run, node: int, which: int) -> None:
     if not members:
         return
     run.world.counts.note(
-        "clocks put back" if JUMPS[which % len(JUMPS)] < 0 else "clocks put forward"
+        "clocks put back"
+        if CLOCK_JUMPS_MS[which % len(CLOCK_JUMPS_MS)] < 0
+        else "clocks put forward"
     )
-    members[(3 * which + node) % len(members)].clock.set(
-        run.world.now, jump=run.world.shape.ms(JUMPS[which % len(JUMPS)])
+    members[(3 * which + node) % len(members)].clock.adjust(
+        run.world.now, jump=run.world.shape.ms(CLOCK_JUMPS_MS[which % len(CLOCK_JUMPS_MS)])
     )
 
 
@@ -337,17 +373,19 @@ def commit_fault(run: Run, kind: int) -> None:
 def store_is_full(run: Run, length: int) -> None:
     """Fill the metadata store briefly. Each commit attempted meanwhile fails and ends a term."""
     run.world.store.full = True
-    _in_a_while(run, length % 5, lambda: setattr(run.world.store, "full", False))
+    _schedule_recovery(run, length % 5, lambda: setattr(run.world.store, "full", False))
 
 
 def slow_commits(run: Run, length: int) -> None:
     run.world.commit_ms = run.world.shape.ms(SLOW_MS)
-    _in_a_while(run, length, lambda: setattr(run.world, "commit_ms", run.world.shape.commit_ms))
+    _schedule_recovery(
+        run, length, lambda: setattr(run.world, "commit_ms", run.world.shape.commit_ms)
+    )
 
 
 def tier_fails(run: Run, node: int, tier: int, kind: int, which: int) -> None:
     """Make a tier's next operations of one kind fail without effect."""
-    target = _tier(run, node, tier)
+    target = _select_tier(run, node, tier)
     if target is not None:
         operation = ("write", "verify", "load", "release")[kind]
         target.fail(
@@ -362,16 +400,16 @@ def device_fails(run: Run, node: int, which: int) -> None:
 
     A lost device loses all its data, and stays unusable until the node restarts.
     """
-    member = process_of(run, node)
-    if member is None:
+    process = select_node_process(run, node)
+    if process is None:
         return
-    device = member.tiers[Tier.HBM]
+    device = process.tiers[Tier.HBM]
     if which % 4:
         device.fail("write", TierFull("out of memory"), times=which)
         return
     run.world.counts.note("devices lost")
     run.world.damaged.update(dict.fromkeys(device.copies()))
-    device.tell_lost = member.end
+    device.on_device_lost = process.request_stop
 
 
 def damage(run: Run, node: int, tier: int, which: int, flag: int) -> None:
@@ -379,14 +417,17 @@ def damage(run: Run, node: int, tier: int, which: int, flag: int) -> None:
 
     Authoritative copies are preferred, because they are likely to be read.
     """
-    target = _tier(run, node, tier)
-    copies = () if target is None or target.away else target.copies()
+    target = _select_tier(run, node, tier)
+    copies = () if target is None or target.is_unmounted else target.copies()
     if target is None or not copies:
         return
     if which % 4 and run.world.directory is not None:
         listed = run.world.directory.state.copies.values()
         owned = {
-            copy.id for copies_of in listed for copy in copies_of if copy.role is Role.AUTHORITATIVE
+            copy.id
+            for group_copies in listed
+            for copy in group_copies
+            if copy.role is Role.AUTHORITATIVE
         }
         copies = tuple(copy for copy in copies if copy in owned) or copies
     copy = copies[which % len(copies)]
@@ -403,44 +444,46 @@ def unmounted(run: Run, node: int, tier: int, length: int) -> None:
 
     Sometimes the node also restarts in the meantime.
     """
-    folder = _tier(run, node, max(tier, 1))
+    folder = _select_tier(run, node, max(tier, 1))
     if folder is None or not folder.mark:
         return
     run.world.counts.note("folders unmounted")
-    folder.away = True
-    _in_a_while(run, length, lambda: setattr(folder, "away", False))
+    folder.is_unmounted = True
+    _schedule_recovery(run, length, lambda: setattr(folder, "is_unmounted", False))
     if tier == 0:
         crash_node(run, node, 0)
 
 
 def slow_work(run: Run, node: int, length: int) -> None:
     """Slow down a node's storage I/O temporarily."""
-    member = process_of(run, node)
-    if member is not None and member.work is not None:
-        work = member.work
-        work.most_ms = run.world.shape.ms(SLOW_MS)
-        _in_a_while(run, length, lambda: setattr(work, "most_ms", run.world.shape.work_ms))
+    process = select_node_process(run, node)
+    if process is not None and process.executor is not None:
+        executor = process.executor
+        executor.max_delay_ms = run.world.shape.ms(SLOW_MS)
+        _schedule_recovery(
+            run, length, lambda: setattr(executor, "max_delay_ms", run.world.shape.work_ms)
+        )
 
 
 def uncertain(run: Run, node: int, which: int) -> None:
     """Report that a delayed write could still reach a copy, or lift the resulting quarantine."""
-    member = process_of(run, node)
-    if member is None:
+    process = select_node_process(run, node)
+    if process is None:
         return
-    quarantined = list(member.machine.state.quarantine)
-    copies = list(member.machine.state.copies)
+    quarantined = list(process.machine.state.quarantine)
+    copies = list(process.machine.state.copies)
     if quarantined and which % 2:
-        member.loop.step(QuarantineLifted(quarantined[which % len(quarantined)]))
+        process.loop.step(QuarantineLifted(quarantined[which % len(quarantined)]))
     elif copies:
         run.world.counts.note("writers uncertain")
-        member.loop.step(WriterUncertain(copies[which % len(copies)]))
+        process.loop.step(WriterUncertain(copies[which % len(copies)]))
 
 
-def _tier(run: Run, node: int, tier: int) -> SimTier | None:
-    member = process_of(run, node)
-    if member is None:
+def _select_tier(run: Run, node: int, tier: int) -> SimTier | None:
+    process = select_node_process(run, node)
+    if process is None:
         return None
-    return (member.tiers[Tier.DRAM], member.tiers[Tier.SSD], run.world.remote)[tier]
+    return (process.tiers[Tier.DRAM], process.tiers[Tier.SSD], run.world.remote)[tier]
 
 
 FAULTS: Final[dict[Action, int]] = {
@@ -475,11 +518,11 @@ FAULTS: Final[dict[Action, int]] = {
 }
 """The default relative frequency of each fault."""
 
-SHOWS: Final[dict[Action, tuple[str, ...]]] = {
-    storm: (LOST, REPEATED, LATE),
-    cut: ("partitions", CUT),
-    cut_one_way: ("partitions one way", CUT),
-    cut_client: ("partitions", CUT),
+FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
+    storm: (MESSAGES_LOST, MESSAGES_REPEATED, MESSAGES_OVERTAKEN),
+    cut: ("partitions", MESSAGES_CUT_OFF),
+    cut_one_way: ("partitions one way", MESSAGES_CUT_OFF),
+    cut_client: ("partitions", MESSAGES_CUT_OFF),
     crash_node: ("node crashes",),
     crash_directory: ("directory crashes",),
     depose: (
@@ -529,4 +572,6 @@ SHOWS: Final[dict[Action, tuple[str, ...]]] = {
 }
 """The counters in `faulty_io.FaultCounts` that show that each fault has taken effect."""
 
-ACTIONS: Final[dict[str, Action]] = {action.__name__: action for action in (*CALLS, *SHOWS)}
+ACTIONS: Final[dict[str, Action]] = {
+    action.__name__: action for action in (*CLIENT_ACTIONS, *FAULT_COUNTERS)
+}

@@ -38,7 +38,7 @@ SLOW_MS = 100
 
 
 @define
-class Counts:
+class FaultCounts:
     """The number of times that each fault has occurred, by name."""
 
     by_name: dict[str, int] = field(factory=dict)
@@ -61,20 +61,20 @@ class Clock:
     since: int = 0
     rate: int = 1_000
 
-    def at(self, now: int) -> int:
+    def local_time(self, now: int) -> int:
         """Return the clock's reading at virtual time `now`."""
         return self.local + (now - self.since) * self.rate // 1_000
 
-    def when(self, local: int) -> int:
+    def virtual_time(self, local: int) -> int:
         """Return the first virtual time at which the clock reads at least `local`."""
         return self.since - (-(local - self.local) * 1_000 // self.rate)
 
-    def set(self, now: int, *, jump: int = 0, rate: int = 0) -> None:
+    def adjust(self, now: int, *, jump: int = 0, rate: int = 0) -> None:
         """At virtual time `now`, shift the clock by `jump` ms and set its `rate` (0: unchanged)."""
-        self.local, self.since, self.rate = self.at(now) + jump, now, rate or self.rate
+        self.local, self.since, self.rate = self.local_time(now) + jump, now, rate or self.rate
 
 
-_MET = {
+_COUNTER_BY_FAULT = {
     Fault.REFUSED: "commits refused",
     Fault.UNKNOWN_DONE: "commits done and not known",
     Fault.UNKNOWN_LOST: "commits lost and not known",
@@ -88,9 +88,9 @@ class SimStore(MemoryStore):
     ms. `block_caller` makes the committing process wait for that long.
     """
 
-    counts: Counts
-    commits: Callable[[], int]
-    waits: Callable[[int], None]
+    counts: FaultCounts
+    on_commit: Callable[[], int]
+    block_caller: Callable[[int], None]
     predecessor: MemoryStore | None = None
     leased_term = 0
     """A stale term to report instead of the stored one; 0: none.
@@ -106,17 +106,17 @@ class SimStore(MemoryStore):
         fault = self._faults[0] if self._faults and writes and not self.full else None
         outcome = super().commit(writes)
         if fault is not None:
-            self.counts.note(_MET[fault])
+            self.counts.note(_COUNTER_BY_FAULT[fault])
         elif outcome is Outcome.NOT_DONE:
             self.counts.note("commits without room")
         if writes and outcome is not Outcome.NOT_DONE:
-            took_ms = self.commits()
-            self.waits(took_ms)
+            took_ms = self.on_commit()
+            self.block_caller(took_ms)
             if took_ms >= SLOW_MS:
                 self.counts.note("commits slow")
         return outcome
 
-    def successor(self) -> Self:
+    def make_successor(self) -> Self:
         """Return a successor's handle to the store.
 
         During the successor's first load, this handle attempts a commit, which must be fenced.
@@ -134,33 +134,33 @@ class SimStore(MemoryStore):
                 )
         return records
 
-    def _handle(self, medium: MemoryMedium) -> Self:
-        twin = super()._handle(medium)
-        twin.counts, twin.commits = self.counts, self.commits
-        return twin
+    def _make_handle(self, medium: MemoryMedium) -> Self:
+        handle = super()._make_handle(medium)
+        handle.counts, handle.on_commit = self.counts, self.on_commit
+        return handle
 
     @property
     def is_faulty(self) -> bool:
         """Whether the next commit will encounter a fault."""
         return self.full or bool(self._faults)
 
-    def repair(self) -> None:
+    def clear_faults(self) -> None:
         """Clear all injected faults, including those that have not occurred yet."""
         self._faults.clear()
         self.full = False
 
 
-class Later(Future[Outcome]):
+class DeferredTask(Future[Outcome]):
     """A simulated background task, which runs when scheduled or when its result is awaited."""
 
-    def __init__(self, work: Callable[[], Outcome]) -> None:
+    def __init__(self, task: Callable[[], Outcome]) -> None:
         super().__init__()
-        self._work = work
+        self._task = task
 
     def run(self) -> None:
         if not self.done():
             try:
-                self.set_result(self._work())
+                self.set_result(self._task())
             except StoreError as error:
                 self.set_exception(error)
 
@@ -179,27 +179,30 @@ class SimCeiling(CeilingStore):
     """The ceiling's margin in revisions, small enough that a run raises the ceiling often."""
 
     def __init__(
-        self, inner: SimStore, commits: Callable[[], int], beside: Callable[[Later], None]
+        self,
+        inner: SimStore,
+        on_commit: Callable[[], int],
+        schedule: Callable[[DeferredTask], None],
     ) -> None:
-        def begin(work: Callable[[], Outcome]) -> Later:
-            beside(later := Later(work))
-            return later
+        def start_task(task: Callable[[], Outcome]) -> DeferredTask:
+            schedule(deferred := DeferredTask(task))
+            return deferred
 
         super().__init__(
             inner,
-            tell=lambda _: inner.counts.note("ceilings not written"),
-            ahead=self.AHEAD,
-            beside=begin,
+            on_error=lambda _: inner.counts.note("ceilings not written"),
+            headroom=self.AHEAD,
+            run_in_background=start_task,
         )
         self.inner = inner
-        self._commits = commits
+        self._on_commit = on_commit
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
         # Keep the margin from growing, or a long term would rarely raise its ceiling.
-        self._begun = self._meta.revision
+        self._start_revision = self._meta.revision
         outcome = super().commit(writes)
         if outcome is Outcome.DONE:
-            self._commits()
+            self._on_commit()
         return outcome
 
 
@@ -210,15 +213,15 @@ class SimTier(MemoryTier):
     """
 
     def __init__(
-        self, counts: Counts, damaged: dict[CopyId, None], *, durable: bool = False
+        self, counts: FaultCounts, damaged: dict[CopyId, None], *, durable: bool = False
     ) -> None:
         super().__init__(durable=durable)
         self._counts = counts
         self._damaged = damaged
-        self._unread = False
+        self._had_read_error = False
         self.mark = ""
-        self.away = False
-        self.tell_lost: Callable[[], object] | None = None
+        self.is_unmounted = False
+        self.on_device_lost: Callable[[], object] | None = None
         """If set, the device is lost, and any use calls this function to stop the process."""
         self._opened = True
         self._fence = 0
@@ -226,18 +229,18 @@ class SimTier(MemoryTier):
     def crash(self) -> None:
         """Simulate a restart, which opens the empty mount point if the folder is unmounted."""
         super().crash()
-        self._opened = not self.away
+        self._opened = not self.is_unmounted
 
-    def _strike(self, operation: str) -> None:
-        if self.away:
+    def _raise_injected_fault(self, operation: str) -> None:
+        if self.is_unmounted:
             self._counts.note("folders used while they were away")
             raise TierIo("there is no mark")
-        if self.tell_lost is not None and operation in ("write", "verify", "load"):
+        if self.on_device_lost is not None and operation in ("write", "verify", "load"):
             self._counts.note("lost devices used")
-            self.tell_lost()
+            self.on_device_lost()
             raise TierLost("the device is lost")
         try:
-            super()._strike(operation)
+            super()._raise_injected_fault(operation)
         except TierFull:
             self._counts.note("tiers full")
             raise
@@ -261,24 +264,28 @@ class SimTier(MemoryTier):
             self._counts.note("rotten bytes found")
             raise
         except TierIo:
-            if self._unread:  # a node may drop a copy that stays unreadable
+            if self._had_read_error:  # a node may drop a copy that stays unreadable
                 self._damaged[instance.copy] = None
-            self._unread = True
+            self._had_read_error = True
             raise
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         found = self.mark
-        if not self.away and found not in ("", mark):
+        if not self.is_unmounted and found not in ("", mark):
             self._counts.note("disks of others refused")
             raise TierRefused(f"marked {found!r}, not {mark!r}")
-        if self.away or not self._opened or (not found and (marked or (self._held and not used))):
+        if (
+            self.is_unmounted
+            or not self._opened
+            or (not found and (marked or (self._instances and not used)))
+        ):
             self._counts.note("folders without a mark refused")
             raise TierIo("there is no mark, or was none when the folder was opened")
         self.mark = mark
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
         """List the tier's copies. An unmounted folder appears empty."""
-        return ScanReport() if self.away else super().scan()
+        return ScanReport() if self.is_unmounted else super().scan()
 
     def find(self, copy: CopyId, *, verify_bytes: bool = True) -> Found:
         for found in super().scan().found:
@@ -299,17 +306,17 @@ class SimTier(MemoryTier):
         else:
             self.release(instance)
 
-    def bytes_of(self, copy: Any) -> dict[Any, bytes]:
+    def blocks_of(self, copy: Any) -> dict[Any, bytes]:
         """Return the stored data of a copy, by block."""
-        return {key: kept for key, kept in self._bytes.items() if key[0] == copy}
+        return {key: data for key, data in self._bytes.items() if key[0] == copy}
 
-    def byte_at(self, key: Any) -> bytes | None:
+    def block_at(self, key: Any) -> bytes | None:
         return self._bytes.get(key)
 
-    def repair(self) -> None:
+    def clear_faults(self) -> None:
         """Clear all injected faults. A lost device stops its process, so that the node restarts."""
         self._faults.clear()
         self.capacity_bytes = None
-        self.away = False
-        if self.tell_lost is not None:
-            self.tell_lost()
+        self.is_unmounted = False
+        if self.on_device_lost is not None:
+            self.on_device_lost()

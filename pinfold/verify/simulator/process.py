@@ -11,18 +11,18 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from pinfold.backends.tiers.executor import TierSet, copies_of
+from pinfold.backends.tiers.executor import TierSet, copies_used_by
 from pinfold.core.effects import Transfer
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.events import Completion, PeerUnreachable
 from pinfold.core.ids import Peer, Tier
 from pinfold.transport.base import Counters, Problem
 from pinfold.transport.inproc import Port
-from pinfold.verify.simulator.config import Chance
-from pinfold.verify.simulator.faulty_io import SLOW_MS, Clock, Counts, SimTier
+from pinfold.verify.simulator.config import Rng
+from pinfold.verify.simulator.faulty_io import SLOW_MS, Clock, FaultCounts, SimTier
 
 
-class Member:
+class SimProcess:
     """A simulated process, which serves as the host and the transport of its event loop.
 
     The creator must set `loop`. If `outputs_until_crash` is not None, the process sends that many
@@ -36,104 +36,108 @@ class Member:
         self.clock = clock
         self.port = port
         self.tiers: dict[Tier, SimTier] = {}
-        self.work: SlowByteWork | None = None
+        self.executor: SimExecutor | None = None
         self.inbox: list[tuple[Peer, Any]] = []
         self.paused = False
         self.paused_at = 0
         self.busy_until = 0
-        self.code: int | None = None
+        self.exit_code: int | None = None
         """The exit code, which takes effect after the last outputs are sent; None: running."""
-        self.fuse: int | None = None
-        self.died: Callable[[], object] = int
-        self.meanwhile: list[Callable[[], None]] = []
+        self.outputs_until_crash: int | None = None
+        self.on_crash: Callable[[], object] = int
+        self.concurrent_calls: list[Callable[[], None]] = []
         """Callbacks that simulate caller threads, run while the loop reads its input."""
-        self.reason = ""
-        self.asked = False
+        self.stop_reason = ""
+        self.stop_pending = False
         self.fds: tuple[int, ...] = ()
         self.ready_fds: tuple[int, ...] = ()
         self.counters = Counters()
         self._now = now
-        self._spent = 0
-        self._words: list[Callable[[], None]] = []
+        self._spent_ms = 0
+        self._outputs: list[Callable[[], None]] = []
 
     @property
     def machine(self) -> Any:
         return self.loop.machine
 
     @property
-    def due(self) -> int | None:
+    def next_run_ms(self) -> int | None:
         """The virtual time of the next iteration, or None if the process is paused or idle."""
         if self.paused:
             return None
-        if self.has_words or self.busy_until > self._now():
+        if self.has_outputs or self.busy_until > self._now():
             return self.busy_until
-        if self.inbox or self.loop.driver.holding or self.port.has_news or self.asked:
+        if self.inbox or self.loop.driver.holding or self.port.has_unreachable or self.stop_pending:
             return self._now()
-        wanted = [] if self.loop.due_ms is None else [self.clock.when(self.loop.due_ms)]
-        if self.work is not None and self.work.next_ms is not None:
-            wanted.append(self.work.next_ms)
-        return min(wanted, default=None)
+        deadlines = (
+            []
+            if self.loop.next_wakeup_ms is None
+            else [self.clock.virtual_time(self.loop.next_wakeup_ms)]
+        )
+        if self.executor is not None and self.executor.next_ms is not None:
+            deadlines.append(self.executor.next_ms)
+        return min(deadlines, default=None)
 
     @property
-    def has_words(self) -> bool:
-        return bool(self._words) or self.code is not None
+    def has_outputs(self) -> bool:
+        return bool(self._outputs) or self.exit_code is not None
 
-    def end(self) -> None:
+    def request_stop(self) -> None:
         """Ask the process to stop gracefully, as SIGTERM does."""
-        self.reason, self.asked = "SIGTERM", True
+        self.stop_reason, self.stop_pending = "SIGTERM", True
 
-    def turn(self, what: Callable[[], int | None]) -> None:
+    def run_iteration(self, iteration: Callable[[], int | None]) -> None:
         """Run one loop iteration, or the loop's startup, and account for its duration.
 
         An exception that ends the process propagates.
         """
-        self.asked = False
+        self.stop_pending = False
         try:
-            self.code = what()
+            self.exit_code = iteration()
         finally:
-            self.busy_until, self._spent = self._now() + self._spent, 0
+            self.busy_until, self._spent_ms = self._now() + self._spent_ms, 0
 
-    def speak(self) -> bool:
+    def flush_outputs(self) -> bool:
         """Send the last iteration's outputs. Return False if the process crashed partway."""
-        words, self._words = self._words, []
-        for word in words:
-            if self.fuse is not None:
-                if self.fuse == 0:
-                    self.died()
+        outputs, self._outputs = self._outputs, []
+        for output in outputs:
+            if self.outputs_until_crash is not None:
+                if self.outputs_until_crash == 0:
+                    self.on_crash()
                     return False
-                self.fuse -= 1
-            word()
+                self.outputs_until_crash -= 1
+            output()
         return True
 
-    def says(self, word: Callable[..., None], *arguments: Any) -> None:
-        self._words.append(partial(word, *arguments))
+    def queue_output(self, output: Callable[..., None], *arguments: Any) -> None:
+        self._outputs.append(partial(output, *arguments))
 
     def clock_us(self) -> int:
         return 1_000 * self.now_ms()
 
     def now_ms(self) -> int:
-        return self.clock.at(self._now() + self._spent)
+        return self.clock.local_time(self._now() + self._spent_ms)
 
     def pause(self, ms: int) -> None:
-        self._spent += ms
+        self._spent_ms += ms
 
-    def look(self, ready: tuple[int, ...]) -> None:
+    def on_readable(self, ready: tuple[int, ...]) -> None:
         pass
 
     def send(self, target: str, message: Any) -> None:
         # A real transport copies the buffers at this point.
         for block in getattr(message, "data", ()):
-            if isinstance(block, Lent) and block.returned:
+            if isinstance(block, BorrowedBuffer) and block.returned:
                 raise InvariantViolation(
                     "LENT-1", f"{type(message).__name__} reads a buffer after its call returned"
                 )
-        self.says(self.port.send, target, message)
+        self.queue_output(self.port.send, target, message)
 
     def poll(self, timeout_ms: int, fds: Sequence[int] = ()) -> list[tuple[Peer, Any]]:
-        found, self.inbox = self.inbox, []
-        while found and self.meanwhile:
-            self.meanwhile.pop()()
-        return found
+        messages, self.inbox = self.inbox, []
+        while messages and self.concurrent_calls:
+            self.concurrent_calls.pop()()
+        return messages
 
     def unreachable(self) -> list[PeerUnreachable]:
         return self.port.unreachable()
@@ -151,19 +155,19 @@ class Member:
         return 0
 
 
-class Lent(bytes):
+class BorrowedBuffer(bytes):
     """A buffer that a caller lends to the client until the call ends."""
 
     returned = False
 
 
-def give_back(data: tuple[Lent, ...]) -> None:
+def mark_buffers_returned(data: tuple[BorrowedBuffer, ...]) -> None:
     """Mark buffers as returned to the caller, who may then reuse them."""
     for block in data:
         block.returned = True
 
 
-class SlowByteWork:
+class SimExecutor:
     """A simulated executor that completes storage operations after random delays.
 
     Operations on the same copy complete in submission order.
@@ -171,40 +175,40 @@ class SlowByteWork:
 
     def __init__(
         self,
-        places: TierSet,
-        chance: Chance,
-        most_ms: int,
+        tiers: TierSet,
+        rng: Rng,
+        max_delay_ms: int,
         now: Callable[[], int],
-        counts: Counts,
-        says: Callable[..., None],
+        counts: FaultCounts,
+        queue_output: Callable[..., None],
     ) -> None:
-        self._set = places
+        self._tiers = tiers
         self._counts = counts
-        self._chance = chance
-        self.most_ms = most_ms
+        self._rng = rng
+        self.max_delay_ms = max_delay_ms
         self._now = now
-        self._says = says
+        self._queue_output = queue_output
         self._waiting: list[tuple[int, int, Transfer]] = []
-        self._after: dict[Any, int] = {}
+        self._last_done_ms: dict[Any, int] = {}
         self._count = 0
-        self.worked: Callable[[Transfer, int, int], None] | None = None
+        self.on_timing: Callable[[Transfer, int, int], None] | None = None
         self.urgency: Callable[[Transfer], tuple[int, bool]] | None = None
 
     def submit(self, work: Transfer) -> None:
-        self._says(self._take, work)
+        self._queue_output(self._schedule_operation, work)
 
-    def _take(self, work: Transfer) -> None:
-        copies = copies_of(work)
-        at = self._now() + self._chance.below(self.most_ms + 1)
-        if at - self._now() >= SLOW_MS:
+    def _schedule_operation(self, operation: Transfer) -> None:
+        copies = copies_used_by(operation)
+        done_ms = self._now() + self._rng.below(self.max_delay_ms + 1)
+        if done_ms - self._now() >= SLOW_MS:
             self._counts.note("byte work slow")
-        at = max([at, *(self._after.get(copy, 0) for copy in copies)])
+        done_ms = max([done_ms, *(self._last_done_ms.get(copy, 0) for copy in copies)])
         for copy in copies:
-            self._after[copy] = at
+            self._last_done_ms[copy] = done_ms
         self._count += 1
-        self._waiting.append((at, self._count, work))
-        if self.worked is not None:
-            self.worked(work, 0, 1_000 * (at - self._now()))
+        self._waiting.append((done_ms, self._count, operation))
+        if self.on_timing is not None:
+            self.on_timing(operation, 0, 1_000 * (done_ms - self._now()))
 
     def poll(self) -> list[Completion]:
         now = self._now()
@@ -213,7 +217,7 @@ class SlowByteWork:
         )
         if due:
             self._waiting = [entry for entry in self._waiting if entry[0] > now]
-        return [self._set.run(work) for _, _, work in due]
+        return [self._tiers.run(operation) for _, _, operation in due]
 
     def fileno(self) -> int:
         return -1
@@ -222,9 +226,9 @@ class SlowByteWork:
     def next_ms(self) -> int | None:
         return min((entry[0] for entry in self._waiting), default=None)
 
-    def die(self) -> None:
+    def crash(self) -> None:
         """Simulate a crash. A random subset of the pending operations still takes effect."""
-        for _, _, work in sorted(self._waiting, key=lambda entry: entry[:2]):
-            if self._chance.below(2):
-                self._set.run(work)
+        for _, _, operation in sorted(self._waiting, key=lambda entry: entry[:2]):
+            if self._rng.below(2):
+                self._tiers.run(operation)
         self._waiting.clear()

@@ -11,11 +11,11 @@ from attrs import define, evolve, field
 
 from pinfold.core.errors import PinfoldError
 from pinfold.transport.inproc import Faults
-from pinfold.verify.simulator import fault_actions as t
+from pinfold.verify.simulator import fault_actions
 from pinfold.verify.simulator.actions import (
-    CALLS,
+    CLIENT_ACTIONS,
     Action,
-    arguments,
+    argument_ranges,
     drain,
     evict,
     get,
@@ -24,10 +24,17 @@ from pinfold.verify.simulator.actions import (
     put,
     release,
 )
-from pinfold.verify.simulator.config import STORMS, Chance, Shape, shape_of
-from pinfold.verify.simulator.fault_actions import ACTIONS, CUT, LATE, LOST, REPEATED, SHOWS
+from pinfold.verify.simulator.config import NETWORK_FAULT_LEVELS, ClusterShape, Rng, shape_for_seed
+from pinfold.verify.simulator.fault_actions import (
+    ACTIONS,
+    FAULT_COUNTERS,
+    MESSAGES_CUT_OFF,
+    MESSAGES_LOST,
+    MESSAGES_OVERTAKEN,
+    MESSAGES_REPEATED,
+)
 from pinfold.verify.simulator.model import GROUPS, Run
-from pinfold.verify.simulator.quiescence import finish
+from pinfold.verify.simulator.quiescence import quiesce_and_check
 
 
 @define(frozen=True)
@@ -41,80 +48,93 @@ class Profile:
     """
 
     name: str
-    about: str
+    description: str
     faults: Mapping[Action, int] = field(factory=dict)
     shape: Mapping[str, Any] = field(factory=dict)
     by_seed: bool = False
 
     @property
-    def promises(self) -> tuple[str, ...]:
+    def required_faults(self) -> tuple[str, ...]:
         """The fault counters that must be nonzero after a run. Empty if `by_seed` is set."""
-        shown = () if self.by_seed else (name for action in self.faults for name in t.SHOWS[action])
-        return tuple(dict.fromkeys(shown))
+        counters = (
+            ()
+            if self.by_seed
+            else (name for action in self.faults for name in fault_actions.FAULT_COUNTERS[action])
+        )
+        return tuple(dict.fromkeys(counters))
 
 
 _QUIET: Final = Faults(delay_ms=(0, 2))
 _NETWORK: Final[dict[Action, int]] = {
-    t.storm: 3,
-    t.cut: 6,
-    t.cut_one_way: 6,
-    t.cut_client: 3,
-    t.hold: 4,
+    fault_actions.storm: 3,
+    fault_actions.cut: 6,
+    fault_actions.cut_one_way: 6,
+    fault_actions.cut_client: 3,
+    fault_actions.hold: 4,
 }
 _CRASHES: Final[dict[Action, int]] = {
-    t.crash_node: 5,
-    t.crash_directory: 3,
-    t.depose: 4,
-    t.client_dies: 3,
-    t.dies_speaking: 10,
-    t.twin: 8,
-    t.stop_node: 4,
-    t.power_cut: 1,
-    t.shell: 6,
+    fault_actions.crash_node: 5,
+    fault_actions.crash_directory: 3,
+    fault_actions.depose: 4,
+    fault_actions.client_dies: 3,
+    fault_actions.dies_speaking: 10,
+    fault_actions.twin: 8,
+    fault_actions.stop_node: 4,
+    fault_actions.power_cut: 1,
+    fault_actions.shell: 6,
 }
-_PAUSES: Final[dict[Action, int]] = {t.pause_node: 6, t.pause_other: 4, t.clock_jumps: 4}
+_PAUSES: Final[dict[Action, int]] = {
+    fault_actions.pause_node: 6,
+    fault_actions.pause_other: 4,
+    fault_actions.clock_jumps: 4,
+}
 _STORE: Final[dict[Action, int]] = {
-    t.commit_fault: 12,
-    t.store_is_full: 2,
-    t.slow_commits: 3,
-    t.crash_directory: 2,
-    t.burst: 4,
-    t.metadata_lost: 4,
+    fault_actions.commit_fault: 12,
+    fault_actions.store_is_full: 2,
+    fault_actions.slow_commits: 3,
+    fault_actions.crash_directory: 2,
+    fault_actions.burst: 4,
+    fault_actions.metadata_lost: 4,
 }
 _MEMORY: Final[dict[Action, int]] = {
-    t.crash_directory: 8,
-    t.dies_speaking: 4,
-    t.depose: 2,
-    t.store_is_full: 4,
-    t.slow_commits: 3,
-    t.crash_node: 2,
+    fault_actions.crash_directory: 8,
+    fault_actions.dies_speaking: 4,
+    fault_actions.depose: 2,
+    fault_actions.store_is_full: 4,
+    fault_actions.slow_commits: 3,
+    fault_actions.crash_node: 2,
 }
 _TIERS: Final[dict[Action, int]] = {
-    t.tier_fails: 16,
-    t.damage: 8,
-    t.slow_work: 3,
-    t.uncertain: 2,
-    t.crash_node: 2,
-    t.unmounted: 6,
-    t.other_disk: 3,
+    fault_actions.tier_fails: 16,
+    fault_actions.damage: 8,
+    fault_actions.slow_work: 3,
+    fault_actions.uncertain: 2,
+    fault_actions.crash_node: 2,
+    fault_actions.unmounted: 6,
+    fault_actions.other_disk: 3,
 }
 
 _PURGES: Final[dict[Action, int]] = {
     purge: 1,
-    t.crash_directory: 1,
-    t.pause_node: 3,
-    t.cut: 1,
-    t.crash_node: 1,
+    fault_actions.crash_directory: 1,
+    fault_actions.pause_node: 3,
+    fault_actions.cut: 1,
+    fault_actions.crash_node: 1,
 }
 
 _DEVICES: Final[dict[Action, int]] = {
-    t.device_fails: 8,
-    t.slow_work: 3,
-    t.tier_fails: 4,
-    t.crash_node: 2,
+    fault_actions.device_fails: 8,
+    fault_actions.slow_work: 3,
+    fault_actions.tier_fails: 4,
+    fault_actions.crash_node: 2,
 }
 
-_HOT: Final[dict[Action, int]] = {hot_spot: 6, t.crash_directory: 1, t.crash_node: 2, t.cut: 2}
+_HOT: Final[dict[Action, int]] = {
+    hot_spot: 6,
+    fault_actions.crash_directory: 1,
+    fault_actions.crash_node: 2,
+    fault_actions.cut: 2,
+}
 _HOT_SHAPE: Final = {"nodes": 3, "dram": 16, "quota": 60, "balance_mib_per_s": 1}
 
 PROFILES: Final[dict[str, Profile]] = {
@@ -125,7 +145,7 @@ PROFILES: Final[dict[str, Profile]] = {
             "network",
             "message loss, duplication, reordering and partitions",
             _NETWORK,
-            {"wire": STORMS[1]},
+            {"wire": NETWORK_FAULT_LEVELS[1]},
         ),
         Profile(
             "crashes",
@@ -168,18 +188,21 @@ PROFILES: Final[dict[str, Profile]] = {
         ),
         Profile("hot", "hot spots, with crashes and partitions", _HOT, _HOT_SHAPE),
         Profile(
-            "storm", "all faults except device faults", t.FAULTS, {"wire": STORMS[1], "drift": True}
+            "storm",
+            "all faults except device faults",
+            fault_actions.FAULTS,
+            {"wire": NETWORK_FAULT_LEVELS[1], "drift": True},
         ),
         Profile(
             "shipped",
             "all faults, with default settings",
-            t.FAULTS,
-            {"wire": STORMS[1], "shipped": True},
+            fault_actions.FAULTS,
+            {"wire": NETWORK_FAULT_LEVELS[1], "shipped": True},
         ),
         Profile(
             "mixed",
             "chosen by the seed: network faults only, a few of every kind, or many",
-            t.FAULTS,
+            fault_actions.FAULTS,
             by_seed=True,
         ),
     )
@@ -187,67 +210,73 @@ PROFILES: Final[dict[str, Profile]] = {
 
 
 Step = tuple[str, tuple[int, ...]]
-Wheel = list[tuple[str, dict[str, range]]]
+ActionTable = list[tuple[str, dict[str, range]]]
 """Actions with their argument ranges, each repeated according to its weight."""
 
-TROUBLE: Final = (0, 1, 2, 6)
+FAULT_FACTORS: Final = (0, 1, 2, 6)
 """The factors for the fault weights, from which the seed selects if a profile has `by_seed`."""
 
-FIRST: Final = 7
+INITIAL_STEPS: Final = 7
 """The number of initial actions, which put the run's groups and then wait."""
 
-EXTRA_MAX: Final = 3_000
+EXTRA_STEPS_MAX: Final = 3_000
 """The most extra actions that a run takes to trigger the faults that its profile requires."""
 
 
-def wheel_of(weights: Mapping[Action, int], **pools: range) -> Wheel:
+def build_action_table(weights: Mapping[Action, int], **pools: range) -> ActionTable:
     """Build an action table from weights. `pools` narrows argument ranges by parameter name."""
-    wheel: Wheel = []
+    table: ActionTable = []
     for action, weight in weights.items():
-        known = {name: pools.get(name, pool) for name, pool in arguments(action).items()}
-        wheel += [(action.__name__, known)] * weight
-    return wheel
+        ranges = {name: pools.get(name, pool) for name, pool in argument_ranges(action).items()}
+        table += [(action.__name__, ranges)] * weight
+    return table
 
 
-def wheel_for(seed: int, profile: Profile) -> Wheel:
+def build_profile_table(seed: int, profile: Profile) -> ActionTable:
     """Build the action table of the client actions and the profile's faults."""
-    times = TROUBLE[seed % len(TROUBLE)] if profile.by_seed else 1
-    return wheel_of(CALLS | {action: weight * times for action, weight in profile.faults.items()})
+    factor = FAULT_FACTORS[seed % len(FAULT_FACTORS)] if profile.by_seed else 1
+    return build_action_table(
+        CLIENT_ACTIONS | {action: weight * factor for action, weight in profile.faults.items()}
+    )
 
 
-def wheel_towards(names: Sequence[str]) -> Wheel:
+def build_targeted_table(names: Sequence[str]) -> ActionTable:
     """Build an action table that favors the faults with a counter in `names`.
 
     Puts and gets are frequent, so that faults take effect and are detected. No drain is started,
     and existing drains are canceled.
     """
-    calls: dict[Action, int] = CALLS | {put: 30, get: 30, evict: 15, release: 25, drain: 0}
-    faults = {action: 20 for action, shown in SHOWS.items() if not set(shown).isdisjoint(names)}
-    return wheel_of(calls | faults) + wheel_of({drain: 4}, flag=range(1))
+    calls: dict[Action, int] = CLIENT_ACTIONS | {put: 30, get: 30, evict: 15, release: 25, drain: 0}
+    faults = {
+        action: 20
+        for action, counters in FAULT_COUNTERS.items()
+        if not set(counters).isdisjoint(names)
+    }
+    return build_action_table(calls | faults) + build_action_table({drain: 4}, flag=range(1))
 
 
 @define
-class Dice:
+class ActionGenerator:
     """A seeded generator of random actions."""
 
-    chance: Chance
-    wheel: Wheel
+    rng: Rng
+    table: ActionTable
 
-    def step(self) -> Step:
-        name, pools = self.chance.pick(self.wheel)
-        return name, tuple(pool.start + self.chance.below(len(pool)) for pool in pools.values())
+    def next_action(self) -> Step:
+        name, pools = self.rng.pick(self.table)
+        return name, tuple(pool.start + self.rng.below(len(pool)) for pool in pools.values())
 
 
-def first_steps() -> list[Step]:
+def make_initial_steps() -> list[Step]:
     """Return the actions that start every run: a put of each group, then a wait."""
     steps: list[Step] = [("put", (group % 2, group, 3, 0, 3)) for group in range(GROUPS)]
     return [*steps, ("wait", (300,))]
 
 
-def steps_of(seed: int, count: int, wheel: Wheel | None = None) -> list[Step]:
+def generate_steps(seed: int, count: int, table: ActionTable | None = None) -> list[Step]:
     """Return a seed's first `count` actions, drawn from `table` or else the profile `mixed`."""
-    dice = Dice(Chance(seed), wheel or wheel_for(seed, PROFILES["mixed"]))
-    return [*first_steps(), *(dice.step() for _ in range(count - FIRST))]
+    generator = ActionGenerator(Rng(seed), table or build_profile_table(seed, PROFILES["mixed"]))
+    return [*make_initial_steps(), *(generator.next_action() for _ in range(count - INITIAL_STEPS))]
 
 
 @define
@@ -264,13 +293,13 @@ class Failure:
         return f"{type(self.error).__name__} {getattr(self.error, 'invariant', '')}"
 
 
-def play(seed: int, steps: Sequence[Step], **changes: Any) -> Run | Failure:
+def run_steps(seed: int, steps: Sequence[Step], **changes: Any) -> Run | Failure:
     """Run `steps` and then quiesce. `changes` overrides fields of the seed's cluster shape."""
-    return drive(seed, evolve(shape_of(seed), **changes), lambda run: iter(steps))
+    return run_simulation(seed, evolve(shape_for_seed(seed), **changes), lambda run: iter(steps))
 
 
-def drive(
-    seed: int, shape: Shape, actions: Callable[[Run], Any], tail: int | None = 400
+def run_simulation(
+    seed: int, shape: ClusterShape, actions: Callable[[Run], Any], tail: int | None = 400
 ) -> Run | Failure:
     """Start a cluster, execute the actions and then quiesce.
 
@@ -282,40 +311,40 @@ def drive(
         run.start()
         for name, args in actions(run):
             done.append((name, args))
-            run.world.trace.event(run.world.now, "*", f"{name} {' '.join(map(str, args))}")
+            run.world.trace.record_event(run.world.now, "*", f"{name} {' '.join(map(str, args))}")
             ACTIONS[name](run, *args)
-        run.faults = faults_of(run)
-        finish(run)
+        run.faults = count_faults(run)
+        quiesce_and_check(run)
     # Any exception becomes a `Failure`, so that the run can be reproduced.
     except Exception as error:  # noqa: BLE001
-        run.faults = run.faults or faults_of(run)
+        run.faults = run.faults or count_faults(run)
         return Failure(seed, done, error, run)
     return run
 
 
-def faults_of(run: Run) -> dict[str, int]:
+def count_faults(run: Run) -> dict[str, int]:
     """Return how often each fault has occurred so far, by name."""
     wire = run.world.wire
-    met = {
-        LOST: wire.counters.lost,
-        REPEATED: wire.counters.duplicated,
-        LATE: wire.held_back,
-        CUT: wire.counters.cut,
+    counts = {
+        MESSAGES_LOST: wire.counters.lost,
+        MESSAGES_REPEATED: wire.counters.duplicated,
+        MESSAGES_OVERTAKEN: wire.reordered,
+        MESSAGES_CUT_OFF: wire.counters.cut,
     }
     return {
-        **{name: count for name, count in met.items() if count},
+        **{name: count for name, count in counts.items() if count},
         **dict(sorted(run.world.counts.by_name.items())),
     }
 
 
-def missing(run: Run, profile: Profile) -> list[str]:
+def list_missing_faults(run: Run, profile: Profile) -> list[str]:
     """Return the profile's required faults that have not occurred yet."""
-    met = faults_of(run)
-    return [name for name in profile.promises if name not in met]
+    counts = count_faults(run)
+    return [name for name in profile.required_faults if name not in counts]
 
 
-def shrink(
-    failure: Failure, again: Callable[[Sequence[Step]], Run | Failure], seconds: float = inf
+def shrink_failure(
+    failure: Failure, rerun: Callable[[Sequence[Step]], Run | Failure], seconds: float = inf
 ) -> Failure:
     """Shrink a failure by removing slices of its actions, large slices first.
 
@@ -325,13 +354,13 @@ def shrink(
     best, deadline = failure, monotonic() + seconds
     size = max(1, len(best.steps) // 2)
     while size:
-        at = 0
-        while at < len(best.steps) and monotonic() < deadline:
-            outcome = again(best.steps[:at] + best.steps[at + size :])
+        start = 0
+        while start < len(best.steps) and monotonic() < deadline:
+            outcome = rerun(best.steps[:start] + best.steps[start + size :])
             if isinstance(outcome, Failure) and outcome.kind == best.kind:
                 best = outcome
             else:
-                at += size
+                start += size
         size //= 2
     return best
 
@@ -342,7 +371,7 @@ class BadLine(PinfoldError):
     exit_code = 2
 
 
-def line_of(step: Step) -> str:
+def format_step(step: Step) -> str:
     """Format an action as a line of a scenario file."""
     name, numbers = step
     return " ".join(
@@ -350,33 +379,33 @@ def line_of(step: Step) -> str:
             name,
             *(
                 f"{key}={number}"
-                for key, number in zip(arguments(ACTIONS[name]), numbers, strict=True)
+                for key, number in zip(argument_ranges(ACTIONS[name]), numbers, strict=True)
             ),
         ]
     )
 
 
-def step_of(words: Sequence[str]) -> Step:
+def parse_step(tokens: Sequence[str]) -> Step:
     """Parse the tokens of a scenario line into an action. Raises `BadLine`."""
-    action = ACTIONS.get(words[0])
+    action = ACTIONS.get(tokens[0])
     if action is None:
-        raise BadLine(f"unknown simulator action {words[0]!r}")
-    pools = arguments(action)
-    given = dict(word.split("=", 1) for word in words[1:] if "=" in word)
-    if len(given) != len(words) - 1 or given.keys() != pools.keys():
+        raise BadLine(f"unknown simulator action {tokens[0]!r}")
+    pools = argument_ranges(action)
+    values = dict(token.split("=", 1) for token in tokens[1:] if "=" in token)
+    if len(values) != len(tokens) - 1 or values.keys() != pools.keys():
         raise BadLine(
-            f"{words[0]} takes {' '.join(f'{key}=N' for key in pools) or 'nothing'}, not "
-            f"{' '.join(words[1:])}"
+            f"{tokens[0]} takes {' '.join(f'{key}=N' for key in pools) or 'nothing'}, not "
+            f"{' '.join(tokens[1:])}"
         )
     for key, pool in pools.items():
-        if not given[key].isdecimal() or int(given[key]) not in pool:
+        if not values[key].isdecimal() or int(values[key]) not in pool:
             raise BadLine(
-                f"{words[0]}: {key} must be {pool.start} to {pool.stop - 1}, not {given[key]}"
+                f"{tokens[0]}: {key} must be {pool.start} to {pool.stop - 1}, not {values[key]}"
             )
-    return words[0], tuple(int(given[key]) for key in pools)
+    return tokens[0], tuple(int(values[key]) for key in pools)
 
 
-class SimPlay:
+class ScenarioRunner:
     """A simulated run that executes a scenario line by line, and raises on a violated invariant.
 
     `lines` holds the output since the caller last cleared it. Only `rest` produces output, but
@@ -387,28 +416,28 @@ class SimPlay:
         if profile not in PROFILES:
             raise BadLine(f"unknown profile {profile!r}: choose one of {', '.join(PROFILES)}")
         self.lines: list[str] = []
-        self.run = Run(evolve(shape_of(seed), **PROFILES[profile].shape))
+        self.run = Run(evolve(shape_for_seed(seed), **PROFILES[profile].shape))
         self.run.start()
 
-    def do(self, words: Sequence[str]) -> None:
+    def execute_line(self, args: Sequence[str]) -> None:
         """Execute one line: an action, or `rest` to quiesce the cluster."""
-        if list(words) == ["rest"]:
-            finish(self.run)
+        if list(args) == ["rest"]:
+            quiesce_and_check(self.run)
             self.lines.append("at rest")
             return
-        name, numbers = step_of(words)
+        name, numbers = parse_step(args)
         ACTIONS[name](self.run, *numbers)
 
 
-def scenario(seed: int, profile: str, steps: Iterable[Step], found: Sequence[str]) -> str:
+def format_scenario(seed: int, profile: str, steps: Iterable[Step], notes: Sequence[str]) -> str:
     """Format a run as a scenario file, whose replay fails at the same point or completes.
 
     `notes` describes the failure. The first line of each note becomes a comment.
     """
-    about = [f"# {text.splitlines()[0]}" for text in found]
+    comments = [f"# {text.splitlines()[0]}" for text in notes]
     blocks = [
-        about,
+        comments,
         [f"simulate {seed} {profile}"],
-        [*map(line_of, steps), "rest", "----", "at rest"],
+        [*map(format_step, steps), "rest", "----", "at rest"],
     ]
     return "\n\n".join("\n".join(block) for block in blocks) + "\n"

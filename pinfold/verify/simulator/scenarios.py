@@ -9,33 +9,33 @@ from typing import Final
 
 from pinfold.core.ids import MovePolicy
 from pinfold.verify.mutants import planted
-from pinfold.verify.simulator.actions import LENGTHS, TIMEOUTS, arguments
-from pinfold.verify.simulator.config import STORE, Shape
-from pinfold.verify.simulator.custom import registered
+from pinfold.verify.simulator.actions import FAULT_DURATIONS_MS, TIMEOUTS_MS, argument_ranges
+from pinfold.verify.simulator.config import STORE, ClusterShape
+from pinfold.verify.simulator.custom import register_custom_faults
 from pinfold.verify.simulator.fault_actions import ACTIONS
 from pinfold.verify.simulator.model import CLIENTS
-from pinfold.verify.simulator.run import BadLine, SimPlay, Step
+from pinfold.verify.simulator.run import BadLine, ScenarioRunner, Step
 
-FAULTS_FILE: Final = "faults: "
+FAULTS_COMMENT_PREFIX: Final = "faults: "
 """The prefix of a scenario comment that gives the custom faults file, relative to the scenario."""
 
 
-def describe(step: Step, shape: Shape) -> str:
+def describe_step(step: Step, shape: ClusterShape) -> str:
     """Describe an action with names and durations in place of its numbers."""
     meanings: dict[str, Sequence[str]] = {
         "client": CLIENTS,
         "place": [*shape.names, "any", STORE],
         "goal": [*shape.names, STORE],
         "policy": [policy.name for policy in MovePolicy],
-        "timeout": [f"{shape.ms(ms)}ms" for ms in TIMEOUTS],
-        "length": [f"{shape.ms(ms)}ms" for ms in LENGTHS],
+        "timeout": [f"{shape.ms(ms)}ms" for ms in TIMEOUTS_MS],
+        "length": [f"{shape.ms(ms)}ms" for ms in FAULT_DURATIONS_MS],
     }
     name, numbers = step
-    words = [name.replace("_", " ")]
-    for key, number in zip(arguments(ACTIONS[name]), numbers, strict=True):
+    parts = [name.replace("_", " ")]
+    for key, number in zip(argument_ranges(ACTIONS[name]), numbers, strict=True):
         values = meanings.get(key, [f"g{number}" if key in ("group", "other") else str(number)])
-        words.append(f"{key}={values[number % len(values)]}")
-    return " ".join(words)
+        parts.append(f"{key}={values[number % len(values)]}")
+    return " ".join(parts)
 
 
 def replay(path: str | Path, *, mutant: str = "") -> None:
@@ -47,17 +47,17 @@ def replay(path: str | Path, *, mutant: str = "") -> None:
     lines = file.read_text(encoding="utf-8-sig").partition("\n----")[0].splitlines()
     faults = next(
         (
-            file.parent / line.split(FAULTS_FILE, 1)[1]
+            file.parent / line.split(FAULTS_COMMENT_PREFIX, 1)[1]
             for line in lines
-            if line.startswith(f"# {FAULTS_FILE}")
+            if line.startswith(f"# {FAULTS_COMMENT_PREFIX}")
         ),
         None,
     )
-    match [words for line in lines if (words := line.partition("#")[0].split())]:
+    match [tokens for line in lines if (tokens := line.partition("#")[0].split())]:
         case [["simulate", seed, profile], *steps] if seed.isdecimal():
-            with registered(faults), planted(mutant) if mutant else nullcontext():
-                play = SimPlay(int(seed), profile)
-                for words in steps:
-                    play.do(words)
+            with register_custom_faults(faults), planted(mutant) if mutant else nullcontext():
+                runner = ScenarioRunner(int(seed), profile)
+                for tokens in steps:
+                    runner.execute_line(tokens)
         case _:
             raise BadLine(f"{file} must start with `simulate SEED PROFILE`")

@@ -4,8 +4,8 @@
      "out": ["work LoadBlocks"], "sum": "5ac0..."}
 
 - `n`: the event's number.
-- `at`: virtual time in ms.
-- `who`: the process, or `*` for an action on the cluster.
+- `index`: virtual time in ms.
+- `process`: the process, or `*` for an action on the cluster.
 - `out`: the outputs in order, including those that wait for the next commit.
 - `sum`: a digest of all fields of the event and its outputs.
 
@@ -29,16 +29,16 @@ from pinfold.core.orders import HeartbeatSeen
 from pinfold.core.reports import Heartbeat
 from pinfold.verify.checker import formatting
 
-NOISE: Final = (Tick, Heartbeat, HeartbeatSeen)
+PERIODIC_EVENTS: Final = (Tick, Heartbeat, HeartbeatSeen)
 """Periodic events, which a failure report omits unless they produced output."""
 
 
 @define(frozen=True)
-class Names:
+class GroupNames:
     """Display names of groups, with the fields that the model checker's `formatting` reads."""
 
     groups: tuple[str, ...]
-    group_at: Mapping[Any, int]
+    group_index: Mapping[Any, int]
 
 
 class Trace:
@@ -48,57 +48,59 @@ class Trace:
     """
 
     def __init__(self, groups: Iterable[Any], tail: int | None = 400) -> None:
-        known = tuple(groups)
-        self._names: Any = Names(
-            tuple(f"g{at}" for at in range(len(known))),
-            {group: at for at, group in enumerate(known)},
+        group_ids = tuple(groups)
+        self._names: Any = GroupNames(
+            tuple(f"g{index}" for index in range(len(group_ids))),
+            {group: index for index, group in enumerate(group_ids)},
         )
         self._digest = blake2b(digest_size=16)
         self.count = 0
         self.lines: deque[str] = deque(maxlen=tail)
-        self.story: deque[str] = deque(maxlen=400)
+        self.notable_lines: deque[str] = deque(maxlen=400)
         """The latest lines, without periodic events that produced no output."""
 
-    def event(self, now: int, who: str, event: Any, ready: Ready | None = None) -> None:
+    def record_event(self, now: int, process: str, event: Any, ready: Ready | None = None) -> None:
         """Record a process's event and outputs, or a cluster action if `ready` is None."""
-        document: dict[str, Any] = {"n": self.count + 1, "at": now, "who": who}
+        document: dict[str, Any] = {"n": self.count + 1, "at": now, "who": process}
         if ready is None:
             document["event"] = str(event)
         else:
-            document["event"] = formatting.message(self._names, event)
-            document["out"] = [*self._outputs(ready)]
+            document["event"] = formatting.format_message(self._names, event)
+            document["out"] = [*self._format_outputs(ready)]
             document["sum"] = blake2b(f"{event!r}{ready!r}".encode(), digest_size=8).hexdigest()
         line = json.dumps(document, separators=(",", ":"))
         self.count += 1
         self._digest.update(line.encode() + b"\n")
         self.lines.append(line)
-        if type(event) not in NOISE or document["out"]:
-            self.story.append(line)
+        if type(event) not in PERIODIC_EVENTS or document["out"]:
+            self.notable_lines.append(line)
 
     def digest(self) -> str:
         """Return the digest of all lines so far."""
         return self._digest.hexdigest()
 
-    def _outputs(self, ready: Ready) -> Iterable[str]:
+    def _format_outputs(self, ready: Ready) -> Iterable[str]:
         if ready.persist:
             yield f"persist {len(ready.persist)}"
         for send in ready.send:
-            yield f"{send.target} {formatting.message(self._names, send.message)}"
-        for work in ready.transfer:
-            yield f"work {type(work).__name__}"
+            yield f"{send.target} {formatting.format_message(self._names, send.message)}"
+        for operation in ready.transfer:
+            yield f"work {type(operation).__name__}"
         for reply in ready.reply:
-            yield f"reply {reply.target} {formatting.message(self._names, reply.message)}"
+            yield f"reply {reply.target} {formatting.format_message(self._names, reply.message)}"
 
 
-def first_difference(one: Iterable[str], other: Iterable[str]) -> tuple[int, str, str] | None:
+def find_first_difference(
+    first: Iterable[str], second: Iterable[str]
+) -> tuple[int, str, str] | None:
     """Return the first difference between two traces, or None if they are equal.
 
     The result is (line number from 1, first trace's line, second trace's line), with "" for a trace
     that has ended.
     """
-    mine, theirs = list(one), list(other)
-    for at in range(max(len(mine), len(theirs))):
-        pair = [lines[at] if at < len(lines) else "" for lines in (mine, theirs)]
+    first_lines, second_lines = list(first), list(second)
+    for index in range(max(len(first_lines), len(second_lines))):
+        pair = [lines[index] if index < len(lines) else "" for lines in (first_lines, second_lines)]
         if pair[0] != pair[1]:
-            return at + 1, pair[0], pair[1]
+            return index + 1, pair[0], pair[1]
     return None

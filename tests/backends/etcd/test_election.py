@@ -28,8 +28,8 @@ def world(server, monkeypatch):
         a=election.Election(etcd, "a", LEASE),
         b=election.Election(etcd, "b", LEASE),
     )
-    monkeypatch.setattr(election, "clock_s", lambda: world.now)
-    assert wins(world.a)
+    monkeypatch.setattr(election, "boot_time_s", lambda: world.now)
+    assert wins(world.authority_copy)
     assert not wins(world.b)
     return world
 
@@ -45,24 +45,24 @@ def unreachable(*arguments, **fields):
 
 def test_a_standby_waits_a_whole_lease_after_the_last_renewal(world):
     world.now = LEASE - 1
-    assert (wins(world.b), wins(world.a), wins(world.b)) == (False, True, False)
+    assert (wins(world.b), wins(world.authority_copy), wins(world.b)) == (False, True, False)
     world.now += LEASE - 1
     assert not wins(world.b)
     world.now += 1
-    assert (wins(world.b), wins(world.a)) == (True, False)
+    assert (wins(world.b), wins(world.authority_copy)) == (True, False)
 
 
 def test_a_resignation_hands_over_at_once(world):
-    world.a.step(candidate=False)
+    world.authority_copy.step(candidate=False)
     assert wins(world.b)
 
 
 def test_an_etcd_outage_deposes_nobody(world):
-    world.now, world.etcd.attempt = 10 * LEASE, unreachable
+    world.now, world.etcd.call_once = 10 * LEASE, unreachable
     with pytest.raises(StoreUnreachable):
         wins(world.b)
-    del world.etcd.attempt
-    assert (wins(world.b), wins(world.a)) == (False, True)
+    del world.etcd.call_once
+    assert (wins(world.b), wins(world.authority_copy)) == (False, True)
 
 
 def test_only_the_winner_can_claim_a_term(world):
@@ -72,15 +72,15 @@ def test_only_the_winner_can_claim_a_term(world):
 
 def test_a_fresh_lease_saves_reading_the_term_and_an_old_one_does_not(world):
     with (
-        EtcdStore(world.etcd, KIT_SCHEMA, election=world.a) as old,
+        EtcdStore(world.etcd, KIT_SCHEMA, election=world.authority_copy) as old,
         EtcdStore(world.etcd, KIT_SCHEMA, election=world.b) as new,
     ):
         old.fence(1)
         world.now += LEASE / 2
-        assert (wins(world.a), wins(world.b)) == (True, False)
-        world.etcd.call = unreachable
+        assert (wins(world.authority_copy), wins(world.b)) == (True, False)
+        world.etcd.call_with_retry = unreachable
         assert old.term == 1
-        del world.etcd.call
+        del world.etcd.call_with_retry
         world.now += LEASE
         assert wins(world.b)
         new.fence(2)
@@ -88,12 +88,12 @@ def test_a_fresh_lease_saves_reading_the_term_and_an_old_one_does_not(world):
 
 
 def test_the_leader_sees_live_standbys_and_forgets_dead_ones(world):
-    wins(world.a)
-    assert world.a.lags_ms == {"b": 7}
+    wins(world.authority_copy)
+    assert world.authority_copy.lags_ms == {"b": 7}
     world.now += 3 * LEASE
-    wins(world.a)
-    wins(world.a)
-    assert world.a.lags_ms == {}
+    wins(world.authority_copy)
+    wins(world.authority_copy)
+    assert world.authority_copy.lags_ms == {}
 
 
 @pytest.mark.parametrize(("nodes", "standbys", "turns"), [(1, 1, 5), (0, 1, 17), (1, 0, 100)])
@@ -105,14 +105,15 @@ def test_a_leader_without_input_resigns_if_there_is_a_standby(monkeypatch, nodes
             "machine.state.node_due": nodes,
         }
     )
-    loop.turn.side_effect = [None] * 99 + [0]
+    loop.run_once.side_effect = [None] * 99 + [0]
     # Each stall counts as one second.
-    monkeypatch.setattr(standby, "clock_s", lambda: 60 * loop.turn.call_count)
+    monkeypatch.setattr(standby, "boot_time_s", lambda: 60 * loop.run_once.call_count)
     with suppress(StoreFenced):
-        standby.ElectedDirectory._serve(
-            Mock(settings=load({}).settings, _turned_s=0, _election=Mock(lags_ms=standbys)), loop
+        standby.ElectedDirectory._run_leader_loop(
+            Mock(settings=load({}).settings, _last_iteration_s=0, _election=Mock(lags_ms=standbys)),
+            loop,
         )
-    assert loop.turn.call_count == turns
+    assert loop.run_once.call_count == turns
 
 
 def test_an_outdated_allowlist_file_restores_no_revoked_key(server):

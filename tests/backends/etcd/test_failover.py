@@ -17,7 +17,7 @@ from pinfold import CallFailed, connect
 from pinfold.backends.base import StoreCopied, StoreFull
 from pinfold.backends.metadata.etcd import EtcdStore
 from pinfold.backends.metadata.lmdb import LmdbStore
-from pinfold.cli.common import Given
+from pinfold.cli.common import CliContext
 from pinfold.cli.root import root
 from pinfold.core.directory.state import RECORD_TYPES
 from pinfold.metrics import METRICS
@@ -41,7 +41,9 @@ def cli(cluster, *arguments):
 
 def admits(cluster, file):
     try:
-        return bool(probe.node_status(cluster.member("n1").endpoint, 700, read_key(file).pair))
+        return bool(
+            probe.fetch_node_status(cluster.member("n1").endpoint, 700, read_key(file).pair)
+        )
     except probe.NoAnswer:
         return False
 
@@ -130,7 +132,8 @@ def test_service_and_state_survive_each_kind_of_failure():
         )
         flat = dict(cluster.status().counters)
         series = {
-            metric.name: [flat.get(key) for _, key in metric.series(flat)] for metric in METRICS
+            metric.name: [flat.get(key) for _, key in metric.list_series(flat)]
+            for metric in METRICS
         }
         assert series["pinfold_leader"] == [1]
         assert len(series["pinfold_standby_lag_seconds"]) == 1
@@ -140,7 +143,9 @@ def test_service_and_state_survive_each_kind_of_failure():
 def test_metadata_moves_both_ways_with_its_pins_and_is_restored_in_etcd(server, tmp_path):
     def run(*arguments):
         result = CliRunner().invoke(
-            root, ["--config", str(cluster.config_file), *map(str, arguments), *flag], obj=Given()
+            root,
+            ["--config", str(cluster.config_file), *map(str, arguments), *flag],
+            obj=CliContext(),
         )
         return str(result.exception or "")
 
@@ -208,7 +213,7 @@ def test_up_starts_a_local_etcd_survives_a_killed_leader_and_leaves_nothing_behi
             process.kill()
     assert list(ready["directories"]) == ["directory", "directory2"]
     (url,) = load(file=ready["config"]).settings.etcd.endpoints
-    ChaosCluster().wait_until(lambda: probe.why_unreached(url.replace("http", "tcp")))
+    ChaosCluster().wait_until(lambda: probe.describe_connect_failure(url.replace("http", "tcp")))
 
 
 @pytest.mark.parametrize(
@@ -224,14 +229,16 @@ def test_up_starts_a_local_etcd_survives_a_killed_leader_and_leaves_nothing_behi
 )
 def test_contradictory_settings_are_refused_before_connecting(server, values, message):
     with pytest.raises(ConfigError, match=message):
-        etcd.connect(load({"etcd.endpoints": server.urls[0]} | values).settings)
+        etcd.connect_etcd(load({"etcd.endpoints": server.urls[0]} | values).settings)
 
 
 def test_the_deployment_files_and_generated_keys_configure_a_standby(server, tmp_path):
     folder = Path(__file__).parents[2] / "deploy" / "ha"
     endpoints = "--endpoints=tcp://dir1:7400,tcp://dir2:7400"
     CliRunner().invoke(
-        root, ["keys", "cluster", str(tmp_path), endpoints, f"--etcd={server.urls[0]}"], obj=Given()
+        root,
+        ["keys", "cluster", str(tmp_path), endpoints, f"--etcd={server.urls[0]}"],
+        obj=CliContext(),
     )
     for settings in (load(file=each / "pinfold.toml").settings for each in (folder, tmp_path)):
         assert settings.etcd.endpoints
@@ -251,12 +258,12 @@ def test_at_the_quota_queries_continue_and_writes_resume_after_the_runbook(tmp_p
             cache, filler = cluster.connect(timeout_ms=60_000), own.client()
             cache.put_cache(key_of(1), [BLOCK], keep_pin=True)
             with suppress(StoreFull):
-                while filler.txn([], [filler.put(b"filler", bytes(100_000))]):
+                while filler.run_transaction([], [filler.make_put(b"filler", bytes(100_000))]):
                     pass
             with pytest.raises(CallFailed, match="etcd has reached its quota"):
                 cache.put_cache(key_of(2), [BLOCK])
             cluster.wait_until(lambda: "near its quota" in cli(cluster, "status"))
-            own.ctl("compact", "--physical", str(filler.view(b"none").revision))
+            own.ctl("compact", "--physical", str(filler.read_view(b"none").revision))
             own.ctl("defrag")
             own.ctl("alarm", "disarm")
             cluster.wait_until(lambda: not cluster.status().trouble)

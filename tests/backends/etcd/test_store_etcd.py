@@ -18,7 +18,7 @@ import pytest
 from pinfold.backends import base
 from pinfold.backends.metadata import etcd_client, etcd_journal
 from pinfold.backends.metadata.ceiling import CeilingStore
-from pinfold.backends.metadata.etcd import EtcdStore, replace
+from pinfold.backends.metadata.etcd import EtcdStore, replace_store
 from pinfold.backends.metadata.memory import Fault
 from pinfold.backends.metadata.records import RecordCodec
 from pinfold.core.directory.state import RECORD_TYPES, Meta
@@ -35,7 +35,7 @@ import itertools, sys
 from pinfold.backends.metadata import etcd, etcd_journal
 from pinfold.testing.records import KIT_SCHEMA, Small
 etcd_journal.PART_BYTES = etcd.FOLD_BYTES = 2_000
-store = etcd.EtcdStore(etcd.Etcd(sys.argv[1:], "killed", patience_s=60), KIT_SCHEMA)
+store = etcd.EtcdStore(etcd.EtcdClient(sys.argv[1:], "killed", retry_period_s=60), KIT_SCHEMA)
 store.fence(store.term + 1)
 for number in itertools.count(1):
     assert store.commit([("small", key, Small(number)) for key in range(300)]).name == "DONE"
@@ -45,25 +45,25 @@ for number in itertools.count(1):
 
 def intercept(etcd, action):
     """Replace the next transaction with `action(send)`."""
-    real = etcd.attempt
+    real = etcd.call_once
 
     def attempt(method, *arguments, **fields):
         if method != "Txn":
             return real(method, *arguments, **fields)
-        del etcd.attempt
+        del etcd.call_once
         return action(lambda: real(method, 60, **fields))
 
-    etcd.attempt = attempt
+    etcd.call_once = attempt
 
 
 def lose_response(etcd, before, *, retried=True):
     def action(send):
         before(send)
-        etcd.unanswered += 1
-        etcd.patience_s = 60
+        etcd.unanswered_requests += 1
+        etcd.retry_period_s = 60
         raise base.StoreUnreachable("timed out")
 
-    etcd.patience_s = 60 if retried else 0
+    etcd.retry_period_s = 60 if retried else 0
     intercept(etcd, action)
 
 
@@ -78,9 +78,9 @@ def put(store, key, value, data=b""):
 
 
 def fold(store):
-    if store._folder is not None:
-        store._folder.join()
-    etcd_journal.fold(store.etcd, store._term_revision)
+    if store._fold_thread is not None:
+        store._fold_thread.join()
+    etcd_journal.fold_journal(store.etcd, store._term_revision)
 
 
 class TestEtcdStore(StoreConformance):
@@ -102,8 +102,8 @@ class TestEtcdStore(StoreConformance):
 
     def put(self, store, *writes):
         super().put(store, *writes)
-        if store._folder is not None:
-            store._folder.join()  # or its memory would count as that of the next scan
+        if store._fold_thread is not None:
+            store._fold_thread.join()  # or its memory would count as that of the next scan
 
     def usurp(self, store, term):
         with EtcdStore(store.etcd, KIT_SCHEMA) as other:
@@ -129,7 +129,7 @@ class TestEtcdStore(StoreConformance):
             three.processes[store.etcd._member].send_signal(signal.SIGSTOP)
             assert put(store, 1, 1) is Outcome.DONE
             three.processes[store.etcd._member].send_signal(signal.SIGSTOP)
-            store.etcd.patience_s = 1.1
+            store.etcd.retry_period_s = 1.1
             assert put(store, 2, 2) is Outcome.UNKNOWN
 
     def test_a_killed_writer_leaves_whole_commits(self):
@@ -169,9 +169,9 @@ def test_a_timed_out_commit_that_a_successor_overtook_is_unknown(server):
 def test_delayed_folding_requests_change_nothing(server, monkeypatch):
     with claimed(server.client()) as store:
         put(store, 1, 1)
-        sent, real = [], store.etcd.txn
+        sent, real = [], store.etcd.run_transaction
         monkeypatch.setattr(
-            store.etcd, "txn", lambda *request: sent.append(request) or real(*request)
+            store.etcd, "run_transaction", lambda *request: sent.append(request) or real(*request)
         )
         fold(store)
         monkeypatch.undo()
@@ -188,7 +188,7 @@ def test_records_above_the_request_limit_are_folded_and_removed(server):
             put(store, 1, 1, data)
             fold(store)
             assert store.load()["small"] == {1: Small(1, "", data)}
-        assert store.etcd.view(b"x/") == store.etcd.view(b"j/") == {}
+        assert store.etcd.read_view(b"x/") == store.etcd.read_view(b"j/") == {}
 
 
 def test_a_large_range_is_read_whole_in_slices(server, monkeypatch):
@@ -205,14 +205,16 @@ def test_a_large_range_is_read_whole_in_slices(server, monkeypatch):
 def test_a_standby_catches_up_across_folds_and_reloads_only_after_compaction(server, compacted):
     with claimed(server.client()) as leader, EtcdStore(leader.etcd, KIT_SCHEMA) as standby:
         put(leader, 0, 0)
-        standby.follow()
+        standby.update_replica()
         replica = standby._replica
         for number in (1, 2, 3):
             leader.commit([("small", number - 1, None), ("small", number, Small(number))])
             fold(leader)
         put(leader, 4, 4)
         if compacted:
-            leader.etcd.call("Compact", 60, revision=leader.etcd.view(b"c/").revision)
+            leader.etcd.call_with_retry(
+                "Compact", 60, revision=leader.etcd.read_view(b"c/").revision
+            )
         standby.fence(2)
         loaded = standby.load()
         assert loaded["small"] == {3: Small(3), 4: Small(4)}
@@ -222,10 +224,10 @@ def test_a_standby_catches_up_across_folds_and_reloads_only_after_compaction(ser
 def test_history_is_compacted_by_time(tmp_path):
     with EtcdServer(tmp_path) as own, claimed(own.client(), history_s=0.5) as store:
         begun = time.monotonic()
-        revision = store.etcd.view(b"c/").revision
+        revision = store.etcd.read_view(b"c/").revision
         put(store, 1, 1)
         with suppress(base.ScanInterrupted):
-            while store.etcd.view(b"c/", revision=revision):
+            while store.etcd.read_view(b"c/", revision=revision):
                 assert time.monotonic() < begun + 30, "never compacted"
                 time.sleep(0.05)
         assert time.monotonic() - begun >= 0.5
@@ -234,17 +236,17 @@ def test_history_is_compacted_by_time(tmp_path):
 def test_a_member_that_never_responds_is_bypassed(server):
     with socket.create_server(("127.0.0.1", 0)) as hung:
         urls = [f"http://127.0.0.1:{hung.getsockname()[1]}", *server.urls]
-        with closing(etcd_client.Etcd(urls, "hung")) as etcd:
+        with closing(etcd_client.EtcdClient(urls, "hung")) as etcd:
             with pytest.raises(base.StoreUnreachable):
-                etcd.view(b"c/", once_s=0.1)
-            assert etcd.view(b"c/", once_s=5).revision
+                etcd.read_view(b"c/", once_s=0.1)
+            assert etcd.read_view(b"c/", once_s=5).revision
 
 
 def test_a_corrupt_journal_is_refused(server):
     with claimed(server.client()) as store:
         put(store, 1, 1)
-        ((key, found),) = store.etcd.view(b"j/").items()
-        store.etcd.txn([], [store.etcd.put(key, found.value[:-1])])
+        ((key, found),) = store.etcd.read_view(b"j/").items()
+        store.etcd.run_transaction([], [store.etcd.make_put(key, found.value[:-1])])
         with pytest.raises(base.StoreDamaged, match="commit 1"):
             store.load()
 
@@ -292,7 +294,7 @@ def test_an_interrupted_copy_is_never_served(server, monkeypatch):
     with claimed(server.client()) as source, claimed(server.client()) as target:
         monkeypatch.setattr(source, "scan", lambda: 1 / 0)
         with pytest.raises(ZeroDivisionError):
-            replace(target.etcd, source, RecordCodec(KIT_SCHEMA))
+            replace_store(target.etcd, source, RecordCodec(KIT_SCHEMA))
         with pytest.raises(base.StoreDamaged, match="incomplete"):
             EtcdStore(target.etcd, KIT_SCHEMA)
         with pytest.raises(base.StoreFenced):
@@ -301,12 +303,12 @@ def test_an_interrupted_copy_is_never_served(server, monkeypatch):
 
 def test_an_unknown_ceiling_ends_the_term_on_a_shared_store(server):
     etcd = server.client()
-    with CeilingStore(EtcdStore(etcd, RECORD_TYPES), tell=str, ahead=100) as store:
+    with CeilingStore(EtcdStore(etcd, RECORD_TYPES), on_error=str, headroom=100) as store:
         store.fence(1)
         store.commit([(META, META, Meta("s", 0, 1, 1, 0, 1))])
         lose_response(etcd, str, retried=False)
         assert store.commit([(META, META, Meta("s", 0, 1, 1, 60, 1))]) is Outcome.DONE
-        store._writing.outcome.result()
+        store._in_flight.outcome.result()
         with pytest.raises(base.StoreUncertain):
             _ = store.term
 
@@ -354,4 +356,4 @@ def test_mutual_tls_and_passwords(tmp_path):
         with pytest.raises(base.StoreDenied, match="authentication failed"):
             claimed(own.client(user="root", password_file=password))
         with pytest.raises(base.StoreUnreachable):
-            claimed(own.client(cert_file="", key_file="", patience_s=0))
+            claimed(own.client(cert_file="", key_file="", retry_period_s=0))

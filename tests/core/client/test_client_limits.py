@@ -12,8 +12,8 @@ from pinfold.core import requests as r
 from pinfold.core.client import Client
 from pinfold.core.client.calls import Ask, AskNode, Do, Done, Failed, GetGroup
 from pinfold.core.client.pacing import BreakerLimits
-from pinfold.core.client.routes import is_news, learn, remember
-from pinfold.core.client.rpc import Turn
+from pinfold.core.client.routes import cache_route, is_copy_current, update_route_cache
+from pinfold.core.client.rpc import StepContext
 from pinfold.core.client.state import Degradation
 from pinfold.core.errors import Refusal
 from pinfold.core.events import PeerReturned, PeerUnreachable
@@ -338,11 +338,9 @@ def test_a_route_that_leads_nowhere_still_says_what_is_too_old_to_be_read_nearby
     s.deny(s.take(r.Read), "StaleCopy")
     s.tell(s.take(c.Locate).token, a.Located((), (a.Missing(P, -1, Reason.NONE),)), revision=10)
     assert s.failed("q") == "UnknownGroup"
-    assert [is_news(s.client.state, P, CopyId(0, revision, 0)) for revision in (8, 9, 10)] == [
-        False,
-        True,
-        True,
-    ]
+    assert [
+        is_copy_current(s.client.state, P, CopyId(0, revision, 0)) for revision in (8, 9, 10)
+    ] == [False, True, True]
 
 
 class Watched(OrderedDict[Any, Any]):
@@ -385,9 +383,9 @@ def test_who_asks_in_the_middle_of_a_step_what_may_be_read_nearby_does_not_get_l
     s.client.state.routes, s.client.state.left = Watched(), Watched()
     s.call("q", Ask(c.Locate(Peer(""), "", (P,))))
     s.tell(s.take(c.Locate).token, a.Located((route_of(PUT, CopyId(0, 9, 0)),), ()), revision=9)
-    turn = Turn(s.client.state, s.client.config, 0)
-    steps = [lambda: learn(turn, c.Move(P, NodeName("n2")), moved, 1)]
-    steps.append(lambda: remember(turn, route_of(PUT, moved.move), NodeName(""), 1, 13))
+    turn = StepContext(s.client.state, s.client.config, 0)
+    steps = [lambda: update_route_cache(turn, c.Move(P, NodeName("n2")), moved, 1)]
+    steps.append(lambda: cache_route(turn, route_of(PUT, moved.move), NodeName(""), 1, 13))
     looks = 0
 
     def watch() -> None:
@@ -395,7 +393,7 @@ def test_who_asks_in_the_middle_of_a_step_what_may_be_read_nearby_does_not_get_l
         looks += 1
         if look == 0:
             monkeypatch.setattr(Watched, "watcher", staticmethod(lambda: None))
-            assert not is_news(s.client.state, P, old)
+            assert not is_copy_current(s.client.state, P, old)
             monkeypatch.setattr(Watched, "watcher", staticmethod(watch))
         elif looks == look:
             monkeypatch.setattr(Watched, "watcher", staticmethod(lambda: None))
@@ -407,7 +405,7 @@ def test_who_asks_in_the_middle_of_a_step_what_may_be_read_nearby_does_not_get_l
         if look == 0:
             step()
         else:
-            assert not is_news(s.client.state, P, old)
+            assert not is_copy_current(s.client.state, P, old)
 
 
 def test_a_copy_of_the_machine_goes_its_own_way() -> None:

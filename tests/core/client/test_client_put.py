@@ -9,7 +9,7 @@ from pinfold.core import commands as c
 from pinfold.core import requests as r
 from pinfold.core.client.calls import BeginGroup, Done, Failed, GetGroup, PutDone, PutGroup
 from pinfold.core.client.pacing import BreakerLimits
-from pinfold.core.client.put import chunk_end
+from pinfold.core.client.put import write_request_end
 from pinfold.core.errors import Refusal
 from pinfold.core.events import PeerUnreachable
 from pinfold.core.evolve import evolve
@@ -178,10 +178,10 @@ def test_not_more_bytes_are_under_way_to_a_node_than_the_limit() -> None:
 
 
 def test_where_a_chunk_ends() -> None:
-    assert chunk_end((4, 4, 4), 0, 8, 99) == 2
-    assert chunk_end((4, 4, 4), 2, 8, 99) == 3
-    assert chunk_end((400, 4), 0, 8, 99) == 1
-    assert chunk_end((1,) * 10, 3, 8, 2) == 5
+    assert write_request_end((4, 4, 4), 0, 8, 99) == 2
+    assert write_request_end((4, 4, 4), 2, 8, 99) == 3
+    assert write_request_end((400, 4), 0, 8, 99) == 1
+    assert write_request_end((1,) * 10, 3, 8, 2) == 5
 
 
 def test_payloads_may_be_left_out() -> None:

@@ -1,13 +1,13 @@
 """Chance from a seed, back-off, the token bucket."""
 
 from pinfold.core.client import pacing
-from pinfold.core.prng import below
+from pinfold.core.prng import random_below
 
 
 def test_a_drawn_number_is_in_its_range_and_reaches_both_ends() -> None:
     seed, found = 0, set()
     for _ in range(1_000):
-        seed, value = below(seed, 7)
+        seed, value = random_below(seed, 7)
         found.add(value)
     assert sorted(found) == list(range(7))
 
@@ -17,7 +17,7 @@ def test_the_bound_of_the_pause_grows_and_is_capped_and_the_pause_is_never_nough
     for attempt in range(12):
         seed, pauses = 3, []
         for _ in range(500):
-            seed, pause = pacing.backoff_ms(seed, attempt, 20, 2_000)
+            seed, pause = pacing.compute_backoff_ms(seed, attempt, 20, 2_000)
             pauses.append(pause)
         assert 1 <= min(pauses) <= 1 + (20 << attempt) // 50  # full jitter: also short ones
         longest.append(max(pauses))
@@ -26,29 +26,29 @@ def test_the_bound_of_the_pause_grows_and_is_capped_and_the_pause_is_never_nough
 
 
 def test_a_huge_attempt_is_still_capped() -> None:
-    assert pacing.backoff_ms(1, 10**9, 20, 2_000)[1] <= 2_000
+    assert pacing.compute_backoff_ms(1, 10**9, 20, 2_000)[1] <= 2_000
 
 
 def test_a_bucket_gives_its_burst_then_its_rate() -> None:
-    bucket = pacing.full(3)
+    bucket = pacing.make_full_bucket(3)
     for _ in range(3):
-        bucket, wait = pacing.take(bucket, 0, 10, 3)
+        bucket, wait = pacing.take_token(bucket, 0, 10, 3)
         assert wait == 0
-    same, wait = pacing.take(bucket, 0, 10, 3)
+    same, wait = pacing.take_token(bucket, 0, 10, 3)
     assert (same, wait) == (bucket, 100)
-    bucket, wait = pacing.take(bucket, 100, 10, 3)
+    bucket, wait = pacing.take_token(bucket, 100, 10, 3)
     assert wait == 0
 
 
 def test_a_bucket_never_holds_more_than_its_burst() -> None:
-    assert pacing.level_at(pacing.full(3), 10**9, 10, 3) == 3_000
+    assert pacing.bucket_level(pacing.make_full_bucket(3), 10**9, 10, 3) == 3_000
 
 
 def test_a_bucket_that_does_not_fill_says_to_wait_for_long() -> None:
-    _, wait = pacing.take(pacing.TokenBucket(0), 0, 0, 3)
+    _, wait = pacing.take_token(pacing.TokenBucket(0), 0, 0, 3)
     assert wait == pacing.NEVER_MS
 
 
 def test_a_clock_that_goes_back_fills_nothing() -> None:
     bucket = pacing.TokenBucket(500, 1_000)
-    assert pacing.level_at(bucket, 0, 10, 3) == 500
+    assert pacing.bucket_level(bucket, 0, 10, 3) == 500

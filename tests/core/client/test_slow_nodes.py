@@ -3,14 +3,14 @@
 import pytest
 
 from pinfold.core.client import slow_nodes
-from pinfold.core.client.rpc import Turn
-from pinfold.core.client.state import ClientConfig, fresh
+from pinfold.core.client.rpc import StepContext
+from pinfold.core.client.state import ClientConfig, make_initial_state
 
 
 @pytest.fixture
 def turn():
     config = ClientConfig("client", ("directory",), "boot")
-    turn = Turn(fresh(config), config, 0)
+    turn = StepContext(make_initial_state(config), config, 0)
     for node in ("n1", "n2", "n3"):
         write(turn, node, [1])
     return turn
@@ -21,14 +21,14 @@ def write(turn, node, durations, size=256 << 10):
     began = turn.now
     for ms in durations:
         turn.now += ms
-        slow_nodes.note_write(turn, node, size, began)
-    return slow_nodes.avoided(turn)
+        slow_nodes.record_write(turn, node, size, began)
+    return slow_nodes.nodes_to_avoid(turn)
 
 
 def test_a_slow_node_is_avoided_and_tested_again_later(turn):
     assert write(turn, "n1", [200] * 3) == ("n1",)
     turn.now += slow_nodes.AVOID_MS
-    assert slow_nodes.avoided(turn) == ()
+    assert slow_nodes.nodes_to_avoid(turn) == ()
     assert write(turn, "n1", [200]) == ("n1",)
     assert write(turn, "n1", [1]) == ()
 

@@ -10,7 +10,7 @@ from pinfold.core import commands as c
 from pinfold.core import orders, reports
 from pinfold.core.directory.records.table import MOVING, READABLE
 from pinfold.core.directory.recovery.adoption import is_awaited
-from pinfold.core.directory.state import OWN
+from pinfold.core.directory.state import SELF_KEY
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Reason, Role, State, Tier, group_id
 from pinfold.core.reports import Condition, InventoryEntry
@@ -279,7 +279,7 @@ def test_many_objects_of_a_store_are_sought_at_once(restored: World) -> None:
 def test_what_is_newer_is_freed_if_the_operator_says_so() -> None:
     world = World(N1, N2)
     world.restore(adopt=False)
-    assert OWN not in world.state.restored
+    assert SELF_KEY not in world.state.restored
     world.register(N2, ready=False)
     world.inventory(N2, [told(lost(1))])
     assert world.orders(orders.Free) == [orders.Free(lost(1))]

@@ -7,28 +7,28 @@ import pytest
 from pinfold.client import calls
 from pinfold.core import commands as c
 from pinfold.core.client.calls import Ask, Do, Done, GetGroup
-from pinfold.core.client.routes import is_news
+from pinfold.core.client.routes import is_copy_current
 from pinfold.core.directory import invariants
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.policy import read_rates
 from pinfold.core.ids import group_id
 from pinfold.core.requests import HaveRead
-from pinfold.workloads.hit_rate import ENGINE, EngineCluster, keys_of
+from pinfold.workloads.hit_rate import ENGINE, EngineCluster, make_keys
 
 NODES = ("n1", "n2", "n3", "n4")
 HOT = range(6)
 
 
 def ids(chain):
-    return tuple(map(group_id, keys_of(chain)))
+    return tuple(map(group_id, make_keys(chain)))
 
 
 def full_cluster(chain=HOT, size=60, **settings):
     cluster = EngineCluster(dict.fromkeys(NODES, size), **settings)
     for number in range(size // 2):
-        cluster.serve([(number, at) for at in range(10)])
+        cluster.serve_request([(number, at) for at in range(10)])
     assert cluster.state.counters["evictions"]
-    cluster.serve(chain, node="n1")
+    cluster.serve_request(chain, node="n1")
     return cluster
 
 
@@ -82,10 +82,10 @@ def test_shared_memory_reads_are_listed_but_cause_no_load():
 
 def test_a_tenant_sees_only_its_own_hot_chains(heated):
     turns = [
-        Turn(heated.state, heated.config.directory, 0, tenant=tenant)
+        StepContext(heated.state, heated.config.directory, 0, tenant=tenant)
         for tenant in ("tenant", "other")
     ]
-    assert [len(read_rates.hottest(turn)) for turn in turns] == [1, 0]
+    assert [len(read_rates.list_hottest_chains(turn)) for turn in turns] == [1, 0]
 
 
 def test_replicas_made_in_one_step_have_distinct_revisions(heated):
@@ -123,7 +123,7 @@ def test_only_automatic_replicas_are_dropped_when_cool(restart):
     cluster.advance(35_000)
     assert cluster.nodes_of(HOT) == [{"n1", "n2"}] + [{"n1"}] * 5
     assert not cluster.state.hot
-    assert not cluster.state.heat
+    assert not cluster.state.read_rates
     cluster.crash_directory()
     assert set(read(cluster, HOT, 1)) == {"n1", "n2"}, (
         "a stale route falls back to its other copies"
@@ -134,14 +134,14 @@ def test_replicas_stand_in_for_a_lost_owner(heated):
     heated.crash_node("n1")
     assert "n1" not in read(heated, HOT, 1)
     heated.advance(35_000)
-    assert heated.usable(HOT) == len(HOT)
+    assert heated.usable_prefix_length(HOT) == len(HOT)
 
 
 def test_near_and_shared_memory_readers_keep_their_node(heated):
     assert set(read(heated, HOT, 2, near="n3")) == {"n3"}
     group = ids(HOT)[0]
     assert all(
-        is_news(heated.members[ENGINE].machine.state, group, copy.id)
+        is_copy_current(heated.members[ENGINE].machine.state, group, copy.id)
         for copy in heated.state.copies[group]
     )
 
@@ -150,7 +150,7 @@ def test_an_overloaded_node_sheds_whole_unpinned_chains():
     cluster = full_cluster(size=100, balance_mib_per_s=8)
     chains = [[f"{name}/{at}" for at in range(3)] for name in range(16)]
     for chain in chains:
-        cluster.serve(chain, node="n1")
+        cluster.serve_request(chain, node="n1")
     for chain in chains[::8]:
         cluster.call(ENGINE, Do(c.Pin(ids(chain)[1])))
     chunks = [chunk for chain in chains for chunk in chain]
@@ -165,7 +165,7 @@ def test_an_overloaded_node_sheds_whole_unpinned_chains():
 @pytest.mark.parametrize("copies", [2, 4])
 def test_a_put_returns_with_its_copies_readable(copies):
     cluster = full_cluster()
-    cluster.serve(range(10, 50), copies=copies)
+    cluster.serve_request(range(10, 50), copies=copies)
     assert not cluster.failed_stores
     assert cluster.state.counters["refused_NoSpace"] <= 2 * 40 * (copies - 1), (
         "space is freed for a batch at once"
@@ -176,7 +176,7 @@ def test_a_put_returns_with_its_copies_readable(copies):
 @pytest.mark.parametrize(("copies", "restart"), [(4, False), (4, True), (2, True)])
 def test_the_copies_of_a_put_outlast_automatic_replicas(heated, copies, restart):
     assert not heated.call(
-        ENGINE, calls.put(keys_of(HOT)[0], [b"x"], copies=copies).op
+        ENGINE, calls.make_put_request(make_keys(HOT)[0], [b"x"], copies=copies).op
     ).value.created
     if restart:
         heated.crash_directory()
@@ -187,22 +187,22 @@ def test_the_copies_of_a_put_outlast_automatic_replicas(heated, copies, restart)
 
 
 def test_too_few_nodes_fail_at_once_and_release_the_pin():
-    cluster, [key] = EngineCluster({"n1": 20, "n2": 20}), keys_of("a")
-    failed = cluster.call(ENGINE, calls.put(key, [b"x"], copies=3, keep_pin=True).op)
+    cluster, [key] = EngineCluster({"n1": 20, "n2": 20}), make_keys("a")
+    failed = cluster.call(ENGINE, calls.make_put_request(key, [b"x"], copies=3, keep_pin=True).op)
     assert (failed.refusal.check, failed.definite) == ("enough_nodes", False)
     cluster.advance(100)
-    assert (cluster.usable("a"), cluster.state.pinned) == (1, {})
+    assert (cluster.usable_prefix_length("a"), cluster.state.pinned) == (1, {})
     assert isinstance(
-        cluster.call(ENGINE, calls.put(key, [b"x"], copies=2, keep_pin=True).op), Done
+        cluster.call(ENGINE, calls.make_put_request(key, [b"x"], copies=2, keep_pin=True).op), Done
     )
     cluster.advance(100)
     assert len(cluster.state.pinned) == 1
     with pytest.raises(ValueError, match="copies must be 1 to 8"):
-        calls.put(key, [b"x"], copies=0)
+        calls.make_put_request(key, [b"x"], copies=0)
 
 
 def test_copies_that_exceed_the_quota_do_not_evict_the_first():
     cluster = EngineCluster(dict.fromkeys(NODES, 20), quotas=(("tenant", 2),))
-    failed = cluster.call(ENGINE, calls.put(keys_of("a")[0], [b"x"], copies=3).op)
+    failed = cluster.call(ENGINE, calls.make_put_request(make_keys("a")[0], [b"x"], copies=3).op)
     cluster.advance(100)
-    assert (failed.refusal.reason, cluster.usable("a")) == ("TooLarge", 1)
+    assert (failed.refusal.reason, cluster.usable_prefix_length("a")) == ("TooLarge", 1)

@@ -7,7 +7,7 @@ import pytest
 from pinfold.core import commands as c
 from pinfold.core import orders
 from pinfold.core.answers import Refused
-from pinfold.core.directory.policy.policies import AT_ONCE
+from pinfold.core.directory.policy.policies import BUSY_INCOMING_COPIES
 from pinfold.core.ids import NodeName, Reason, Role, State
 from tests.support.directory_harness import N1, N2, STORE, World, id_of, spec_of
 
@@ -84,7 +84,7 @@ def test_held_groups_never_go_and_the_next_hold_that_ends_asks_for_another_look(
     world.ref("D")
     world.tick()
     assert gone(world, "ABCD") == ""
-    assert world.state.short_of_room
+    assert world.state.eviction_blocked
     assert world.ready.alarm == world.now + world.config.repair_ms, "nobody looks again and again"
     world.do(c.Unpin(pins["B"]))
     assert world.ready.alarm == world.now
@@ -129,9 +129,9 @@ def test_a_node_that_has_come_back_empty_does_not_get_all_new_groups_at_once() -
     world.put("old", node=N1, blocks=50)
     places = [
         world.copy(world.create(f"G{index}", node=NodeName("")).copy).node
-        for index in range(AT_ONCE + 2)
+        for index in range(BUSY_INCOMING_COPIES + 2)
     ]
-    assert places == [N2] * AT_ONCE + [N1] * 2
+    assert places == [N2] * BUSY_INCOMING_COPIES + [N1] * 2
 
 
 def test_what_never_fits_makes_nobody_go() -> None:
@@ -307,7 +307,7 @@ def test_a_tick_takes_a_bite_and_the_next_goes_on_at_once() -> None:
         world.do(c.Unpin(world.pin(name)))
     left = []
     world.tick()
-    while world.state.easing:
+    while world.state.evicting_to_low:
         assert world.ready.alarm == world.now
         left.append(len([name for name in names if world.is_in(name, State.LOCAL)]))
         world.tick()
@@ -347,17 +347,17 @@ def test_a_place_that_needs_no_more_bites_asks_for_no_more_ticks(end: str) -> No
     for name in names:
         world.put(name)
     world.tick()
-    assert world.state.easing == {N1: True}
+    assert world.state.evicting_to_low == {N1: True}
     if end == "others evict":
         for name in names[10:]:
             world.do(c.Evict(id_of(name)))
         world.tick()
     else:
         world.advance(world.config.node_lease_ms + 1)
-        while world.state.lapsing:
+        while world.state.expiring_nodes:
             world.tick()
     world.tick()
-    assert world.state.easing == {}
+    assert world.state.evicting_to_low == {}
     assert world.ready.alarm is not None
     assert world.ready.alarm > world.now
 
@@ -378,7 +378,7 @@ def test_a_place_that_waits_for_its_spills_asks_for_no_ticks_meanwhile() -> None
         world.put(name)
     for _ in range(5):
         world.tick()
-    assert world.state.easing == {N1: False}
+    assert world.state.evicting_to_low == {N1: False}
     assert world.ready.alarm is not None
     assert world.ready.alarm > world.now
 
@@ -395,7 +395,9 @@ def test_nobody_looks_again_at_what_has_not_changed() -> None:
     for _ in range(6):
         world.refused(c.Create(spec_of("more"), N1), "NoSpace")
         world.tick()
-    assert (world.state.order, world.state.unranked) == ({}, {}), "there is nothing to examine"
+    assert (world.state.eviction_order, world.state.unranked) == ({}, {}), (
+        "there is nothing to examine"
+    )
     world.do(c.Unpin(pins[30]))
     assert list(world.state.unranked) == [id_of("g30")]
 

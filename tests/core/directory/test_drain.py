@@ -10,7 +10,7 @@ from pinfold.core import commands as c
 from pinfold.core import orders
 from pinfold.core.answers import Awaited, DrainAccepted, Refused, Told
 from pinfold.core.ids import NodeName, Role, State
-from pinfold.loops.stats import DirectoryFigures
+from pinfold.loops.stats import DirectoryStats
 from tests.support.directory_harness import CLIENT, N1, N2, N3, World, id_of
 
 
@@ -115,7 +115,7 @@ def test_a_node_that_was_drained_may_stay_away_and_rings_no_alarm() -> None:
 
 
 def away(world: World) -> int:
-    return DirectoryFigures().all(world.state, world.config, 0)["away"]
+    return DirectoryStats().collect_values(world.state, world.config, 0)["away"]
 
 
 def test_the_last_copy_that_can_be_read_serves_until_its_owner_is_back() -> None:

@@ -15,7 +15,7 @@ from pinfold.core.directory.policy.policies import (
     Weights,
     eviction_score,
     pick_victims,
-    to_free,
+    slots_to_free,
 )
 from pinfold.core.ids import GroupId
 
@@ -238,7 +238,7 @@ def test_a_long_chain_goes_from_its_end() -> None:
     ],
 )
 def test_what_has_to_go_at_each_fill(used: int, needed: int, expected: int) -> None:
-    assert to_free(used, 100, needed, Watermarks(high=900, low=700)) == expected
+    assert slots_to_free(used, 100, needed, Watermarks(high=900, low=700)) == expected
 
 
 @given(
@@ -253,7 +253,7 @@ def test_freeing_what_is_said_is_enough_and_no_slot_too_many(
 ) -> None:
     used = min(used, capacity)
     marks = Watermarks(high=max(one, other), low=min(one, other))
-    free = to_free(used, capacity, needed, marks)
+    free = slots_to_free(used, capacity, needed, marks)
     assert 0 <= free <= used
     rest = used - free
     if free:

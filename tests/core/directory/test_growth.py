@@ -109,7 +109,7 @@ def test_relief_of_a_full_node_takes_equal_bites_whatever_its_size(policy: str) 
     for count in (FEW, MANY):
         world = Full(count, high=500, low=100, eviction=policy)
         assert len(world.state.unranked) <= 8
-        ranking.rebuild(world.state, world.config)  # the same backlog at both sizes
+        ranking.rebuild_ranks(world.state, world.config)  # the same backlog at both sizes
         spent.append(max(lines(lambda world=world: world.bare(Tick())) for _ in range(5)))  # type: ignore[misc]
         assert world.counter("evictions") == 10
     assert spent[1] <= 1.2 * spent[0], spent
@@ -127,7 +127,7 @@ def test_a_large_inventory_is_compared_in_bites_and_the_node_is_ready_after_the_
     names = "ABCDEFGH"
     copies = {name: world.put(name, N1) for name in names}
     world.lapse(N1)
-    while world.state.lapsing:
+    while world.state.expiring_nodes:
         world.tick()
     world.step(Register(N1, "b1", Peer("node/n1"), 100))
     there = [entry(copies[name]) for name in names if name not in "CH"]
@@ -159,7 +159,7 @@ def test_a_node_that_is_still_lapsing_registers_when_that_is_done() -> None:
     world.restart()
     world.step(Register(N1, "b1", Peer("node/n1"), 100))
     assert not world.state.nodes[N1].alive
-    while world.state.lapsing:
+    while world.state.expiring_nodes:
         world.tick()
     assert all(world.copy(copy).absent for copy in copies)
     world.step(Register(N1, "b1", Peer("node/n1"), 100))
@@ -177,7 +177,7 @@ def test_the_holds_of_a_session_that_has_ended_go_in_bites() -> None:
     assert world.ask(c.CloseSession(CLIENT, "end", session)).released == 5
     left = [len(world.state.holds)]
     world.restart()
-    while world.state.released:
+    while world.state.orphaned_owners:
         world.tick()
         left.append(len(world.state.holds))
     assert left == [3, 1, 0]
@@ -190,7 +190,7 @@ def test_a_name_that_comes_back_has_none_of_the_holds_that_ended_with_it() -> No
         world.put(name)
         world.pin(name, job)
     world.ask(c.CloseSession(CLIENT, "end", job))
-    assert world.state.released == {"job": None}
+    assert world.state.orphaned_owners == {"job": None}
     opened = world.ask(c.OpenSession(CLIENT, "again", "job"))
     assert not isinstance(opened, Refused)
-    assert (opened.holds, world.state.holds, world.state.released) == ((), {}, {})
+    assert (opened.holds, world.state.holds, world.state.orphaned_owners) == ((), {}, {})

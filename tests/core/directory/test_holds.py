@@ -72,7 +72,7 @@ def test_the_simulator_notices_a_pin_on_another_copy_than_was_asked_for() -> Non
     def pin(turn: Any, session: Any, hold: Any, body: Any) -> Any:
         return right(turn, session, hold, evolve(body, copy=NO_COPY))
 
-    right = pinning.pin
+    right = pinning.handle_pin
     planting = Planting()
     planting.function(right, pin)
     try:

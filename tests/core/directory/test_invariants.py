@@ -302,4 +302,4 @@ def test_two_owners_are_seen_by_their_own_check() -> None:
     world = scene()
     copy(world, 1, role=Role.AUTHORITATIVE)
     with pytest.raises(InvariantViolation, match="OWN-1"):
-        invariants.one_owner(world.state, world.state.groups[A], world.state.copies[A])
+        invariants.check_single_owner(world.state, world.state.groups[A], world.state.copies[A])

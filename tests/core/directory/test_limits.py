@@ -165,7 +165,7 @@ def test_inventory_parts_max() -> None:
     world = World(inventory_parts_max=2)
     world.changes_nothing(Inventory(N1, world.incarnation(N1), 1, 0, 99, 0, 3, ()))
     assert world.counter("bad_inventories") == 1
-    assert not world.state.arriving
+    assert not world.state.partial_inventories
 
 
 def test_scan_objects_max() -> None:

@@ -8,7 +8,7 @@ import pytest
 from attrs import evolve
 
 from pinfold.core import orders
-from pinfold.core.directory.state import OWN, Mark
+from pinfold.core.directory.state import SELF_KEY, Mark
 from pinfold.core.ids import Peer, Tier
 from pinfold.core.reports import Register, TierFill
 from tests.support.directory_harness import N1, N2, STORE, World
@@ -51,7 +51,7 @@ def test_the_directory_remembers_which_folders_bear_a_mark(world: World) -> None
     )
     world.step(evolve(register, cluster="c1"))
     world.restart()
-    assert world.state.marks == dict.fromkeys((OWN, N1, STORE), Mark("c1"))
+    assert world.state.marks == dict.fromkeys((SELF_KEY, N1, STORE), Mark("c1"))
     assert told(world, evolve(register, boot="b2")).marked == (N1, STORE)
 
 

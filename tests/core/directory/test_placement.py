@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pinfold.core.directory.policy.policies import PLACEMENTS, PlaceView, place, splitmix64
+from pinfold.core.directory.policy.policies import PLACEMENTS, PlaceView, place_copy, splitmix64
 from pinfold.core.ids import NodeName
 
 
@@ -45,10 +45,10 @@ def test_every_policy_places_where_there_is_room_or_says_none(
         for v in cluster
         if v.alive and v.ready and not v.draining and v.used + need <= v.capacity
     }
-    chosen = place(cluster, need, PLACEMENTS[policy], None, number)
+    chosen = place_copy(cluster, need, PLACEMENTS[policy], None, number)
     assert (chosen in able) if able else (chosen is None)
     shuffler.shuffle(cluster)  # type: ignore[attr-defined]
-    assert place(cluster, need, PLACEMENTS[policy], None, number) == chosen, (
+    assert place_copy(cluster, need, PLACEMENTS[policy], None, number) == chosen, (
         "order of the views does not matter"
     )
 
@@ -63,24 +63,24 @@ def test_a_wish_is_granted_exactly_if_it_has_room(
     cluster: list[PlaceView], need: int, policy: str, wish: NodeName
 ) -> None:
     able = {v.node for v in cluster if v.can_take(need)}
-    chosen = place(cluster, need, PLACEMENTS[policy], wish)
+    chosen = place_copy(cluster, need, PLACEMENTS[policy], wish)
     assert chosen == (
-        wish if wish in able else place(cluster, need, PLACEMENTS[policy], NodeName(""))
+        wish if wish in able else place_copy(cluster, need, PLACEMENTS[policy], NodeName(""))
     )
 
 
 def test_round_robin_takes_turns_by_name_and_leaves_out_who_cannot() -> None:
     cluster = [view("c"), view("a"), view("b", used=100), view("d")]
-    turns = [place(cluster, 1, PLACEMENTS["round_robin"], number=n) for n in range(6)]
+    turns = [place_copy(cluster, 1, PLACEMENTS["round_robin"], number=n) for n in range(6)]
     assert turns == names("a", "c", "d", "a", "c", "d")
 
 
 def test_least_loaded_compares_how_busy_nodes_are_then_shares_then_names() -> None:
     policy = PLACEMENTS["least_loaded"]
-    assert place([view("big", 300, 1000), view("small", 40, 100)], 1, policy) == "big"
-    assert place([view("empty", coming=15), view("full", 90)], 1, policy) == "empty"
-    assert place([view("empty", coming=16), view("full", 90)], 1, policy) == "full"
-    assert place([view("b", 50), view("a", 50)], 1, policy) == "a"
+    assert place_copy([view("big", 300, 1000), view("small", 40, 100)], 1, policy) == "big"
+    assert place_copy([view("empty", coming=15), view("full", 90)], 1, policy) == "empty"
+    assert place_copy([view("empty", coming=16), view("full", 90)], 1, policy) == "full"
+    assert place_copy([view("b", 50), view("a", 50)], 1, policy) == "a"
 
 
 @pytest.mark.parametrize("up", [True, False])
@@ -88,7 +88,9 @@ def test_power_of_two_is_the_less_loaded_of_two_different_nodes(up: bool) -> Non
     nodes = [f"n{i}" for i in range(5)]
     by_load = nodes if up else nodes[::-1]
     cluster = [view(node, used=by_load.index(node)) for node in nodes]
-    drawn = Counter(place(cluster, 1, PLACEMENTS["power_of_two"], number=n) for n in range(4_000))
+    drawn = Counter(
+        place_copy(cluster, 1, PLACEMENTS["power_of_two"], number=n) for n in range(4_000)
+    )
     # Of the ten pairs, the node that is i-th by load wins the 4 - i in which it meets a fuller one.
     assert drawn[NodeName(by_load[4])] == 0
     for i in range(4):
@@ -96,7 +98,7 @@ def test_power_of_two_is_the_less_loaded_of_two_different_nodes(up: bool) -> Non
 
 
 def test_power_of_two_with_one_node_takes_it() -> None:
-    assert place([view("only")], 1, PLACEMENTS["power_of_two"], number=3) == "only"
+    assert place_copy([view("only")], 1, PLACEMENTS["power_of_two"], number=3) == "only"
 
 
 def test_locality_takes_the_first_preferred_with_room_then_the_nearest_then_the_least_loaded() -> (
@@ -104,16 +106,16 @@ def test_locality_takes_the_first_preferred_with_room_then_the_nearest_then_the_
 ):
     policy = PLACEMENTS["locality"]
     cluster = [view("a", 10), view("b", 90), view("c", 100), view("d", 5)]
-    assert place(cluster, 10, policy, prefer=names("c", "b", "a")) == "b"
-    assert place(cluster, 11, policy, prefer=names("c", "b")) == "d"
+    assert place_copy(cluster, 10, policy, prefer=names("c", "b", "a")) == "b"
+    assert place_copy(cluster, 11, policy, prefer=names("c", "b")) == "d"
     cluster[0].locality = 1
-    assert place(cluster, 11, policy, prefer=names("c", "b")) == "a"
+    assert place_copy(cluster, 11, policy, prefer=names("c", "b")) == "a"
 
 
 def test_a_node_without_capacity_is_full_and_an_empty_cluster_has_no_room() -> None:
     assert view("a", capacity=0).fill == 1_000_000
-    assert place([view("a", capacity=0)], 1, PLACEMENTS["least_loaded"]) is None
-    assert place([], 1, PLACEMENTS["least_loaded"], NodeName("n1")) is None
+    assert place_copy([view("a", capacity=0)], 1, PLACEMENTS["least_loaded"]) is None
+    assert place_copy([], 1, PLACEMENTS["least_loaded"], NodeName("n1")) is None
 
 
 def test_splitmix_gives_the_published_numbers() -> None:

@@ -3,10 +3,10 @@
 from pinfold.core import commands as c
 from pinfold.core import orders, reports
 from pinfold.core.client.calls import Ask, Do
-from pinfold.core.directory.policy.prefetch import PARALLEL
+from pinfold.core.directory.policy.prefetch import IN_FLIGHT_MAX
 from pinfold.core.directory.state import StoreSpec
 from pinfold.core.ids import Tier, group_id
-from pinfold.workloads.hit_rate import ENGINE, EngineCluster, keys_of
+from pinfold.workloads.hit_rate import ENGINE, EngineCluster, make_keys
 from tests.support.directory_harness import CLIENT, N1, World, id_of
 
 
@@ -31,13 +31,13 @@ def test_a_chain_returns_from_the_overflow_store_to_a_full_node():
         stores=(StoreSpec("other", 999, overflow=False), StoreSpec("nfs", 999)),
         spill=True,
     )
-    chain = range(3 * PARALLEL)
-    cluster.serve(chain, step=4)
+    chain = range(3 * IN_FLIGHT_MAX)
+    cluster.serve_request(chain, step=4)
     for number in range(70):
-        cluster.serve([(number, at) for at in range(4)])
+        cluster.serve_request([(number, at) for at in range(4)])
         cluster.advance(20)
     assert cluster.nodes_of(chain) == [{"nfs"}] * len(chain)
-    assert cluster.serve(chain) == len(chain)
+    assert cluster.serve_request(chain) == len(chain)
     cluster.advance(20)
     assert cluster.nodes_of(chain) == [{"nfs", "n1"}] * len(chain)
     assert not cluster.state.prefetches
@@ -45,9 +45,9 @@ def test_a_chain_returns_from_the_overflow_store_to_a_full_node():
 
 def test_a_finished_prefetch_starts_the_next():
     cluster = EngineCluster({"n1": 999}, stores=(StoreSpec("nfs", 999),))
-    chain = range(4 * PARALLEL)
-    groups = tuple(map(group_id, keys_of(chain)))
-    cluster.serve(chain)
+    chain = range(4 * IN_FLIGHT_MAX)
+    groups = tuple(map(group_id, make_keys(chain)))
+    cluster.serve_request(chain)
     for group in groups:
         cluster.call(ENGINE, Do(c.Move(group, "nfs")))
     cluster.advance(10_100)

@@ -126,7 +126,7 @@ def test_a_restart_remembers_it(is_over: bool) -> None:
     world.advance(3_000)
     world.restart()
     assert outcome(world, name) == "purged"
-    assert world.state.passes == {}
+    assert world.state.purge_passes == {}
 
 
 @pytest.mark.parametrize("is_over", [False, True])
@@ -208,12 +208,17 @@ def test_a_tenant_purges_its_own_groups_alone() -> None:
 
 def test_a_tenant_leaves_room_for_the_purges_of_others() -> None:
     world = World()
-    models = [*map(str, range(purging.OF_TENANT)), "one more", "0", ""]
+    models = [*map(str, range(purging.TENANT_PURGES_MAX)), "one more", "0", ""]
     told = []
     for number, model in enumerate(models, 1):
         command = c.Command(CLIENT, world.session, number, number, c.Purge("t", model))
         told.append(type(world.step(ForTenant("t", command)).reply[0].message.answer))
-    assert told == [*[PurgeAccepted] * purging.OF_TENANT, Refused, PurgeAccepted, PurgeAccepted]
+    assert told == [
+        *[PurgeAccepted] * purging.TENANT_PURGES_MAX,
+        Refused,
+        PurgeAccepted,
+        PurgeAccepted,
+    ]
 
 
 def test_a_name_of_any_length_and_letters_fits_the_store() -> None:
@@ -241,9 +246,9 @@ def test_many_purges_look_at_no_more_groups_in_a_tick_than_one(
     for model in "abcdefgh":
         world.do(c.Purge("t", model))
     looked: list[object] = []
-    monkeypatch.setattr(purging, "_give_up", lambda *asked: looked.append(asked))
+    monkeypatch.setattr(purging, "_purge_group", lambda *asked: looked.append(asked))
     world.tick(1_000)
-    assert len(looked) == purging.LOOK
+    assert len(looked) == purging.BATCHES_PER_TICK
 
 
 def test_what_a_store_has_and_no_record_knows_goes_before_the_end_is_told() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from pinfold.core import commands as c
 from pinfold.core.answers import Awaited, Described, Explained, Located, Missing, Refused, Told
-from pinfold.core.directory.records.table import ANSWERS
+from pinfold.core.directory.records.table import CREATE_RESPONSES
 from pinfold.core.ids import (
     NO_COPY,
     GroupId,
@@ -358,7 +358,7 @@ def test_explain_agrees_with_what_the_command_then_answers(scene: str) -> None:
         assert explained.refusal == refusal, body
         said_no = [step for step in explained.steps if ": no -> " in step]
         if refusal is None:
-            answered = bool(said_no) and said_no[0].rpartition(" ")[2] in ANSWERS
+            answered = bool(said_no) and said_no[0].rpartition(" ")[2] in CREATE_RESPONSES
             assert said_no == [] or answered or getattr(answer, "done", False), body
         elif refusal.check in OUTSIDE:
             continue

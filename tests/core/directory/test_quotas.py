@@ -9,7 +9,7 @@ from pinfold.core.directory.records.quotas import quota_of
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Reason, State, group_id
-from pinfold.loops.stats import may_see
+from pinfold.loops.stats import can_see_counter
 from tests.support.directory_harness import (
     BLOCK,
     N1,
@@ -94,7 +94,7 @@ def test_nobody_loses_a_group_for_one_that_no_node_takes() -> None:
     world.do(c.Drain(N1))
     world.refused(c.Create(spec_of("B")), "NoSpace")
     assert world.state.counters["room_in_vain"] == 1
-    assert not world.state.crowding
+    assert not world.state.quota_pressure
 
 
 def test_a_group_above_the_quota_will_never_have_room() -> None:
@@ -115,13 +115,15 @@ def test_replicas_count_and_what_goes_counts_no_more() -> None:
     copy = world.put("A")
     world.put("B")
     world.replica("A")
-    assert world.state.taken == {"t": 3}
+    assert world.state.tenant_slots == {"t": 3}
     world.do(c.Evict(id_of("B")))
-    assert world.state.taken == {"t": 2}, "before its bytes are gone: they have room of their own"
+    assert world.state.tenant_slots == {"t": 2}, (
+        "before its bytes are gone: they have room of their own"
+    )
     world.lost(copy, Reason.LOST)
-    assert world.state.taken == {"t": 1}
+    assert world.state.tenant_slots == {"t": 1}
     world.restart()
-    assert world.state.taken == {"t": 1}
+    assert world.state.tenant_slots == {"t": 1}
 
 
 @pytest.mark.parametrize(("tenant", "slots"), [("a", 5), ("b", 7), ("c", 7)])
@@ -137,12 +139,12 @@ def test_many_tenants_above_their_mark_have_their_turn_one_after_the_other() -> 
             created = world.do(c.Create(of(tenant, name), N1))
             world.sealed(created.copy)
             world.do(c.Unpin(created.hold))
-    assert set(world.state.crowding) == set("abcdef")
+    assert set(world.state.quota_pressure) == set("abcdef")
     world.tick()
-    assert set(world.state.crowding) == set("ef")
+    assert set(world.state.quota_pressure) == set("ef")
     assert world.ready.alarm == world.now
     world.tick()
-    assert world.state.taken == dict.fromkeys("abcdef", 1)
+    assert world.state.tenant_slots == dict.fromkeys("abcdef", 1)
 
 
 def test_a_newer_content_that_a_restore_finds_counts_with_its_own_size() -> None:
@@ -152,16 +154,16 @@ def test_a_newer_content_that_a_restore_finds_counts_with_its_own_size() -> None
     backup = world.store.load()
     newer = CopyId(0, world.state.meta.revision + 1, 0)
     world.restore(backup)
-    assert world.state.taken == {"t": 1}
+    assert world.state.tenant_slots == {"t": 1}
     world.register(N1, boot="b2", ready=False)
     told = evolve(
         entry(newer, manifest=OTHER_MANIFEST, slots=3),
         spec=evolve(spec_of("A"), sizes=(3 * BLOCK,)),
     )
     world.inventory(N1, [told])
-    assert world.state.taken == {"t": 3}
+    assert world.state.tenant_slots == {"t": 3}
     world.do(c.Evict(id_of("A")))
-    assert world.state.taken == {}
+    assert world.state.tenant_slots == {}
 
 
 def test_pinned_replicas_cannot_exceed_the_quota_and_unpinned_ones_make_room() -> None:
@@ -174,7 +176,7 @@ def test_pinned_replicas_cannot_exceed_the_quota_and_unpinned_ones_make_room() -
     world.do(c.Unpin(hold))
     world.tick()
     world.replica("B")
-    assert (there(world, "AB"), world.state.taken) == ("AB", {"t": 3})
+    assert (there(world, "AB"), world.state.tenant_slots) == ("AB", {"t": 3})
 
 
 def test_a_pinned_migration_source_counts_until_it_is_released() -> None:
@@ -185,7 +187,7 @@ def test_a_pinned_migration_source_counts_until_it_is_released() -> None:
     world.moved("A", allow_pinned=True)
     assert world.refused(c.Move(id_of("B"), N2, allow_pinned=True), "NoSpace").check == "quota"
     world.do(c.Unpin(holds[0]))
-    assert world.state.taken == {"t": 2}
+    assert world.state.tenant_slots == {"t": 2}
 
 
 @pytest.mark.parametrize("limit", ["groups_max", "copies_max"])
@@ -201,7 +203,7 @@ def test_small_groups_within_the_quota_do_not_take_the_records_of_others(limit: 
             if world.state.groups[group].state is State.EVICTING:
                 world.freed(copy)
         world.tick()
-    assert world.state.records == {"t": 5}
+    assert world.state.tenant_records == {"t": 5}
     assert world.state.groups[of("x", "old").group].state is State.LOCAL
 
 
@@ -217,7 +219,7 @@ def test_a_quota_set_at_run_time_covers_existing_groups_and_overrides_the_settin
         world.do(c.SetLimits("t", **change))
         while world.ready.alarm == world.now:
             world.tick()
-        assert world.state.taken.get("t") == taken
+        assert world.state.tenant_slots.get("t") == taken
     assert (there(world, "0345"), world.state.tenants) == ("45", {})
     world.do(c.SetLimits("u", quota_bytes=BLOCK))
     world.restart()
@@ -241,8 +243,8 @@ def test_invalid_limits_change_nothing(bad: dict) -> None:
 
 def test_no_tenant_hears_how_much_another_has() -> None:
     names = ["process.tenant_used.a.b", "process.tenant_used.c", "process.groups"]
-    assert [name for name in names if may_see(name, "a.b/")] == [names[0], names[2]]
-    assert [name for name in names if may_see(name, "")] == names
+    assert [name for name in names if can_see_counter(name, "a.b/")] == [names[0], names[2]]
+    assert [name for name in names if can_see_counter(name, "")] == names
 
 
 @pytest.mark.processes

@@ -9,7 +9,7 @@ from pinfold.core import commands as c
 from pinfold.core.directory.policy import reuse_model
 from pinfold.core.directory.policy.policies import POLICIES
 from pinfold.core.ids import State
-from pinfold.workloads.cache_model import exact_lru, group_ids, usable_hits
+from pinfold.workloads.cache_model import make_group_ids, model_exact_lru, model_usable_hits
 from pinfold.workloads.hit_rate import EngineCluster
 from tests.support.directory_harness import N1, World, id_of, spec_of
 
@@ -65,20 +65,25 @@ def test_a_cycle_of_parents_does_not_escape_eviction():
 
 def test_the_directory_beats_lru_and_agrees_with_the_planning_model():
     chains = [chain[:2] for chain in zipf(1_200, 2_000)]
-    hits = sum(map(EngineCluster({"n1": 128}).serve, chains))
-    assert hits >= 1.1 * sum(exact_lru(chains, 128))
-    assert hits == pytest.approx(sum(usable_hits(map(group_ids, chains), 128)), rel=0.02)
+    hits = sum(map(EngineCluster({"n1": 128}).serve_request, chains))
+    assert hits >= 1.1 * sum(model_exact_lru(chains, 128))
+    assert hits == pytest.approx(sum(model_usable_hits(map(make_group_ids, chains), 128)), rel=0.02)
 
 
 def test_the_policy_stays_near_lru_where_there_is_nothing_to_learn():
     chains = shifting(3_000, 100, 6, 0)
-    assert sum(usable_hits(map(group_ids, chains), 1_000)) >= 0.97 * sum(exact_lru(chains, 1_000))
+    assert sum(model_usable_hits(map(make_group_ids, chains), 1_000)) >= 0.97 * sum(
+        model_exact_lru(chains, 1_000)
+    )
 
 
 def test_the_model_is_bounded_and_is_lru_without_reuse(monkeypatch):
     monkeypatch.setattr(reuse_model, "HISTORY_MAX", 100)
     model, chance = reuse_model.ReuseModel(), Random(1)
     for clock in range(0, 10_000, 10):
-        model.advance(clock, 1_000)
-        assert model.observe([chance.randbytes(16) for _ in range(10)], [0] * 10) == [(0, 1)] * 10
+        model.advance_epoch(clock, 1_000)
+        assert (
+            model.observe_request([chance.randbytes(16) for _ in range(10)], [0] * 10)
+            == [(0, 1)] * 10
+        )
         assert len(model.history) <= 100

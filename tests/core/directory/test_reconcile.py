@@ -250,16 +250,16 @@ def test_a_late_part_of_an_earlier_snapshot_does_not_take_the_place_of_a_later_o
     part(world, 0, 2, snapshot=50)
     part(world, 1, 2, entry(copies[1]), snapshot=51)
     assert all(world.role(copy) is Role.AUTHORITATIVE for copy in copies)
-    assert N1 not in world.state.arriving, "what is whole is not kept"
+    assert N1 not in world.state.partial_inventories, "what is whole is not kept"
     part(world, 0, 2, snapshot=50)
-    assert N1 in world.state.arriving, "and what comes after it begins anew"
+    assert N1 in world.state.partial_inventories, "and what comes after it begins anew"
 
 
 def test_parts_of_an_earlier_registration_are_forgotten(world: World) -> None:
     copy = world.put("A")
     part(world, 0, 2)
     world.lapse(N1)
-    assert N1 not in world.state.arriving
+    assert N1 not in world.state.partial_inventories
     world.register(N1, ready=False)
     part(world, 1, 2)
     assert world.role(copy) is Role.AUTHORITATIVE
@@ -271,7 +271,7 @@ def test_an_impossible_part_is_dropped(world: World, number: int, of: int) -> No
     part(world, number, of)
     assert world.role(copy) is Role.AUTHORITATIVE
     assert world.counter("bad_inventories") == 1
-    assert not world.state.arriving
+    assert not world.state.partial_inventories
 
 
 # ---- unknown copies

@@ -250,7 +250,7 @@ def test_what_lies_in_a_store_that_no_node_reaches_any_more_is_lost_when_it_is_w
         world.moved(name, STORE)
     world.lapse(N1)
     world.advance(5_000)
-    assert world.state.cut_off == {}, "there was no node at all"
+    assert world.state.unreachable_stores == {}, "there was no node at all"
     world.register(N1, boot="b2", stores=())
     world.advance(1_000)
     world.refused(c.Replicate(id_of("A"), N1), "UnknownNode")
@@ -307,7 +307,7 @@ def page(world: World, number: int, *objects: CopyId, more: bool = True) -> None
 def test_a_copy_is_missing_only_if_no_page_lists_it(remote: World, on_page: int | None) -> None:
     copy = stored(remote)
     page(remote, 1, *[copy] * (on_page == 1))
-    assert (remote.state.scans[STORE].node, remote.state.tidy) == ("", {})
+    assert (remote.state.scans[STORE].node, remote.state.clean_scans) == ("", {})
     remote.advance(5_500)
     assert remote.orders(orders.Scan)[-1].page == 2
     page(remote, 2, *[copy] * (on_page == 2), more=False)
@@ -322,7 +322,7 @@ def test_an_orphan_on_an_earlier_page_keeps_a_purge_waiting(remote: World) -> No
     page(remote, 1, CopyId(0, 2, 0))
     remote.advance(5_500)
     page(remote, 2, stored(remote), more=False)
-    assert (remote.counter("garbage_objects"), remote.state.tidy) == (1, {})
+    assert (remote.counter("garbage_objects"), remote.state.clean_scans) == (1, {})
 
 
 def test_an_unanswered_page_restarts_the_listing(remote: World) -> None:

@@ -15,22 +15,22 @@ import pytest
 from pinfold import lifecycle
 from pinfold.core import effects
 from pinfold.core.directory import Directory
-from pinfold.core.directory.context import Turn
+from pinfold.core.directory.context import StepContext
 from pinfold.core.directory.records import ledger, transitions
 from pinfold.core.directory.records.table import (
-    ANSWERS,
+    CREATE_RESPONSES,
     MOVING,
     READABLE,
-    REFUSES,
-    ROWS,
+    REFUSAL_REASONS,
     TABLE,
-    Check,
+    TRANSITIONS,
     On,
-    Row,
-    find,
-    word_of,
+    Precondition,
+    Transition,
+    find_transition,
+    refusal_reason_for,
 )
-from pinfold.core.directory.records.transitions import NOWHERE
+from pinfold.core.directory.records.transitions import NULL_COPY
 from pinfold.core.directory.state import (
     Copy,
     DirectoryConfig,
@@ -73,9 +73,9 @@ def happens(case: Case, on: On) -> tuple[str, State]:
     """
     state = state_of(case)
     before = state.copy()
-    turn = Turn(state, DirectoryConfig(), NOW, revision=REVISION - 1)
+    turn = StepContext(state, DirectoryConfig(), NOW, revision=REVISION - 1)
     group = case.g()
-    refusal = ledger.happen(turn, group, on, case.c(), case.k())
+    refusal = ledger.try_transition(turn, group, on, case.c(), case.k())
     if refusal is not None:
         assert state == before
         assert turn.persist == []
@@ -88,16 +88,18 @@ def happens(case: Case, on: On) -> tuple[str, State]:
 
 
 def test_a_body_that_ends_where_the_table_does_not_say_so_is_a_violation() -> None:
-    row = next(row for row in ROWS if row.on is On.PIN and row.state is State.LOCAL)
+    row = next(row for row in TRANSITIONS if row.event is On.PIN and row.state is State.LOCAL)
     case = oracle.blank(row, Role.AUTHORITATIVE)
 
-    def strays(g: Group, c: Copy, k: transitions.Known) -> tuple[Group, Copy | None]:
+    def strays(g: Group, c: Copy, k: transitions.Facts) -> tuple[Group, Copy | None]:
         return evolve(g, state=State.EVICTED), c
 
-    wrong = Row(row.state, row.on, row.role, row.to, row.checks, strays, row.others, row.effects)
-    turn = Turn(state_of(case), DirectoryConfig(), NOW, revision=REVISION - 1)
+    wrong = Transition(
+        row.state, row.event, row.role, row.next_states, row.checks, strays, row.others, row.effects
+    )
+    turn = StepContext(state_of(case), DirectoryConfig(), NOW, revision=REVISION - 1)
     with pytest.raises(InvariantViolation, match=r"row LOCAL/PIN ended in EVICTED") as broken:
-        ledger.change(turn, case.g(), wrong, case.c(), case.k())
+        ledger.apply_transition(turn, case.g(), wrong, case.c(), case.k())
     assert broken.value.invariant == "EPOCH-1"
 
 
@@ -107,17 +109,17 @@ def test_a_body_that_ends_where_the_table_does_not_say_so_is_a_violation() -> No
 @pytest.mark.parametrize("state", State, ids=lambda state: state.name)
 @pytest.mark.parametrize("on", On, ids=lambda on: on.name)
 def test_every_cell_is_a_row_or_a_refusal_with_a_known_word(state: State, on: On) -> None:
-    if on in REFUSES[state]:
+    if on in REFUSAL_REASONS[state]:
         assert [role for role in Role if (state, on, role) in TABLE] == [], (
             "a word for what is legal"
         )
-    assert word_of(state, on) in {**REFUSALS, **ANSWERS}
+    assert refusal_reason_for(state, on) in {**REFUSALS, **CREATE_RESPONSES}
 
 
 def test_no_two_rows_claim_one_cell() -> None:
     cells = [
-        (row.state, row.on, role)
-        for row in ROWS
+        (row.state, row.event, role)
+        for row in TRANSITIONS
         for role in (Role if row.role is None else (row.role,))
     ]
     assert len(cells) == len(set(cells))
@@ -125,22 +127,22 @@ def test_no_two_rows_claim_one_cell() -> None:
 
 
 def test_each_refusal_of_a_check_is_in_the_list_of_reasons_and_each_check_has_one_name() -> None:
-    checks = [check for row in ROWS for check in row.checks]
-    assert {check.refusal for check in checks} <= {*REFUSALS, *ANSWERS}
+    checks = [check for row in TRANSITIONS for check in row.checks]
+    assert {check.refusal for check in checks} <= {*REFUSALS, *CREATE_RESPONSES}
     by_name: dict[str, set[Any]] = {}
     for check in checks:
-        by_name.setdefault(check.name, set()).add(check.says)
+        by_name.setdefault(check.name, set()).add(check.predicate)
     assert all(len(checks) == 1 for checks in by_name.values())
 
 
 def test_a_copy_that_is_not_the_target_is_looked_up_as_a_replica_in_the_making() -> None:
     for on in (On.COPY_DONE, On.ENDED):
         case = oracle.blank(TABLE[(State.MIGRATING_OUT, on, Role.REPLICA)], Role.REPLICA)
-        row = find(case.g(), on, case.c())
+        row = find_transition(case.g(), on, case.c())
         assert row is not None
         assert row.role is Role.REPLICA
         case.group["target"] = oracle.SUBJECT
-        row = find(case.g(), on, case.c())
+        row = find_transition(case.g(), on, case.c())
         assert row is not None
         assert row.role is Role.INCOMING
 
@@ -156,8 +158,10 @@ def test_row_functions_have_a_fixed_shape_and_see_no_list() -> None:
         ast.GeneratorExp,
         ast.Subscript,
     )
-    functions = {row.body for row in ROWS} | {row.others for row in ROWS if row.others}
-    functions |= {check.says for row in ROWS for check in row.checks}
+    functions = {row.body for row in TRANSITIONS} | {
+        row.others for row in TRANSITIONS if row.others
+    }
+    functions |= {check.predicate for row in TRANSITIONS for check in row.checks}
     for function in functions:
         assert function.__module__ == transitions.__name__
         wanted = (
@@ -184,8 +188,8 @@ def test_a_body_that_ends_where_the_table_does_not_say_is_a_bug_and_not_a_refusa
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     row = TABLE[(State.WRITING, On.SEALED, Role.INCOMING)]
-    wrong = Row(row.state, row.on, row.role, (State.REMOTE,), row.checks, row.body)
-    monkeypatch.setitem(TABLE, (row.state, row.on, Role.INCOMING), wrong)
+    wrong = Transition(row.state, row.event, row.role, (State.REMOTE,), row.checks, row.body)
+    monkeypatch.setitem(TABLE, (row.state, row.event, Role.INCOMING), wrong)
     with pytest.raises(InvariantViolation, match="WRITING/SEALED/INCOMING ended in LOCAL"):
         happens(oracle.blank(row, Role.INCOMING), On.SEALED)
 
@@ -202,13 +206,13 @@ def test_the_ledger_agrees_with_the_second_machine_on_every_row_check_and_end() 
     second = Oracle()
     tried = 0
     said: dict[tuple[str, str], set[bool]] = {
-        (row.name, check.name): set() for row in ROWS for check in row.checks
+        (row.name, check.name): set() for row in TRANSITIONS for check in row.checks
     }
-    ended: dict[str, set[State]] = {row.name: set() for row in ROWS}
-    for row in ROWS:
+    ended: dict[str, set[State]] = {row.name: set() for row in TRANSITIONS}
+    for row in TRANSITIONS:
         for case, role, says in oracle.cases(row):
-            wanted = second.verdict(row.state, row.on, role, says, oracle.lands_in(row, case))
-            assert happens(case, row.on) == wanted, (row.name, role.name, says, case)
+            wanted = second.verdict(row.state, row.event, role, says, oracle.lands_in(row, case))
+            assert happens(case, row.event) == wanted, (row.name, role.name, says, case)
             tried += 1
             for name, yes in says.items():
                 said[row.name, name].add(yes)
@@ -219,7 +223,9 @@ def test_the_ledger_agrees_with_the_second_machine_on_every_row_check_and_end() 
         key for key, both in said.items() if both != {True, False} and key not in ONE_SIDED
     ] == []
     assert {
-        row.name: set(row.to) - ended[row.name] for row in ROWS if set(row.to) - ended[row.name]
+        row.name: set(row.next_states) - ended[row.name]
+        for row in TRANSITIONS
+        if set(row.next_states) - ended[row.name]
     } == {}
 
 
@@ -236,9 +242,9 @@ ONE_SIDED = {
     ),
     ("WRITING/ENDED/INCOMING", "is_target"),
 }
-"""What `find` has answered already by looking the row up: of the two rows for an INCOMING copy, one
-is for the target. The checks say it all the same, so that each row is true by itself. The tests
-below come as another role, or as another target.
+"""What `find_transition` has answered already by looking the row up: of the two rows for an
+INCOMING copy, one is for the target. The checks say it all the same, so that each row is true by
+itself. The tests below come as another role, or as another target.
 """
 
 
@@ -257,7 +263,7 @@ def test_the_target_of_another_move_never_ends_or_commits_this_one() -> None:
             case.group["target"] = ELSE
             assert happens(case, on) == ("", state), "it is a replica in the making"
             row = TABLE[(state, on, Role.INCOMING)]
-            assert not row.checks[0].says(case.g(), case.c(), case.k())
+            assert not row.checks[0].predicate(case.g(), case.c(), case.k())
 
 
 def test_what_has_no_row_is_refused_by_both_machines() -> None:
@@ -271,18 +277,18 @@ def test_what_has_no_row_is_refused_by_both_machines() -> None:
                 assert second.verdict(state, on, role, {}, state) == ("no row", state)
                 # INCOMING that is the target, so that COPY_DONE and ENDED are looked up under that
                 # role
-                row = Row(state, on, role, (state,), (), transitions.unchanged)
+                row = Transition(state, on, role, (state,), (), transitions.keep_record_unchanged)
                 case = oracle.blank(row, role)
                 case.copy["role"] = role
                 if role is Role.INCOMING:
                     case.group["target"] = oracle.SUBJECT
-                assert happens(case, on) == (word_of(state, on), state)
+                assert happens(case, on) == (refusal_reason_for(state, on), state)
                 tried += 1
     assert tried > 200
 
 
 def test_every_check_is_known_to_the_product_and_none_is_left_over() -> None:
-    asked = {check.name for row in ROWS for check in row.checks}
+    asked = {check.name for row in TRANSITIONS for check in row.checks}
     assert asked == set(SETTERS)
 
 
@@ -290,22 +296,22 @@ def test_an_event_without_a_copy_concerned_finds_the_rows_for_any_role() -> None
     for on in (On.REF, On.EVICT, On.LEAVE, On.PIN):
         for state in READABLE:
             group = Group(oracle.spec_of("x").group, oracle.spec_of("x"), state)
-            assert find(group, on, NOWHERE) is not None
+            assert find_transition(group, on, NULL_COPY) is not None
 
 
 def test_the_product_catches_a_check_that_was_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     row = TABLE[(State.LOCAL, On.EVICT, Role.FREEING)]
-    weak = Row(
+    weak = Transition(
         row.state,
-        row.on,
+        row.event,
         row.role,
-        row.to,
+        row.next_states,
         tuple(g for g in row.checks if g.name != "unpinned"),
         row.body,
         row.others,
     )
     for role in Role:
-        monkeypatch.setitem(TABLE, (row.state, row.on, role), weak)
+        monkeypatch.setitem(TABLE, (row.state, row.event, role), weak)
     with pytest.raises(AssertionError):
         test_the_ledger_agrees_with_the_second_machine_on_every_row_check_and_end()
 
@@ -315,26 +321,35 @@ def test_the_product_catches_a_check_that_was_left_out(monkeypatch: pytest.Monke
 
 def test_the_lifecycle_document_is_what_the_table_says() -> None:
     said = (Path(__file__).parents[3] / "specs" / "lifecycle.md").read_text(encoding="utf-8")
-    assert said == lifecycle.text(), "run python -m pinfold.lifecycle > specs/lifecycle.md"
+    assert said == lifecycle.format_page(), "run python -m pinfold.lifecycle > specs/lifecycle.md"
 
 
 def test_the_document_names_every_row_check_state_and_effect() -> None:
-    text = lifecycle.text()
-    assert {effect for row in ROWS for effect in row.effects} == set(lifecycle.EFFECTS)
-    assert {row.others.__name__ for row in ROWS if row.others} == set(lifecycle.OTHERS)
-    assert all(f"`{check.name}`" in text for row in ROWS for check in row.checks)
+    text = lifecycle.format_page()
+    assert {effect for row in TRANSITIONS for effect in row.effects} == set(
+        lifecycle.EFFECT_DESCRIPTIONS
+    )
+    assert {row.others.__name__ for row in TRANSITIONS if row.others} == set(
+        lifecycle.OTHER_COPY_DESCRIPTIONS
+    )
+    assert all(f"`{check.name}`" in text for row in TRANSITIONS for check in row.checks)
     assert all(f"### {state.name}\n" in text for state in State)
-    assert text.count("\n| `") > len(ROWS)
+    assert text.count("\n| `") > len(TRANSITIONS)
 
 
 def test_the_diagram_has_each_change_of_state_and_no_other() -> None:
-    drawn = {line.strip().partition(":")[0] for line in lifecycle.diagram().splitlines()[2:-1]}
+    drawn = {
+        line.strip().partition(":")[0] for line in lifecycle.format_mermaid().splitlines()[2:-1]
+    }
     assert drawn == {
-        f"{row.state.name} --> {to.name}" for row in ROWS for to in row.to if to is not row.state
+        f"{row.state.name} --> {to.name}"
+        for row in TRANSITIONS
+        for to in row.next_states
+        if to is not row.state
     }
 
 
 def test_a_check_is_shown_by_the_expression_that_it_is() -> None:
-    check = next(check for check in lifecycle.checks() if check.name == "backed_off")
-    assert isinstance(check, Check)
-    assert lifecycle.condition(check.says) == "k.now >= g.move_after"
+    check = next(check for check in lifecycle.list_preconditions() if check.name == "backed_off")
+    assert isinstance(check, Precondition)
+    assert lifecycle.format_condition(check.predicate) == "k.now >= g.move_after"

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from pinfold.core.directory.records import transitions
-from pinfold.core.directory.records.transitions import Known
+from pinfold.core.directory.records.transitions import Facts
 from pinfold.core.directory.state import Copy, Group
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, Cause, CopyId, NodeName, Reason, Role, SessionId, State, Tier
@@ -47,7 +47,7 @@ def copy(role: Role, **changes: Any) -> Copy:
     return evolve(Copy(IT, NodeName("n1"), False, Tier.SSD, role, 4, 6, 700), **changes)
 
 
-def facts(**changes: Any) -> Known:
+def facts(**changes: Any) -> Facts:
     known: dict[str, Any] = {
         "now": NOW,
         "grace_due": NOW + 30,
@@ -56,7 +56,7 @@ def facts(**changes: Any) -> Known:
         "cause": Cause.PRESSURE,
         "incarnation": 8,
     }
-    return Known(REVISION, **(known | changes))
+    return Facts(REVISION, **(known | changes))
 
 
 def decided(before: Group, state: State, **changes: Any) -> Group:
@@ -83,7 +83,7 @@ def test_a_create_begins_anew() -> None:
     waited.
     """
     new = copy(Role.INCOMING)
-    after, kept = transitions.create(group(State.EVICTED), new, facts(writer=SessionId(9)))
+    after, kept = transitions.start_write(group(State.EVICTED), new, facts(writer=SessionId(9)))
     assert after == Group(
         SPEC.group,
         SPEC,
@@ -113,21 +113,23 @@ def test_what_was_there_at_a_create_is_on_its_way_out(role: Role, becomes: Role,
     other = copy(role, id=OTHER)
     expected = evolve(other, role=becomes, due=due)
     assert (
-        transitions.create_others(group(State.LOCAL), copy(Role.INCOMING), other, False, facts())
+        transitions.supersede_others(group(State.LOCAL), copy(Role.INCOMING), other, False, facts())
         == expected
     )
     lost = facts(promote=NO_COPY)
     done = evolve(group(State.LOCAL), target=NO_COPY)
     assert (
-        transitions.authority_gone_others(done, copy(Role.AUTHORITATIVE), other, False, lost)
+        transitions.promote_after_loss(done, copy(Role.AUTHORITATIVE), other, False, lost)
         == expected
     )
-    assert transitions.move_ended_others(done, copy(Role.INCOMING), other, False, lost) == expected
+    assert (
+        transitions.promote_after_abort(done, copy(Role.INCOMING), other, False, lost) == expected
+    )
 
 
 def test_a_seal_makes_the_writers_copy_the_authoritative_one() -> None:
     before = group(State.WRITING)
-    after, kept = transitions.sealed(before, copy(Role.INCOMING), facts(manifest=b"new"))
+    after, kept = transitions.seal_write(before, copy(Role.INCOMING), facts(manifest=b"new"))
     assert after == evolve(
         before,
         state=State.LOCAL,
@@ -151,7 +153,7 @@ def test_a_write_that_ends_leaves_a_copy_to_free_or_none(
     gone: bool, others: int, state: State
 ) -> None:
     before = group(State.WRITING)
-    after, kept = transitions.write_ended(
+    after, kept = transitions.abort_write(
         before, copy(Role.INCOMING), facts(gone=gone, others=others)
     )
     assert after == decided(before, state, reason=Reason.WRITE_ENDED)
@@ -163,7 +165,7 @@ def test_a_write_that_ends_leaves_a_copy_to_free_or_none(
 )
 def test_a_move_keeps_the_count_of_failures_and_the_spacing(home: State, moving: State) -> None:
     before, new = group(home), copy(Role.INCOMING)
-    after, kept = transitions.move(before, new, facts(authority=OTHER))
+    after, kept = transitions.start_move(before, new, facts(authority=OTHER))
     assert after == decided(before, moving, target=IT, source=OTHER, failures=2)
     assert after.move_after == 900
     assert kept is new
@@ -174,7 +176,7 @@ def test_a_move_that_is_done_spaces_the_next_and_forgets_the_failures(
     store: bool, state: State
 ) -> None:
     before = group(State.MIGRATING_OUT)
-    after, kept = transitions.take_over(before, copy(Role.INCOMING, store=store), facts())
+    after, kept = transitions.transfer_ownership(before, copy(Role.INCOMING, store=store), facts())
     assert after == decided(before, state, move_after=NOW + 40)
     assert kept == copy(Role.AUTHORITATIVE, store=store, due=0)
 
@@ -182,11 +184,11 @@ def test_a_move_that_is_done_spaces_the_next_and_forgets_the_failures(
 def test_the_source_of_a_move_that_is_done_retires_for_its_grace() -> None:
     source, replica = copy(Role.AUTHORITATIVE, id=SOURCE), copy(Role.REPLICA, id=OTHER)
     now = copy(Role.INCOMING)
-    assert transitions.authority_retires(
+    assert transitions.retire_authority(
         group(State.MIGRATING_OUT), now, source, True, facts()
     ) == evolve(source, role=Role.RETIRING, due=NOW + 30)
     assert (
-        transitions.authority_retires(group(State.MIGRATING_OUT), now, replica, True, facts())
+        transitions.retire_authority(group(State.MIGRATING_OUT), now, replica, True, facts())
         is replica
     )
 
@@ -199,7 +201,7 @@ def test_a_move_that_fails_counts_and_spaces_the_next(
     moving: State, home: State, gone: bool
 ) -> None:
     before = group(moving)
-    after, kept = transitions.move_ended(
+    after, kept = transitions.abort_move(
         before, copy(Role.INCOMING), facts(authority=SOURCE, gone=gone)
     )
     assert after == decided(before, home, failures=3, move_after=NOW + 40)
@@ -212,9 +214,9 @@ def test_a_replica_takes_over_where_the_source_is_lost(store: bool, state: State
     decides the state.
     """
     before, known = group(State.MIGRATING_OUT), facts(promote=OTHER, promote_store=store)
-    after, _ = transitions.move_ended(before, copy(Role.INCOMING), known)
+    after, _ = transitions.abort_move(before, copy(Role.INCOMING), known)
     assert after == decided(before, state, failures=3)
-    after, kept = transitions.authority_gone(before, copy(Role.AUTHORITATIVE), known)
+    after, kept = transitions.remove_authority(before, copy(Role.AUTHORITATIVE), known)
     assert after == decided(before, state, failures=2)
     assert kept is None
     heir, target, third = (
@@ -224,23 +226,23 @@ def test_a_replica_takes_over_where_the_source_is_lost(store: bool, state: State
     )
     gone = copy(Role.AUTHORITATIVE)
     promoted = evolve(heir, role=Role.AUTHORITATIVE, due=0)
-    assert transitions.authority_gone_others(before, gone, heir, False, known) == promoted
-    assert transitions.authority_gone_others(before, gone, target, False, known) == evolve(
+    assert transitions.promote_after_loss(before, gone, heir, False, known) == promoted
+    assert transitions.promote_after_loss(before, gone, target, False, known) == evolve(
         target, role=Role.FREEING, due=0
     )
-    assert transitions.authority_gone_others(before, gone, third, False, known) is third
-    assert transitions.move_ended_others(before, target, heir, False, known) == promoted
-    assert transitions.move_ended_others(before, target, third, False, known) is third
+    assert transitions.promote_after_loss(before, gone, third, False, known) is third
+    assert transitions.promote_after_abort(before, target, heir, False, known) == promoted
+    assert transitions.promote_after_abort(before, target, third, False, known) is third
 
 
 def test_a_move_goes_on_where_its_source_is_lost_and_nobody_can_take_over() -> None:
     before = group(State.MIGRATING_OUT)
-    after, kept = transitions.authority_gone(before, copy(Role.AUTHORITATIVE), facts(others=1))
+    after, kept = transitions.remove_authority(before, copy(Role.AUTHORITATIVE), facts(others=1))
     assert after == decided(before, State.MIGRATING_OUT, target=TARGET, failures=2)
     assert kept is None
     target = copy(Role.INCOMING, id=TARGET)
     assert (
-        transitions.authority_gone_others(before, copy(Role.AUTHORITATIVE), target, False, facts())
+        transitions.promote_after_loss(before, copy(Role.AUTHORITATIVE), target, False, facts())
         is target
     )
 
@@ -250,12 +252,12 @@ def test_a_move_goes_on_where_its_source_is_lost_and_nobody_can_take_over() -> N
 )
 def test_the_last_copy_is_lost(others: int, state: State) -> None:
     before = evolve(group(State.LOCAL), target=NO_COPY)
-    assert transitions.authority_gone(before, copy(Role.AUTHORITATIVE), facts(others=others)) == (
+    assert transitions.remove_authority(before, copy(Role.AUTHORITATIVE), facts(others=others)) == (
         decided(before, state, reason=Reason.LOST),
         None,
     )
     gone = facts(others=others, gone=True)
-    assert transitions.move_ended(before, copy(Role.INCOMING), gone) == (
+    assert transitions.abort_move(before, copy(Role.INCOMING), gone) == (
         decided(before, state, reason=Reason.LOST),
         None,
     )
@@ -264,7 +266,9 @@ def test_the_last_copy_is_lost(others: int, state: State) -> None:
 @pytest.mark.parametrize(("others", "state"), [(0, State.EVICTED), (1, State.EVICTING)])
 def test_an_evict_says_why(others: int, state: State) -> None:
     before, it = group(State.LOCAL), copy(Role.REPLICA)
-    after, kept = transitions.evict(before, it, facts(others=others, reason=Reason.NO_SPACE))
+    after, kept = transitions.start_eviction(
+        before, it, facts(others=others, reason=Reason.NO_SPACE)
+    )
     assert after == decided(before, state, reason=Reason.NO_SPACE)
     assert kept is it
     known = facts()
@@ -286,10 +290,10 @@ def test_the_last_copy_that_leaves_ends_an_eviction_with_its_reason(
     before, known = group(state), facts(others=others)
     last = state is State.EVICTING and others == 0
     ended = decided(before, State.EVICTED, reason=Reason.DRAINED)
-    after, kept = transitions.due(before, copy(Role.RETIRING, absent=absent), known)
+    after, kept = transitions.free_retiring_copy(before, copy(Role.RETIRING, absent=absent), known)
     assert after == (ended if last and absent else noted(before))
     assert kept == (None if absent else copy(Role.FREEING, due=0))
-    assert transitions.spare_gone(before, copy(Role.FREEING), known) == (
+    assert transitions.remove_copy(before, copy(Role.FREEING), known) == (
         ended if last else noted(before),
         None,
     )
@@ -298,26 +302,26 @@ def test_the_last_copy_that_leaves_ends_an_eviction_with_its_reason(
 def test_notes_about_copies_leave_the_epoch() -> None:
     before = group(State.MIGRATING_OUT)
     replica, making = copy(Role.REPLICA), copy(Role.INCOMING)
-    assert transitions.replica_done(before, making, facts()) == (
+    assert transitions.finish_replica(before, making, facts()) == (
         noted(before),
         copy(Role.REPLICA, due=0),
     )
-    assert transitions.replica_ended(before, making, facts()) == (
+    assert transitions.abort_replica(before, making, facts()) == (
         noted(before),
         copy(Role.FREEING, due=0),
     )
-    assert transitions.replica_ended(before, making, facts(gone=True)) == (noted(before), None)
-    assert transitions.replicate(before, making, facts()) == (noted(before), making)
-    assert transitions.drop_replica(before, replica, facts()) == (
+    assert transitions.abort_replica(before, making, facts(gone=True)) == (noted(before), None)
+    assert transitions.start_replica(before, making, facts()) == (noted(before), making)
+    assert transitions.retire_replica(before, replica, facts()) == (
         noted(before),
         copy(Role.RETIRING, due=NOW + 30),
     )
-    assert transitions.leave(evolve(before, leaving=False), replica, facts()) == (
+    assert transitions.defer_eviction(evolve(before, leaving=False), replica, facts()) == (
         noted(before),
         replica,
     )
-    assert transitions.unchanged(before, replica, facts()) == (before, replica)
-    assert transitions.lapse(before, replica, facts()) == (
+    assert transitions.keep_record_unchanged(before, replica, facts()) == (before, replica)
+    assert transitions.mark_absent(before, replica, facts()) == (
         noted(before),
         copy(Role.REPLICA, due=NOW + 500, absent=True),
     )
@@ -329,7 +333,7 @@ def test_notes_about_copies_leave_the_epoch() -> None:
 )
 def test_what_comes_back_counts_in_the_new_incarnation(role: Role, due: int, epoch: int) -> None:
     before = group(State.LOCAL)
-    after, back = transitions.come_back(before, copy(role, absent=True), facts())
+    after, back = transitions.mark_present(before, copy(role, absent=True), facts())
     assert after == noted(before, epoch=epoch)
     assert back == copy(role, incarnation=8, due=due)
 
@@ -337,7 +341,7 @@ def test_what_comes_back_counts_in_the_new_incarnation(role: Role, due: int, epo
 @pytest.mark.parametrize("absent", [False, True])
 def test_an_absent_copy_keeps_the_instant_at_which_it_is_dropped(absent: bool) -> None:
     it = copy(Role.REPLICA, absent=absent)
-    assert transitions.in_role(it, Role.RETIRING, 55) == evolve(
+    assert transitions.with_role(it, Role.RETIRING, 55) == evolve(
         it, role=Role.RETIRING, due=700 if absent else 55
     )
 
@@ -355,7 +359,7 @@ def test_the_last_copy_of_the_present_content_stays(
     it = copy(role, id=CopyId(0, revision, 1), absent=absent)
     heir = role in (Role.REPLICA, Role.RETIRING) and not absent and revision == 7
     before = group(State.LOCAL)
-    assert transitions.can_be_heir(before, it) is heir
+    assert transitions.can_be_promoted(before, it) is heir
     assert transitions.not_the_last(before, it, facts(readable=readable)) is (
         readable > 0 or not heir
     )

@@ -10,11 +10,11 @@ import pytest
 
 from pinfold.core import commands as c
 from pinfold.core import reports
-from pinfold.core.directory.records.table import MOVING, READABLE, ROWS, On, Row
-from pinfold.core.directory.state import OWN
+from pinfold.core.directory.records.table import MOVING, READABLE, TRANSITIONS, On, Transition
+from pinfold.core.directory.state import SELF_KEY
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, HoldId, NodeName, Reason, Role, State
-from pinfold.verify.coverage import watched
+from pinfold.verify.coverage import record_coverage
 from tests.support.directory_harness import (
     MANIFEST,
     N1,
@@ -102,27 +102,27 @@ class Scene:
         """For COPY_DONE and ENDED a row of REPLICA is about a replica in the making."""
         return self.making if role is Role.REPLICA else self.move
 
-    def lapse(self, row: Row) -> None:
+    def lapse(self, row: Transition) -> None:
         self.world.lapse(self.world.copy(self.of(row.role)).node)
 
-    def come_back(self, row: Row) -> None:
+    def come_back(self, row: Transition) -> None:
         self.lapse(row)
         self.world.register(self.world.copy(self.of(row.role)).node)
 
-    def create(self, row: Row) -> None:
+    def create(self, row: Transition) -> None:
         if row.state in READABLE:
             for name in (N1, N3):
                 self.world.lapse(name)
         self.world.create("A", N2)
 
-    def forget(self, row: Row) -> None:
+    def forget(self, row: Transition) -> None:
         self.world.tick()
 
-    def due(self, row: Row) -> None:
+    def due(self, row: Transition) -> None:
         self.world.do(c.Unpin(self.pin))
         self.world.advance(600)
 
-    def gone(self, row: Row) -> None:
+    def gone(self, row: Transition) -> None:
         copy = self.of(row.role)
         node = N1 if self.world.copy(copy).store else self.world.copy(copy).node
         fact = (
@@ -130,11 +130,11 @@ class Scene:
         )
         self.world.report(node, fact)
 
-    def found(self, row: Row) -> None:
+    def found(self, row: Transition) -> None:
         """After a restore n2 has a copy that is in no record. In most states n1 had one, too."""
         world = self.world
         world.restore()
-        newest = world.state.restored[OWN].revision
+        newest = world.state.restored[SELF_KEY].revision
         if row.state in (State.LOCAL, State.MIGRATING_OUT, State.EVICTING):
             self._tells(N1, CopyId(0, newest - 1, 0), MANIFEST)
         if row.state is State.EVICTING:
@@ -151,13 +151,13 @@ class Scene:
         self.world.register(node, ready=False)
         self.world.inventory(node, [evolve(entry(copy, manifest=manifest), spec=spec_of("A"))])
 
-    def leave(self, row: Row) -> None:
+    def leave(self, row: Transition) -> None:
         if row.state is not State.WRITING:
             self.world.ref("A")
         assert self.world.do(c.Evict(id_of("A"), wait=True)).waiting
 
 
-HAPPEN: dict[On, Callable[[Scene, Row], object]] = {
+HAPPEN: dict[On, Callable[[Scene, Transition], object]] = {
     On.CREATE: Scene.create,
     On.SEALED: lambda scene, row: scene.world.sealed(scene.move),
     On.PIN: lambda scene, row: scene.world.pin("A"),
@@ -180,11 +180,11 @@ HAPPEN: dict[On, Callable[[Scene, Row], object]] = {
 """How each event comes about in the world, from commands, reports and time."""
 
 
-@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.name)
-def test_the_row_is_reached_through_the_door(row: Row) -> None:
+@pytest.mark.parametrize("row", TRANSITIONS, ids=lambda row: row.name)
+def test_the_row_is_reached_through_the_door(row: Transition) -> None:
     scene = Scene(row.state)
-    with watched() as coverage:
-        HAPPEN[row.on](scene, row)
+    with record_coverage() as coverage:
+        HAPPEN[row.event](scene, row)
     assert row.name in coverage.taken, (
         f"not reached: {row.name}; reached were {sorted(coverage.taken)}"
     )

@@ -7,7 +7,7 @@ import pytest
 from pinfold.core import events, orders, reports, requests
 from pinfold.core.effects import ReleaseInstance
 from pinfold.core.ids import NodeName, Peer, Tier
-from pinfold.core.node.guards import stuck_lines
+from pinfold.core.node.guards import format_stuck_items
 from pinfold.core.reports import Freed, Sealed
 from pinfold.settings.sources import load
 from tests.support.node_harness import (
@@ -177,7 +177,7 @@ def test_a_guard_that_does_not_end_is_named_in_each_heartbeat(world: NodeWorld) 
     assert world.messages(reports.Heartbeat)[-1].stuck == ()
     world.tick(1)
     named = f"guard {guard_of(world).guard} on c0.1.0 by {ENGINE}"
-    assert stuck_lines(world.node.state, world.now, 30_000, 8) == (f"{named} for 30000 ms",)
+    assert format_stuck_items(world.node.state, world.now, 30_000, 8) == (f"{named} for 30000 ms",)
     world.tick(1_000)
     name = f"{named} for 31000 ms"
     assert world.messages(reports.Heartbeat)[-1].stuck == (name,)

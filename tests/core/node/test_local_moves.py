@@ -9,7 +9,7 @@ from pinfold.core import events, orders, reports, requests
 from pinfold.core.effects import CloneInstance, Instance, LoadBlocks, ReleaseInstance, StoreBlocks
 from pinfold.core.ids import CopyId, NodeName, Reason, Tier
 from pinfold.core.node.state import Stage, TierRoom
-from pinfold.core.node.tiering import in_memory_alone, is_written_down
+from pinfold.core.node.tiering import is_flush_complete, list_memory_only_copies
 from pinfold.core.reports import CopyLost, Freed, TierChanged
 from tests.support.node_harness import (
     READER,
@@ -325,16 +325,16 @@ def filled(ssd: int) -> NodeWorld:
 
 def test_a_node_that_is_to_end_writes_down_what_fits_and_the_hottest_first() -> None:
     world = filled(ssd=5)
-    assert in_memory_alone(world.node.state) == [C2, C3, C1]
+    assert list_memory_only_copies(world.node.state) == [C2, C3, C1]
     world.step(events.EndAsked())
     # There is no room for C2.
     assert [work.source.copy for work in world.running(CloneInstance)] == [C1, C3]
     assert world.read(C1).tier is Tier.DRAM  # it serves meanwhile
-    assert not is_written_down(world.node.state)
+    assert not is_flush_complete(world.node.state)
     world.complete_all()
-    assert is_written_down(world.node.state)
+    assert is_flush_complete(world.node.state)
     assert [stages(world, copy) for copy in (C1, C2, C3)] == [UP, {Tier.DRAM: Stage.VERIFIED}, UP]
-    assert in_memory_alone(world.node.state) == [C2]
+    assert list_memory_only_copies(world.node.state) == [C2]
     world.changes_nothing(events.EndAsked())
 
 
@@ -343,8 +343,8 @@ def test_room_that_comes_while_others_are_written_down_is_used() -> None:
     world.step(events.EndAsked())
     world.order(orders.Free(C3))
     world.complete_all()
-    assert is_written_down(world.node.state)
-    assert in_memory_alone(world.node.state) == []
+    assert is_flush_complete(world.node.state)
+    assert list_memory_only_copies(world.node.state) == []
 
 
 def test_what_is_sealed_while_the_node_ends_is_written_too() -> None:
@@ -352,7 +352,7 @@ def test_what_is_sealed_while_the_node_ends_is_written_too() -> None:
     world.step(events.EndAsked())
     world.put(C4, "4")
     world.complete_all()
-    assert in_memory_alone(world.node.state) == []
+    assert list_memory_only_copies(world.node.state) == []
 
 
 def test_a_guard_that_stays_keeps_nobody_from_writing_it_down() -> None:
@@ -367,7 +367,7 @@ def test_what_a_spare_keeps_is_not_written_again_at_the_end() -> None:
     world = brought_up(C1)
     world.step(events.EndAsked())
     assert not world.works
-    assert is_written_down(world.node.state)
+    assert is_flush_complete(world.node.state)
 
 
 def test_a_write_at_the_end_that_fails_costs_that_copy_alone() -> None:
@@ -375,8 +375,8 @@ def test_a_write_at_the_end_that_fails_costs_that_copy_alone() -> None:
     world.step(events.EndAsked())
     world.fail(world.work(CloneInstance))
     world.complete_all()
-    assert is_written_down(world.node.state)
-    assert in_memory_alone(world.node.state) == [C1]
+    assert is_flush_complete(world.node.state)
+    assert list_memory_only_copies(world.node.state) == [C1]
 
 
 def test_promotion_can_be_switched_off() -> None:

@@ -18,9 +18,9 @@ from pinfold.core.effects import (
 )
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Reason, Tier
-from pinfold.core.node.guards import stuck_lines
+from pinfold.core.node.guards import format_stuck_items
 from pinfold.core.reports import Condition, CopyFailed, CopyLost, Freed, StoreScanned
-from pinfold.transport.codec import encode
+from pinfold.transport.codec import encode_message
 from tests.support.node_harness import (
     READER,
     STORE,
@@ -136,7 +136,7 @@ def test_a_copy_that_nobody_can_read_for_long_is_lost_so_that_its_group_can_be_p
     assert read(C2, fails=True)
     assert read(C3, fails=False), "the disk is there; some of it may not be"
     world.tick(1)
-    assert stuck_lines(world.node.state, world.now, 30_000, 8) == ()
+    assert format_stuck_items(world.node.state, world.now, 30_000, 8) == ()
     assert read(C2, fails=True)
     assert not read(C1, fails=True), "one bad place"
     assert world.facts()[-1] == CopyLost(C1, Reason.LOST)
@@ -239,7 +239,7 @@ def test_a_release_that_finds_nothing_there_is_done(world: NodeWorld) -> None:
     world.fail(world.work(ReleaseInstance), Reason.LOST)
     assert world.facts()[-1] == Freed(C1)
     assert world.used() == 0
-    assert not world.node.state.unreleased
+    assert not world.node.state.release_retries
 
 
 def test_a_failed_release_keeps_its_slots_is_named_and_tried_again(world: NodeWorld) -> None:
@@ -290,7 +290,7 @@ def test_the_list_of_a_large_store_travels_in_parts(world: NodeWorld) -> None:
         for message in world.messages(reports.Report)
         if isinstance(message.facts[0], StoreScanned)
     ]
-    assert all(encode(message, "node/n1") for message in told)
+    assert all(encode_message(message, "node/n1") for message in told)
     assert sum([message.facts[0].objects for message in told], ()) == objects
     assert {message.facts[0].parts for message in told} == {len(told)}
 
@@ -308,7 +308,7 @@ def test_so_does_what_many_of_its_objects_say_of_themselves(world: NodeWorld) ->
         for message in world.messages(reports.Report)
         if isinstance(message.facts[0], StoreScanned)
     ]
-    assert all(encode(message, "node/n1") for message in told)
+    assert all(encode_message(message, "node/n1") for message in told)
     assert sum([message.facts[0].found for message in told], ()) == found
     assert [message.facts[0].objects for message in told] == [(C1,), *[()] * (len(told) - 1)]
 

@@ -1,0 +1,33 @@
+"""A timeout says what the call was waiting for, not the name of an internal step."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from pinfold.core import client
+from pinfold.loops.future import WAIT_DESCRIPTIONS, explain_step
+
+SOURCE = "".join(path.read_text() for path in Path(client.__file__).parent.glob("*.py"))
+
+
+def test_every_step_has_a_description():
+    steps = set(re.findall(r'\bstep ?= ?"([a-z ]+)"', SOURCE))
+    assert "ask" in steps
+    assert steps <= set(WAIT_DESCRIPTIONS)
+
+
+@pytest.mark.parametrize(
+    ("detail", "expected"),
+    [
+        ("timed out in step ask", "timed out while waiting for a response to the query"),
+        (
+            "cancelled by the caller in step do; it may have taken effect",
+            "cancelled by the caller while waiting for the directory to confirm the command; "
+            "it may have taken effect",
+        ),
+        ("no response was ever received from a", "no response was ever received from a"),
+    ],
+)
+def test_step_name_is_replaced(detail, expected):
+    assert explain_step(detail) == expected
