@@ -30,12 +30,12 @@ AREAS: Final[dict[str, tuple[str, ...]]] = {
     "shapes": ("core/directory/test_check_walk",),
     "transcripts": ("core/test_scenarios",),
     "directory": (
-        "core/directory/test_rows",
+        "core/directory/test_transitions",
         "core/directory/test_limits",
         "core/directory/test_queries",
-        "core/directory/test_creating",
+        "core/directory/test_creation",
         "core/directory/test_reconcile",
-        "core/directory/test_adopting",
+        "core/directory/test_adoption",
         "core/test_found_by_model",
         "core/test_sharding",
         "core/directory/test_tenants",
@@ -43,7 +43,7 @@ AREAS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "node": (
         "core/node/test_node",
-        "core/node/test_node_links",
+        "core/node/test_registration",
         "core/node/test_node_reads",
         "core/node/test_guards",
         "core/node/test_copy_jobs",
@@ -55,8 +55,8 @@ AREAS: Final[dict[str, tuple[str, ...]]] = {
         "core/client/test_client_put",
         "core/client/test_client_limits",
         "core/client/test_client_session",
-        "api/test_client_many",
-        "core/client/test_replaced",
+        "client/test_client_many",
+        "core/client/test_cluster_change",
     ),
 }
 """Areas of tests that together reach everything that can be reached, in little time. Other tests

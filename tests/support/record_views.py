@@ -343,7 +343,7 @@ def _base(row: Transition, record: Record, c: Copy, k: Facts) -> dict[str, Any]:
         "epoch": group.epoch,
         "version": group.version,
         "manifest": number_of(group.manifest),
-        "told": number_of(k.manifest),
+        "reported_manifest": number_of(k.manifest),
         "target": group.target.revision,
         "source": group.source.revision,
         "created": group.created,
@@ -369,10 +369,10 @@ def _base(row: Transition, record: Record, c: Copy, k: Facts) -> dict[str, Any]:
         "authority_absent": read.authority_absent,
         "leaving": group.leaving,
         "allow_pinned": k.allow_pinned,
-        "room": k.room,
+        "has_capacity": k.room,
         "at_target": k.at_target,
         "gone": k.gone,
-        "c": seen(record, c),
+        "copy": seen(record, c),
     }
 
 

@@ -249,7 +249,7 @@ class Story:
 
     def work(self, name: str, words: list[str]) -> Any:
         """The oldest work of a node whose text has all these words."""
-        for work in self.world.nodes[name].operations.values():
+        for work in self.world.nodes[name].works.values():
             if all(word in self.world.names.message(work).split() for word in words):
                 return work
         raise AssertionError(f"{name} has no such work: {words}")
