@@ -44,7 +44,7 @@ class ServerWire(Listener):
     def unsent_bytes(self) -> dict[str, int]:
         """Return the size of the unsent responses of each client."""
         sizes = {
-            name: inbound.outbox.bytes + (inbound.direct.unsent_bytes if inbound.direct else 0)
+            name: inbound.outbox.bytes + (inbound.direct.unsent if inbound.direct else 0)
             for name, inbound in self._sending_clients.items()
         }
         for name in [name for name, size in sizes.items() if not size]:
@@ -70,7 +70,7 @@ class ServerWire(Listener):
         bytes_before = inbound.outbox.bytes
         super()._flush_inbound(inbound)
         if self.sink is not None and (
-            inbound.outbox.bytes or (inbound.direct and inbound.direct.unsent_bytes)
+            inbound.outbox.bytes or (inbound.direct and inbound.direct.unsent)
         ):
             self._sending_clients[inbound.identity] = inbound
         if self.wakes_on_send and (inbound.outbox.bytes < bytes_before or not bytes_before):
