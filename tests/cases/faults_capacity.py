@@ -111,8 +111,8 @@ def asks_again_at_once(patch: pytest.MonkeyPatch) -> None:
 def dropped_at_the_end(patch: pytest.MonkeyPatch) -> None:
     """The record of a copy goes when it is told to go."""
 
-    def let_go(whole: Any, turn: Any, copy: Any, *, wanted: bool) -> None:
-        whole(turn, copy, wanted=wanted)
+    def let_go(whole: Any, turn: Any, copy: Any, *, free_ordered: bool) -> None:
+        whole(turn, copy, free_ordered=free_ordered)
         turn.state.copies.pop(copy.id, None)
 
     wrapped(patch, freeing.start_freeing, let_go)

@@ -99,10 +99,10 @@ def freed_under_the_last_guard(patch: pytest.MonkeyPatch) -> None:
 def one_more_completion(patch: pytest.MonkeyPatch) -> None:
     """A copy that is told to go waits for a completion, also when none is to come."""
 
-    def let_go(whole: Any, turn: Any, copy: Any, *, wanted: bool) -> None:
+    def let_go(whole: Any, turn: Any, copy: Any, *, free_ordered: bool) -> None:
         with pytest.MonkeyPatch.context() as inner:
             inner.setattr(freeing, "reclaim_unguarded", lambda turn, copy_id: None)
-            whole(turn, copy, wanted=wanted)
+            whole(turn, copy, free_ordered=free_ordered)
 
     wrapped(patch, freeing.start_freeing, let_go)
 

@@ -30,9 +30,10 @@ SHARED = (INVARIANTS, CRASH)
 one.
 """
 
-PRODUCT = ("core/", "pinfold/packing/", "backends/", "transport/", "pinfold/loops/", "pinfold/")
-KITS = "pinfold/testing"
-BAD = ("pinfold/testing/bad", "pinfold/testing/worse")
+PRODUCT = ("core/", "backends/", "transport/", "pinfold/")
+OWN_ORACLES = ("pinfold/testing/", "pinfold/verify/")
+"""The parts of the package that check the rest. Each of their files is an oracle of its own."""
+BAD = "pinfold/testing/faulty_"
 FAULTS = (
     "pinfold/verify/mutants/",
     "proofs/canaries",
@@ -97,7 +98,9 @@ def oracle_of(error: BaseException) -> str:
             continue
         if name.startswith(FAULTS):
             return CRASH
-        if not name.startswith(PRODUCT) or (name.startswith(KITS) and not name.startswith(BAD)):
+        if not name.startswith(PRODUCT) or (
+            name.startswith(OWN_ORACLES) and not name.startswith(BAD)
+        ):
             return name
         return INVARIANTS if type(error).__name__ == "InvariantViolation" else CRASH
     return CRASH

@@ -20,8 +20,6 @@ from pinfold.core.directory.records.table import Transition
 from tests.mutants.kills import PRODUCT, ROOT
 from tests.mutants.record import Mutant
 
-WATCHED = (*PRODUCT, "pinfold/verify/")
-
 
 @cache
 def name_of(code: CodeType) -> str:
@@ -33,7 +31,7 @@ def name_of(code: CodeType) -> str:
     if not path.is_relative_to(ROOT):
         return ""
     name = path.relative_to(ROOT).as_posix()
-    return f"{name}:{code.co_qualname}" if name.startswith(WATCHED) else ""
+    return f"{name}:{code.co_qualname}" if name.startswith(PRODUCT) else ""
 
 
 @contextmanager

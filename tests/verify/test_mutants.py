@@ -24,7 +24,7 @@ from pinfold.verify.mutants import MUTANTS as SEEDED
 from proofs.canaries import CANARIES
 from tests.cases.mutants import MUTANTS as OF_CASES
 from tests.model_based.test_mutants_die import MUTANTS as OF_MODELS
-from tests.mutants import fast, from_rows, kills, matrix, more
+from tests.mutants import fast, from_rows, kills, matrix, model_check, more
 from tests.mutants.checks import Check
 from tests.mutants.forked import Job, Say, run_all
 from tests.mutants.kills import CRASH, INVARIANTS, Death, independent, line_of, oracle_of, pair_of
@@ -80,10 +80,10 @@ def test_every_fault_that_is_written_down_is_a_mutant_once() -> None:
 
 def test_what_is_planted_is_taken_away_again_and_is_found_where_it_is() -> None:
     before = dict(vars(transitions))
-    assert "core/directory/records/transitions.py:move_ended" in replaced_by(
+    assert "core/directory/records/transitions.py:abort_move" in replaced_by(
         mutants()["aborts_keep_the_epoch"]
     )
-    assert "core/directory/records/transitions.py:decided" in replaced_by(
+    assert "core/directory/records/transitions.py:with_new_epoch" in replaced_by(
         mutants()["an_epoch_lasts_for_ever"]
     )
     assert replaced_by(NOTHING) == set()
@@ -124,6 +124,20 @@ def test_the_oracle_is_the_file_that_judged() -> None:
     assert judged(lambda: transitions.with_new_version(None)) == CRASH  # type: ignore[arg-type]
     assert judged(violated) == "tests/verify/test_mutants.py"
     assert judged(lambda: more.windows_have_no_end(None)) == CRASH, "a fault that breaks by itself"  # type: ignore[arg-type]
+
+
+def test_model_checker_violation_has_its_own_oracle() -> None:
+    """The checker is inside the package, but its properties are not the built-in invariants."""
+    mutant = mutants()[ONE]
+    with mutant.plant():
+        kill = model_check.run(mutant.worlds[0], mutant)
+    assert kill is not None
+    assert kill.oracle == "pinfold/verify/checker/properties.py"
+
+
+def test_paths_that_classify_oracles_exist() -> None:
+    prefixes = (*kills.PRODUCT, *kills.OWN_ORACLES, *kills.FAULTS, *kills.WORLDS, kills.BAD)
+    assert [prefix for prefix in prefixes if not any(ROOT.glob(f"{prefix}*"))] == []
 
 
 # ---- processes
