@@ -18,7 +18,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, State
 from pinfold.core.node import freeing
 from pinfold.core.node import registration as node_links
-from tests.cases.switches import everywhere, wrapped
+from tests.cases.switches import declare_case_mutant, everywhere, wrapped
 
 
 def wrapped_create(patch: pytest.MonkeyPatch, around: Any) -> None:
@@ -28,6 +28,7 @@ def wrapped_create(patch: pytest.MonkeyPatch, around: Any) -> None:
     )
 
 
+@declare_case_mutant("C62", "capacity", "rule 11, why 11, CAP-1", "only eviction releases capacity")
 def counted_down_by_eviction_only(patch: pytest.MonkeyPatch) -> None:
     def left(whole: Any, turn: Any, copy: Any) -> None:
         whole(turn, copy)
@@ -37,6 +38,7 @@ def counted_down_by_eviction_only(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, ledger._on_copy_removed, left)
 
 
+@declare_case_mutant("C63", "capacity", "rule 11, CAP-1", "a create reserves before it looks")
 def reserve_before_looking(patch: pytest.MonkeyPatch) -> None:
     def create(whole: Any, turn: Any, session: Any, hold: Any, body: Any) -> Any:
         group = turn.state.groups.get(body.spec.group)
@@ -48,6 +50,7 @@ def reserve_before_looking(patch: pytest.MonkeyPatch) -> None:
     wrapped_create(patch, create)
 
 
+@declare_case_mutant("C65", "capacity", "rule 4, CAP-1", "an abort forgets one stage of a transfer")
 def one_stage_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     """An abort of a job of which bytes are being stored leaves the job."""
 
@@ -59,6 +62,9 @@ def one_stage_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, freeing.cancel_copy_job, end_job)
 
 
+@declare_case_mutant(
+    "C66", "capacity", "rule 11, CAP-1", "sizes of entries are summed, whatever room they have"
+)
 def sizes_are_summed(patch: pytest.MonkeyPatch) -> None:
     """An entry counts the blocks of its group, not the slots that it has."""
 
@@ -68,6 +74,12 @@ def sizes_are_summed(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, node_links._make_inventory_entry, entry)
 
 
+@declare_case_mutant(
+    "C67",
+    "capacity",
+    "rule 12, rule 14, LIVE-1",
+    "ends of copies are heard only when something is admitted",
+)
 def acknowledged_when_admitting(patch: pytest.MonkeyPatch) -> None:
     """Ends of copies between tiers are heard when something is reserved, and not before."""
     waiting_ends: list[Any] = []
@@ -87,6 +99,9 @@ def acknowledged_when_admitting(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(node.ORDER_HANDLERS, orders.Reserve, take_reserve)
 
 
+@declare_case_mutant(
+    "C68", "writing", "rule 3, why 16, LIVE-1", "what has timed out is swept by create only"
+)
 def swept_when_creating(patch: pytest.MonkeyPatch) -> None:
     sweep = timers._expire_due_copies
     patch.setattr(timers, "_expire_due_copies", lambda turn: None)
@@ -98,6 +113,9 @@ def swept_when_creating(patch: pytest.MonkeyPatch) -> None:
     wrapped_create(patch, create)
 
 
+@declare_case_mutant(
+    "C69", "client", "rule 13, why 21", "who finds no room asks again without a pause"
+)
 def asks_again_at_once(patch: pytest.MonkeyPatch) -> None:
     """A call that has to wait does not wait."""
 
@@ -108,6 +126,12 @@ def asks_again_at_once(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, client_steps.pause_call, sleep)
 
 
+@declare_case_mutant(
+    "C73",
+    "capacity",
+    "rule 11, why 11, CAP-1",
+    "the record of a copy is dropped when it is told to go",
+)
 def dropped_at_the_end(patch: pytest.MonkeyPatch) -> None:
     """The record of a copy goes when it is told to go."""
 
@@ -121,6 +145,12 @@ def dropped_at_the_end(patch: pytest.MonkeyPatch) -> None:
 # ---- crowds
 
 
+@declare_case_mutant(
+    "C83",
+    "writing",
+    "rule 3, why 16, OWN-1",
+    "a second create of a group that is being written is accepted, too",
+)
 def no_joining(patch: pytest.MonkeyPatch) -> None:
     """Whoever creates a group that is being written is taken for its writer, too."""
 
@@ -137,6 +167,9 @@ def no_joining(patch: pytest.MonkeyPatch) -> None:
     wrapped_create(patch, found)
 
 
+@declare_case_mutant(
+    "C83", "writing", "rule 14, ANSWER-1", "any write in progress blocks all waiters"
+)
 def all_wait_for_all(patch: pytest.MonkeyPatch) -> None:
     """Nobody who waits is told anything while anything at all is being written."""
 
@@ -149,6 +182,9 @@ def all_wait_for_all(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, queries._wait_outcome, outcome)
 
 
+@declare_case_mutant(
+    "C86", "holds", "rule 13, why 21", "while a hold is in the way the next look is now"
+)
 def tries_in_a_tight_loop(patch: pytest.MonkeyPatch) -> None:
     """While somebody is in the way the next look is now."""
 
@@ -159,6 +195,12 @@ def tries_in_a_tight_loop(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, timers.next_tick_time, next_due)
 
 
+@declare_case_mutant(
+    "C105",
+    "move",
+    "rule 4, why 18, MOVE-1",
+    "a decision is guarded by the state before the last one",
+)
 def accepted_between_guard_and_write(patch: pytest.MonkeyPatch) -> None:
     """A second decision is guarded by the state that the first one saw."""
 

@@ -18,12 +18,18 @@ from pinfold.core.directory.records.transitions import NULL_COPY
 from pinfold.core.directory.state import Copy
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import GroupId
-from tests.cases.switches import wrapped
+from tests.cases.switches import declare_case_mutant, wrapped
 
 READ_AFTER_THE_PIN = 3
 """Uses of a group that was put, pinned and then read."""
 
 
+@declare_case_mutant(
+    "C01",
+    "holds",
+    "rule 2, why 13, HOLD-1",
+    "a request's end releases only the groups that were read",
+)
 def only_what_was_read(patch: pytest.MonkeyPatch) -> None:
     def release_request(turn: Any, session: Any, request: str) -> RequestReleased:
         state, owner = turn.state, holds.owner_of(turn.state, session)
@@ -40,6 +46,9 @@ def only_what_was_read(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(holds, "handle_release_request", release_request)
 
 
+@declare_case_mutant(
+    "C03", "holds", "rule 2, why 15, HOLD-1", "a release of an unknown hold is a silent success"
+)
 def unknown_release_is_silent(patch: pytest.MonkeyPatch) -> None:
     def quiet(release: Any, turn: Any, session: Any, hold_id: Any, *given: Any) -> Any:
         answer = release(turn, session, hold_id, *given)
@@ -50,6 +59,9 @@ def unknown_release_is_silent(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, holds.release_hold, quiet)
 
 
+@declare_case_mutant(
+    "C05", "holds", "rule 2, why 15, HOLD-1", "a second release lowers the count, clamped at zero"
+)
 def clamped_count(patch: pytest.MonkeyPatch) -> None:
     """An ended hold lowers the count of whatever is pinned, not below zero."""
 
@@ -65,6 +77,9 @@ def clamped_count(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, holds.release_hold, clamped)
 
 
+@declare_case_mutant(
+    "C09", "move", "rule 4, MOVE-1", "a move whose target has gone keeps its source and its state"
+)
 def record_before_hold(patch: pytest.MonkeyPatch) -> None:
     """A move whose target has gone loses its target from the list, and nothing else."""
     for (state, on, role), row in list(table.TABLE.items()):
@@ -89,6 +104,12 @@ def record_before_hold(patch: pytest.MonkeyPatch) -> None:
             )
 
 
+@declare_case_mutant(
+    "C13",
+    "move",
+    "rule 4, rule 7",
+    "a copy is ordered to go whenever it is FREEING, not when it becomes so",
+)
 def free_whenever_freeing(patch: pytest.MonkeyPatch) -> None:
     """A copy is ordered to go at each change that leaves it FREEING, not at the one that makes it
     so.
@@ -102,6 +123,13 @@ def free_whenever_freeing(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, ledger._on_copy_changed, again)
 
 
+@declare_case_mutant(
+    "C16",
+    "holds",
+    "rule 2, why 17, HOLD-1",
+    "a batch evicts past the guards",
+    tests=("test_an_eviction_in_a_batch_meets_the_checks_that_it_meets_alone",),
+)
 def batch_past_the_checks(patch: pytest.MonkeyPatch) -> None:
     def apply(turn: Any, session: Any, hold: Any, body: Any) -> Any:
         group = turn.state.groups.get(body.group) if isinstance(body, Evict) else None
@@ -122,6 +150,7 @@ def batch_past_the_checks(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, directory.apply_batch, apply_batch)
 
 
+@declare_case_mutant("C19", "writing", "rule 2, why 16, HOLD-1", "a create gives no pin")
 def put_without_a_hold(patch: pytest.MonkeyPatch) -> None:
     def reserve(whole: Any, turn: Any, session: Any, hold: Any, *given: Any) -> Any:
         answer = whole(turn, session, hold, *given)
@@ -132,6 +161,9 @@ def put_without_a_hold(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, creation._reserve_copy, reserve)
 
 
+@declare_case_mutant(
+    "C108", "client", "rule 2, why 13, HOLD-2", "only a call that reads gives its hold back"
+)
 def release_from_reading_only(patch: pytest.MonkeyPatch) -> None:
     """A call that ends gives its hold back only if it was reading."""
 

@@ -30,9 +30,12 @@ from pinfold.core.node import tiering as tiers
 from pinfold.transport import codec, sockets
 from pinfold.transport.base import WireClosed
 from pinfold.transport.polled import PolledBase
-from tests.cases.switches import everywhere, wrapped, wrapped_method
+from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapped_method
 
 
+@declare_case_mutant(
+    "C74", "tier", "rule 6, BYTES-1", "a file is taken for the copy whose name it has"
+)
 def whose_it_is_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     """A file is read for the copy whose name it has, whatever its header says."""
 
@@ -52,6 +55,13 @@ def whose_it_is_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, filetier.FileTier, "_read_header", read_header)
 
 
+@declare_case_mutant(
+    "C79",
+    "tier",
+    "rule 14",
+    "a tier's error is not the end of its work but of the node",
+    tests=("test_a_tier_that_fails_ends_its_work_and_the_next_work_is_done",),
+)
 def errors_go_up(patch: pytest.MonkeyPatch) -> None:
     """Byte work does not end in `WorkFailed` but in the tier's own error."""
 
@@ -61,10 +71,20 @@ def errors_go_up(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, executor.TierSet, "run", run)
 
 
+@declare_case_mutant(
+    "C81", "client", "rule 14, why 21", "a peer that does not answer is asked as often as ever"
+)
 def no_breaker(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, pacing.breaker_after_failure, lambda found, now, limits: pacing.CLOSED)
 
 
+@declare_case_mutant(
+    "C82",
+    "tier",
+    "rule 4, COPY-1",
+    "a write for which the medium has no room is told as done",
+    tests=("test_a_write_that_the_medium_has_no_room_for_is_never_told_as_done",),
+)
 def full_is_a_success(patch: pytest.MonkeyPatch) -> None:
     """A write that the medium had no room for is told as done."""
 
@@ -79,6 +99,13 @@ def full_is_a_success(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, executor.TierSet, "_dispatch_transfer", do)
 
 
+@declare_case_mutant(
+    "C82",
+    "tier",
+    "rule 11, CAP-1",
+    "what a medium lacks is told nobody",
+    tests=("test_a_write_without_room_tells_at_once_how_much_is_short",),
+)
 def shortfalls_are_not_told(patch: pytest.MonkeyPatch) -> None:
     """A node that has met the end of its medium keeps it to itself."""
 
@@ -88,11 +115,19 @@ def shortfalls_are_not_told(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, tiers.reduce_capacity, nothing)
 
 
+@declare_case_mutant(
+    "C100",
+    "capacity",
+    "rule 11, BYTES-1",
+    "a block takes one slot, however large it is",
+    tests=("test_a_block_takes_as_many_slots_as_it_needs",),
+)
 def any_slot_will_do(patch: pytest.MonkeyPatch) -> None:
     """A block takes one slot, however large it is."""
     everywhere(patch, ids.slots_of, len)
 
 
+@declare_case_mutant("C87", "move", "rule 13", "a group is fetched in one piece")
 def in_one_piece(patch: pytest.MonkeyPatch) -> None:
     """A fetch asks for all that is missing at once."""
 
@@ -107,6 +142,13 @@ def in_one_piece(patch: pytest.MonkeyPatch) -> None:
 # ---- wires
 
 
+@declare_case_mutant(
+    "C47",
+    "wire",
+    "rule 8, INV-1, LIVE-1",
+    "who has connected is believed to have heard everything",
+    slow=True,
+)
 def snapshot_at_once(patch: pytest.MonkeyPatch) -> None:
     """Whoever has connected is believed to have heard everything: heartbeats are not compared with
     what was ordered.
@@ -119,6 +161,9 @@ def snapshot_at_once(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(directory._EVENT_HANDLERS, reports.Heartbeat, heartbeat)
 
 
+@declare_case_mutant(
+    "C48", "fencing", "rule 7, why 10, LIVE-1", "numbers and terms are not compared", slow=True
+)
 def numbers_are_not_compared(patch: pytest.MonkeyPatch) -> None:
     """A node hears neither that the term is another one nor that an inventory is wanted, and nobody
     hears what it repeats.
@@ -127,6 +172,9 @@ def numbers_are_not_compared(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(node.HANDLERS, orders.HeartbeatSeen, lambda turn, event: turn.ignore_event())
 
 
+@declare_case_mutant(
+    "C94", "wire", "rule 13, ANSWER-1", "a ROUTER throws away what does not fit", slow=True
+)
 def router_by_default(patch: pytest.MonkeyPatch) -> None:
     """A ROUTER that throws away what does not fit."""
 
@@ -137,6 +185,7 @@ def router_by_default(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, sockets.Router, "__init__", init)
 
 
+@declare_case_mutant("C96", "wire", "rule 14", "a send to a full pipe waits for room", slow=True)
 def sends_wait(patch: pytest.MonkeyPatch) -> None:
     """A send to a full pipe waits for room."""
 
@@ -150,6 +199,7 @@ def sends_wait(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, sockets._ZmqSocket, "_send_frame", send)
 
 
+@declare_case_mutant("C97", "client", "rule 5, BYTES-1", "answers are matched in order")
 def answers_in_order(patch: pytest.MonkeyPatch) -> None:
     """An answer belongs to the oldest question that waits."""
 
@@ -160,6 +210,7 @@ def answers_in_order(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, client.on_node_answer, node_answered)
 
 
+@declare_case_mutant("C98", "wire", "rule 14", "sockets linger as by default")
 def linger_by_default(patch: pytest.MonkeyPatch) -> None:
     def configure(whole: Any, socket: Any, limits: Any) -> None:
         whole(socket, limits)
@@ -168,6 +219,7 @@ def linger_by_default(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, sockets._configure_socket, configure)
 
 
+@declare_case_mutant("C99", "wire", "rule 13", "a socket is shared between threads")
 def anybody_s_socket(patch: pytest.MonkeyPatch) -> None:
     """Whose thread it is is not asked."""
 
@@ -178,6 +230,9 @@ def anybody_s_socket(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(PolledBase, "_check_owner", check)
 
 
+@declare_case_mutant(
+    "C71", "wire", "rule 14, LIVE-1", "the loop sleeps on edges of a descriptor", slow=True
+)
 def woken_by_edges(patch: pytest.MonkeyPatch) -> None:
     """The loop sleeps on the sockets' descriptors, and asks none of them before."""
 
@@ -200,6 +255,7 @@ def woken_by_edges(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, sockets.Selector, "run_once", turn)
 
 
+@declare_case_mutant("C103", "wire", "rule 13", "what arrives is unpickled", slow=True)
 def unpickles(patch: pytest.MonkeyPatch) -> None:
     """What begins like a pickle is unpickled, for those who send one."""
 
@@ -218,6 +274,7 @@ def unpickles(patch: pytest.MonkeyPatch) -> None:
 # ---- identity
 
 
+@declare_case_mutant("C100", "wire", "BYTES-1", "an id is made from model and dtype only")
 def model_and_dtype_only(patch: pytest.MonkeyPatch) -> None:
     def group_id(key: Any) -> Any:
         text = ascii((key.tenant, key.model, key.layout.dtype, key.prefix, key.blocks))
@@ -226,6 +283,7 @@ def model_and_dtype_only(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, ids.group_id, group_id)
 
 
+@declare_case_mutant("C102", "wire", "DET-1", "an id is Python's own hash")
 def python_s_own_hash(patch: pytest.MonkeyPatch) -> None:
     def group_id(key: Any) -> Any:
         return (hash(ascii(key)) & (1 << 64) - 1).to_bytes(16, "big")
@@ -236,6 +294,9 @@ def python_s_own_hash(patch: pytest.MonkeyPatch) -> None:
 # ---- LMDB
 
 
+@declare_case_mutant(
+    "C88", "store", "rule 10, why 9, DUR-1", "the map grows under an open transaction"
+)
 def grows_under_a_transaction(patch: pytest.MonkeyPatch) -> None:
     """The map is made larger where its being full is met."""
 
@@ -259,6 +320,14 @@ def grows_under_a_transaction(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, lmdb_database.Database, "_write_transaction", write)
 
 
+@declare_case_mutant(
+    "C89",
+    "store",
+    "rule 10, DUR-1",
+    "a handle does not know which process opened it",
+    tests=("test_a_handle_is_of_no_use_in_a_forked_child_and_the_child_s_close_does_not_close_it",),
+    slow=True,
+)
 def handles_survive_a_fork(patch: pytest.MonkeyPatch) -> None:
     """Which process opened a handle is not asked."""
 
@@ -270,10 +339,14 @@ def handles_survive_a_fork(patch: pytest.MonkeyPatch) -> None:
         wrapped_method(patch, lmdb_database.Database, name, as_ours)
 
 
+@declare_case_mutant(
+    "C90", "store", "rule 10, why 10, OWN-1", "nobody keeps a list of open paths", slow=True
+)
 def no_registry_of_paths(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "_try_flock", lambda descriptor, kind: True)
 
 
+@declare_case_mutant("C92", "store", "rule 10, DUR-1", "the map is writable", slow=True)
 def writable_map(patch: pytest.MonkeyPatch) -> None:
     whole = lmdb.open
     patch.setattr(

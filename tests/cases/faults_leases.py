@@ -16,9 +16,15 @@ from pinfold.core.directory.records import leases, ledger
 from pinfold.core.evolve import evolve
 from pinfold.core.node import guards
 from pinfold.core.node import io as node_io
-from tests.cases.switches import everywhere, wrapped, wrapped_method
+from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapped_method
 
 
+@declare_case_mutant(
+    "C52",
+    "lapse and return",
+    "rule 10, why 22, HOLD-2",
+    "leases that were granted before a restart are not counted after it",
+)
 def leases_end_with_the_term(patch: pytest.MonkeyPatch) -> None:
     """After a restart nobody counts the leases that were granted before."""
 
@@ -30,6 +36,9 @@ def leases_end_with_the_term(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, Directory, "start", start)
 
 
+@declare_case_mutant(
+    "C52", "lapse and return", "rule 10, why 22, DUR-1", "deadlines are reset on recovery"
+)
 def starts_forget_what_starts_have_given(patch: pytest.MonkeyPatch) -> None:
     """Deadlines are reset on recovery: each start gives each lease its full length."""
 
@@ -41,6 +50,12 @@ def starts_forget_what_starts_have_given(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, leases.persist_lease_expiries, fix)
 
 
+@declare_case_mutant(
+    "C52",
+    "durability order",
+    "rule 10, why 22, DUR-1",
+    "the time that a dead holder's lease counts by is not kept",
+)
 def time_of_waits_is_not_kept(patch: pytest.MonkeyPatch) -> None:
     """The checkpoint is lost: time that only a dead holder's lease counts by dies with the
     directory.
@@ -48,6 +63,9 @@ def time_of_waits_is_not_kept(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, leases.needs_clock_save, lambda turn: False)
 
 
+@declare_case_mutant(
+    "C54", "tier", "rule 4, BYTES-1", "what was read is not compared after it was read"
+)
 def checked_before_the_copy_only(patch: pytest.MonkeyPatch) -> None:
     """What was read is given out as it is."""
 
@@ -65,6 +83,7 @@ def checked_before_the_copy_only(patch: pytest.MonkeyPatch) -> None:
     assert whole is node_io.on_blocks_loaded
 
 
+@declare_case_mutant("C55", "guards", "rule 6, why 1, COPY-1", "one way of reading is not checked")
 def one_way_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     """A guard for mapped memory asks for nothing."""
     patch.setattr(
@@ -74,6 +93,9 @@ def one_way_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     )
 
 
+@declare_case_mutant(
+    "C57", "client", "rule 5, ROUTE-1", "a node's no is logged and the call succeeds"
+)
 def stale_is_a_success(patch: pytest.MonkeyPatch) -> None:
     """A node's no is logged, and the call goes on."""
 
@@ -85,6 +107,13 @@ def stale_is_a_success(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, client_get.on_stale_route, stale)
 
 
+@declare_case_mutant(
+    "C59",
+    "move",
+    "rule 7, why 22",
+    "a deadline travels as an instant of the sender's clock",
+    tests=("test_a_deadline_travels_as_the_time_that_is_left",),
+)
 def instants_travel(patch: pytest.MonkeyPatch) -> None:
     """A deadline leaves as an instant of the directory's clock."""
 
@@ -100,6 +129,9 @@ def instants_travel(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, ledger.order_copy_creation, order_making)
 
 
+@declare_case_mutant(
+    "C56", "durability order", "rule 10, DUR-1", "recovery erases what has no live lease"
+)
 def recovery_sweeps(patch: pytest.MonkeyPatch) -> None:
     """What has no live lease when it is read back is erased."""
 
@@ -114,6 +146,9 @@ def recovery_sweeps(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Directory, "load", staticmethod(load))
 
 
+@declare_case_mutant(
+    "C61", "fencing", "rule 9, why 7, FENCE-1", "any registration takes over the node name"
+)
 def the_last_word_has_the_name(patch: pytest.MonkeyPatch) -> None:
     """A registration replaces another boot, though that one may live, and without saying that it
     means to.

@@ -12,9 +12,15 @@ from pinfold.core.directory.handlers import pinning
 from pinfold.core.directory.records import ledger, migration
 from pinfold.core.directory.records.ledger import NO_COPIES, find_copy
 from pinfold.core.ids import NO_COPY, Role
-from tests.cases.switches import everywhere, wrapped
+from tests.cases.switches import declare_case_mutant, everywhere, wrapped
 
 
+@declare_case_mutant(
+    "C35",
+    "writing",
+    "rule 5, COPY-1",
+    "what exists is told from the record's list and not from readable copies",
+)
 def exists_by_the_record(patch: pytest.MonkeyPatch) -> None:
     """`Locate` shows whatever has a copy in the list, readable or not."""
 
@@ -29,6 +35,9 @@ def exists_by_the_record(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(directory._EVENT_HANDLERS, commands.Locate, directory._make_query_handler(locate))
 
 
+@declare_case_mutant(
+    "C37", "move", "rule 4, LIVE-1", "a target that is being freed is in the way of the next move"
+)
 def no_second_pull(patch: pytest.MonkeyPatch) -> None:
     """A target that is being freed is in the way of the next move."""
 
@@ -38,6 +47,9 @@ def no_second_pull(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, migration.current_copies_at, already_there)
 
 
+@declare_case_mutant(
+    "C38", "lapse and return", "rule 9, MOVE-1, COPY-2", "old bytes are never the group's again"
+)
 def retired_for_good(patch: pytest.MonkeyPatch) -> None:
     """What was moved from is promoted for nobody, whoever is lost."""
 
@@ -51,6 +63,9 @@ def retired_for_good(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, ledger.gather_facts, read_off)
 
 
+@declare_case_mutant(
+    "C38", "durability order", "rule 10, DUR-1", "a move's commit is not durable at the directory"
+)
 def commit_at_the_target_only(patch: pytest.MonkeyPatch) -> None:
     """The commit of a move changes memory and not the store."""
 

@@ -16,14 +16,18 @@ from pinfold.core.ids import HoldId
 from pinfold.core.node import copy_jobs, guards
 from pinfold.core.node import registration as node_links
 from pinfold.core.node.context import StepContext
-from tests.cases.switches import everywhere, wrapped, wrapped_method
+from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapped_method
 
 
+@declare_case_mutant(
+    "C40", "move", "rule 4, why 19", "a job that is ordered again overwrites what it has made"
+)
 def overwrite_on_retry(patch: pytest.MonkeyPatch) -> None:
     """A job that is ordered again begins again, over what it has."""
     everywhere(patch, copy_jobs.report_if_duplicate, lambda turn, copy_id: False)
 
 
+@declare_case_mutant("C77", "move", "rule 4, why 18", "a completion asserts what state it finds")
 def asserts_at_completion(patch: pytest.MonkeyPatch) -> None:
     def done(whole: Any, turn: Any, group: Any, copy: Any, manifest: bytes) -> Any:
         assert group.state in table.MOVING, f"completion of {copy.id} in {group.state.name}"
@@ -32,6 +36,9 @@ def asserts_at_completion(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, migration.on_copy_done, done)
 
 
+@declare_case_mutant(
+    "C43", "inventory", "rule 8, COPY-2", "a node that finds a copy lost tells nobody"
+)
 def loss_is_not_told(patch: pytest.MonkeyPatch) -> None:
     def tell(whole: Any, turn: Any, fact: Any, shard: int) -> None:
         if not isinstance(fact, reports.CopyLost):
@@ -40,6 +47,12 @@ def loss_is_not_told(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, StepContext, "report_fact", tell)
 
 
+@declare_case_mutant(
+    "C44",
+    "inventory",
+    "rule 8, why 3, INV-1",
+    "a snapshot's place in the order is taken from its entries",
+)
 def place_from_the_dump(patch: pytest.MonkeyPatch) -> None:
     """The place of an inventory in the order of events is taken from its entries."""
 
@@ -51,6 +64,9 @@ def place_from_the_dump(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, reconcile.compare_inventory_batch, compare_some)
 
 
+@declare_case_mutant(
+    "C45", "exactly-once", "rule 1, ANSWER-1", "a batch stops at the first item that is refused"
+)
 def batch_stops_at_the_first_no(patch: pytest.MonkeyPatch) -> None:
     def apply_batch(turn: Any, session: Any, first: Any, batch: Any) -> Any:
         answers: list[Any] = []
@@ -71,6 +87,12 @@ def batch_stops_at_the_first_no(patch: pytest.MonkeyPatch) -> None:
 # ---- fencing
 
 
+@declare_case_mutant(
+    "C49",
+    "lapse and return",
+    "rule 10, why 22, HOLD-2",
+    "the lease of a session that waits is not checked again",
+)
 def leases_of_waiters_are_not_checked(patch: pytest.MonkeyPatch) -> None:
     """A session that waited when its lease was looked at lives on."""
 
@@ -84,6 +106,13 @@ def leases_of_waiters_are_not_checked(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, sessions.end_session, end_session)
 
 
+@declare_case_mutant(
+    "C50",
+    "fencing",
+    "rule 7, why 10, FENCE-1",
+    "a node remembers the owner and not the highest number",
+    tests=("test_a_new_term_restarts_the_numbers_and_is_told_everything",),
+)
 def the_first_owner_is_remembered(patch: pytest.MonkeyPatch) -> None:
     """A node goes on taking the orders of the term that it took the first from, and no other's."""
 
@@ -94,11 +123,15 @@ def the_first_owner_is_remembered(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, node_links.try_accept_order, passes)
 
 
+@declare_case_mutant(
+    "C60", "guards", "rule 6, why 2 and 12, USE-1", "a possibly live writer's slots are reused"
+)
 def takeover_frees_the_room(patch: pytest.MonkeyPatch) -> None:
     """Whether a late writer can be ruled out is not asked."""
     patch.setitem(node.HANDLERS, events.WriterUncertain, lambda turn, event: turn.ignore_event())
 
 
+@declare_case_mutant("C60", "writing", "rule 3, why 16", "any client may end a write")
 def anybody_may_end(patch: pytest.MonkeyPatch) -> None:
     def why_unwritable(whole: Any, copy: Any, client: str) -> Any:
         return whole(copy, client if copy is None else copy.writer)

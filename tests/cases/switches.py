@@ -1,50 +1,38 @@
-"""What a mutant is, and the few ways of switching one on.
+"""The decorator that declares a bug case's mutant, and helpers that patch the product's code.
 
-The table is in `mutants.py`, the faults in the `faults_*` modules.
+The `faults_*` modules declare the mutants, and `mutants.py` collects them.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from functools import wraps
 from typing import Any
 
-import attrs
 import pytest
-from attrs import define
 
-from pinfold.core.directory.records import table
-from tests.mutants.record import Switch, switched
+from pinfold.verify.mutants.declaration import Mutant
+from tests.mutants.record import declare_test_mutant
 
 VARIABLE = "PINFOLD_CASE_MUTANT"
-"""In the environment of child processes: the name of the mutant that they shall run under, too."""
+"""The environment variable that names the mutant that child processes must inject too."""
 
 
-@define(frozen=True)
-class Mutant:
-    """One seeded fault of case `case`.
+def declare_case_mutant(
+    case: str, family: str, breaks: str, what: str, **options: Any
+) -> Callable[[Callable[[pytest.MonkeyPatch], None]], Mutant]:
+    """Like `declare_test_mutant`, for the mutant of a bug case. Child processes inherit it."""
 
-    `name` begins with the case's id; `switch` does it, and undoes it. `slow`: its test waits for
-    what then never comes.
-    """
+    def declare(apply: Callable[[pytest.MonkeyPatch], None]) -> Mutant:
+        @wraps(apply)
+        def apply_and_export(patch: pytest.MonkeyPatch) -> None:
+            patch.setenv(VARIABLE, apply.__name__)
+            apply(patch)
 
-    name: str
-    fault: str
-    switch: Switch
-    slow: bool = False
+        return declare_test_mutant(family, breaks, what, case=case, **options)(apply_and_export)
 
-    @property
-    def case(self) -> str:
-        return self.name.partition(" ")[0]
-
-    @contextmanager
-    def on(self) -> Iterator[None]:
-        """The code has the fault inside of the `with`."""
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv(VARIABLE, self.name)
-            with switched(self.switch):
-                yield
+    return declare
 
 
 def everywhere(
@@ -61,17 +49,6 @@ def everywhere(
                     patch.setattr(module, name, other)
                     found += 1
     assert found, f"{function} is nowhere"
-
-
-def without_check(patch: pytest.MonkeyPatch, name: str, on: table.On | None = None) -> None:
-    """The table's rows (of one event, if given) without the check of this name."""
-    found = 0
-    for key, row in list(table.TABLE.items()):
-        kept = tuple(check for check in row.checks if check.name != name)
-        if kept != row.checks and on in (None, row.event):
-            patch.setitem(table.TABLE, key, attrs.evolve(row, checks=kept))
-            found += 1
-    assert found, f"no row has a check {name}"
 
 
 def wrapped(

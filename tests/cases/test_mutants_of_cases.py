@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from pinfold.core.errors import PinfoldError
+from pinfold.verify.mutants.declaration import Mutant
 from tests.cases import zmq_world
-from tests.cases.mutants import MUTANTS, Mutant
+from tests.cases.mutants import MUTANTS
 
 HERE = Path(__file__).resolve().parent
 SPEC = HERE.parent.parent / "specs" / "cases.md"
@@ -128,7 +129,7 @@ def parameters() -> list[Any]:
     """Those that start processes, or wait for what never comes, are marked."""
     slow = {True: [pytest.mark.processes], False: []}
     return [
-        pytest.param(mutant, marks=slow[mutant.slow], id=mutant.name.replace(" ", "-"))
+        pytest.param(mutant, marks=slow[mutant.slow], id=f"{mutant.case}-{mutant.name}")
         for mutant in MUTANTS
     ]
 
@@ -139,9 +140,9 @@ def test_a_case_fails_under_its_mutant(
 ) -> None:
     monkeypatch.setattr(zmq_world, "PATIENCE_S", 1.5)
     tests = found_by_case()[mutant.case]
-    with mutant.on():
+    with mutant.inject():
         assert any(fails(test, request) for test in tests), (
-            f"{mutant.case} does not see it: {mutant.fault}"
+            f"{mutant.case} does not see it: {mutant.what}"
         )
 
 
@@ -169,4 +170,4 @@ def test_the_table_in_specs_names_every_case_its_tests_and_its_mutants() -> None
         for test in tests[case]:
             assert f"`{test.__name__}`" in row, case
         for mutant in MUTANTS:
-            assert mutant.case != case or mutant.fault in row, mutant.name
+            assert mutant.case != case or mutant.what in row, mutant.name

@@ -22,6 +22,9 @@ from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, Role, State
 from pinfold.transport.inproc import Faults
+from pinfold.verify.mutants import MUTANTS as SHIPPED
+from pinfold.verify.mutants.declaration import Mutant, declare_mutant, find_mutants
+from pinfold.verify.mutants.patching import Planting
 from pinfold.verify.simulator import actions as do
 from pinfold.verify.simulator import fault_actions as go
 from pinfold.verify.simulator.actions import Action
@@ -33,7 +36,7 @@ from pinfold.verify.simulator.run import (
     generate_steps,
     run_steps,
 )
-from tests.mutants.record import Switch, name_of, switched
+from tests.mutants.record import declare_test_mutant
 
 SEEDS_MAX = 40
 STEPS = 150
@@ -47,6 +50,9 @@ def around(patch: pytest.MonkeyPatch, module: Any, name: str, make: Callable[[An
 # ---- fencing and repair
 
 
+@declare_test_mutant(
+    "lapse and return", "rule 9, why 7, COPY-2", "at a lapse readable copies leave the record"
+)
 def what_is_away_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     """At a lapse readable copies leave the record as if they were lost."""
 
@@ -62,6 +68,7 @@ def what_is_away_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(membership, "_mark_expired_copy", lapse_copy)
 
 
+@declare_test_mutant("lapse and return", "rule 9, why 7, LIVE-1", "absent copies are never dropped")
 def absence_has_no_end(patch: pytest.MonkeyPatch) -> None:
     """Absent copies are never dropped."""
 
@@ -78,6 +85,7 @@ def absence_has_no_end(patch: pytest.MonkeyPatch) -> None:
 # ---- bytes
 
 
+@declare_test_mutant("move", "why 4, COPY-3", "copy ids are taken from a small set")
 def copy_ids_come_back(patch: pytest.MonkeyPatch) -> None:
     """COPY-3 off: ids are taken from a small set."""
     for module in (creation, migration):
@@ -88,6 +96,9 @@ def copy_ids_come_back(patch: pytest.MonkeyPatch) -> None:
         )
 
 
+@declare_test_mutant(
+    "writing", "rule 3, why 16, COPY-1", "a write that was given up becomes readable after all"
+)
 def a_late_sealed_counts(patch: pytest.MonkeyPatch) -> None:
     """A write that was given up becomes readable when its node says so at last."""
     row = Transition(
@@ -96,6 +107,9 @@ def a_late_sealed_counts(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(table.TABLE, (State.EVICTING, On.SEALED, Role.FREEING), row)
 
 
+@declare_test_mutant(
+    "writing", "rule 3, why 8, BYTES-1", "a rewritten group keeps its previous manifest"
+)
 def the_first_content_is_remembered(patch: pytest.MonkeyPatch) -> None:
     """A group that is written anew keeps the manifest of what it was before."""
     first: dict[Any, bytes] = {}
@@ -116,6 +130,9 @@ def the_first_content_is_remembered(patch: pytest.MonkeyPatch) -> None:
 # ---- decisions
 
 
+@declare_test_mutant(
+    "move", "why 18, MOVE-1", "the authoritative copy is lost, and its replicas with it"
+)
 def nobody_is_promoted(patch: pytest.MonkeyPatch) -> None:
     """The authoritative copy is lost, and its replicas with it."""
 
@@ -130,6 +147,7 @@ def nobody_is_promoted(patch: pytest.MonkeyPatch) -> None:
     around(patch, migration, "gather_facts", make)
 
 
+@declare_test_mutant("fencing", "why 27, EPOCH-1, OWN-1", "decisions leave the epoch as it was")
 def an_epoch_lasts_for_ever(patch: pytest.MonkeyPatch) -> None:
     """EPOCH-1 off: decisions leave the epoch as it was."""
 
@@ -144,6 +162,9 @@ def an_epoch_lasts_for_ever(patch: pytest.MonkeyPatch) -> None:
     around(patch, transitions, "with_new_epoch", make)
 
 
+@declare_test_mutant(
+    "capacity", "rule 11, why 11, CAP-1", "capacity is released before the copy is freed"
+)
 def room_is_back_at_the_decision(patch: pytest.MonkeyPatch) -> None:
     """CAP-1 off: space is given back when a copy is to be freed, not when it has gone."""
 
@@ -161,6 +182,9 @@ def room_is_back_at_the_decision(patch: pytest.MonkeyPatch) -> None:
 # ---- sessions, holds, commits
 
 
+@declare_test_mutant(
+    "exactly-once", "rule 1, why 14, ONCE-1", "an answer is kept until the next number comes"
+)
 def answers_are_dropped_early(patch: pytest.MonkeyPatch) -> None:
     """An answer is kept until the next number comes, not until the caller has it."""
 
@@ -172,7 +196,10 @@ def answers_are_dropped_early(patch: pytest.MonkeyPatch) -> None:
     around(patch, sessions, "store_response", make)
 
 
-def words_leave_before_they_are_durable(patch: pytest.MonkeyPatch) -> None:
+@declare_mutant(
+    "durability order", "rule 10, why 9, DUR-1", "the driver sends outputs before it commits"
+)
+def words_leave_before_they_are_durable(patcher: Planting) -> None:
     """DUR-1 off in the driver: outputs first, then the commit."""
 
     def flush(self: Any) -> None:
@@ -181,9 +208,12 @@ def words_leave_before_they_are_durable(patch: pytest.MonkeyPatch) -> None:
             self._emit_outputs(ready.send, ready.transfer, ready.reply)
         self._commit_writes([write for ready in held for write in ready.persist])
 
-    patch.setattr(driver.Driver, "flush", flush)
+    patcher.method(driver.Driver, "flush", flush)
 
 
+@declare_test_mutant(
+    "client", "rule 2, why 13, HOLD-2", "a get that is over does not give its PIN back"
+)
 def clients_keep_what_they_took(patch: pytest.MonkeyPatch) -> None:
     """A get that is over does not give its PIN back."""
     patch.setattr(client_steps, "release_hold", lambda turn, hold: None)
@@ -197,7 +227,7 @@ LATE = Faults(duplicate=0.3, reorder=0.6, reorder_ms=3_000, delay_ms=(0, 20))
 OFTEN: dict[str, Any] = {"wire": NETWORK_FAULT_LEVELS[2], "inventory_ms": 60}
 _PUTS: dict[Action, int] = {do.put: 8, do.release_request: 3, do.advance: 12}
 
-DIETS: dict[Switch, tuple[ActionTable, dict[str, Any]]] = {
+DIETS: dict[str, tuple[ActionTable, dict[str, Any]]] = {
     "orders_under_any_number": (
         build_action_table(_PUTS | {do.move: 6, do.evict: 2}),
         {"wire": STORM},
@@ -222,21 +252,21 @@ DIETS: dict[Switch, tuple[ActionTable, dict[str, Any]]] = {
         ),
         {},
     ),
-    absence_has_no_end: (
+    absence_has_no_end.name: (
         build_action_table(_PUTS | {do.wait: 3, go.crash_node: 2}, length=range(7, 8)),
         {},
     ),
-    a_late_sealed_counts: (
+    a_late_sealed_counts.name: (
         build_action_table(
             _PUTS | {do.evict: 1, do.close_session: 2}, timeout=range(1), which=range(1)
         ),
         {"wire": STORM},
     ),
-    nobody_is_promoted: (
+    nobody_is_promoted.name: (
         build_action_table(_PUTS | {do.replicate: 16, go.crash_node: 2}, length=range(2, 5)),
         {},
     ),
-    words_leave_before_they_are_durable: (
+    words_leave_before_they_are_durable.name: (
         build_action_table(_PUTS | {go.commit_fault: 3}, kind=range(3, 4)),
         {},
     ),
@@ -245,35 +275,27 @@ DIETS: dict[Switch, tuple[ActionTable, dict[str, Any]]] = {
 there.
 """
 
-MUTANTS: tuple[Switch, ...] = (
-    "orders_under_any_number",
-    "absence_always_counts",
-    "unknown_copies_stay",
-    "reports_of_any_incarnation",
-    what_is_away_is_forgotten,
-    absence_has_no_end,
-    "free_ignores_guards",
-    copy_ids_come_back,
-    "freeing_comes_back",
-    "cancelled_calls_are_over_at_once",
-    a_late_sealed_counts,
-    the_first_content_is_remembered,
-    nobody_is_promoted,
-    an_epoch_lasts_for_ever,
-    "evicts_ignore_pins",
-    room_is_back_at_the_decision,
-    "holds_outlive_sessions",
-    answers_are_dropped_early,
-    words_leave_before_they_are_durable,
-    clients_keep_what_they_took,
-    "commands_apply_twice",
-)
+TEST_ONLY: list[Mutant] = find_mutants(globals())
+
+MUTANTS: list[Mutant] = [
+    SHIPPED["orders_under_any_number"],
+    SHIPPED["absence_always_counts"],
+    SHIPPED["unknown_copies_stay"],
+    SHIPPED["reports_of_any_incarnation"],
+    SHIPPED["free_ignores_guards"],
+    SHIPPED["freeing_comes_back"],
+    SHIPPED["cancelled_calls_are_over_at_once"],
+    SHIPPED["evicts_ignore_pins"],
+    SHIPPED["holds_outlive_sessions"],
+    SHIPPED["commands_apply_twice"],
+    *TEST_ONLY,
+]
 
 
-@pytest.mark.parametrize("mutant", MUTANTS, ids=name_of)
-def test_a_mutant_dies(mutant: Switch) -> None:
-    wheel, changes = DIETS.get(mutant, (None, {}))
-    with switched(mutant):
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_a_mutant_dies(mutant: Mutant) -> None:
+    wheel, changes = DIETS.get(mutant.name, (None, {}))
+    with mutant.inject():
         for seed in range(SEEDS_MAX):
             outcome = run_steps(seed, generate_steps(seed, STEPS, wheel), **changes)
             if isinstance(outcome, Failure):

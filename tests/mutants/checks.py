@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterable
 
 from attrs import define
 
+from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants import model_check, proof_check, simulator_check, tla_check
 from tests.mutants.kills import Death
-from tests.mutants.record import Mutant
 from tests.mutants.tests_run import TestPoints
 
 Judge = Callable[[str, Mutant], Death | None]

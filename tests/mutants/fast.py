@@ -11,12 +11,13 @@ from typing import Any
 
 from attrs import define, evolve, field
 
+from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants import report
 from tests.mutants.checks import Check
 from tests.mutants.forked import Job, Say, run_all
 from tests.mutants.kills import ROOT, Death, independent
 from tests.mutants.matrix import Cell, Verdict
-from tests.mutants.record import NOTHING, Mutant
+from tests.mutants.record import NOTHING
 from tests.mutants.without_invariants import blind
 
 KNOWN = ROOT / "tests" / "mutants" / "killers.json"
@@ -193,7 +194,7 @@ def _with_faults(
 def _kill(mutant: Mutant, check: Check, known: Death) -> Callable[[Say], None]:
     def work(say: Say) -> None:
         begun = time.process_time()
-        with mutant.plant(), blind(known.blind):
+        with mutant.inject(), blind(known.blind):
             death = check.run(known.point, mutant)
             if death is not None:
                 say(evolve(death, seconds=round(time.process_time() - begun, 3)).as_dict())

@@ -6,8 +6,7 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
@@ -16,8 +15,8 @@ from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import SsdTier
 from pinfold.testing import BAD_STORES, MemoryStoreKit
 from pinfold.testing.faulty_tiers import BAD_TIERS, BadTier, MemoryTierKit, SsdTierKit
+from pinfold.verify.mutants.declaration import Mutant
 from tests.cases.switches import everywhere
-from tests.mutants.record import Mutant
 
 KITS: dict[type, tuple[type, str]] = {
     MemoryStore: (MemoryStoreKit, "kind"),
@@ -27,15 +26,12 @@ KITS: dict[type, tuple[type, str]] = {
 """The kit of each, and by what attribute it makes one."""
 
 
-@contextmanager
-def instead(good: type, bad: type) -> Iterator[None]:
+def instead(good: type, bad: type, patch: pytest.MonkeyPatch) -> None:
     """`bad` wherever `good` is known by name, and in its kit; but not where it is made from it."""
     home = sys.modules[bad.__module__]
-    with pytest.MonkeyPatch.context() as patch:
-        everywhere(patch, good, bad)
-        patch.setattr(home, good.__name__, good, raising=False)
-        patch.setattr(*KITS[good], bad)
-        yield
+    everywhere(patch, good, bad)
+    patch.setattr(home, good.__name__, good, raising=False)
+    patch.setattr(*KITS[good], bad)
 
 
 def line(kind: type) -> str:
@@ -51,11 +47,12 @@ def from_stores() -> list[Mutant]:
             "store",
             "rule 10, DUR-1",
             line(bad),
-            lambda bad=bad: instead(MemoryStore, bad),  # type: ignore[misc]
+            partial(instead, MemoryStore, bad),
+            pytest.MonkeyPatch,
             tests=(
                 f"TestMemoryStore::{bad.seen_by[0]}",
-                "test_store_model.py::test_the_store_in_memory",
-                "::test_whoever_scans",
+                "test_the_store_in_memory_does_what_a_dictionary_does",
+                "test_whoever_scans_holds_little_of_what_is_there",
             ),
         )
         for bad in BAD_STORES
@@ -69,11 +66,18 @@ def from_tiers() -> list[Mutant]:
 def made_of(bad: BadTier) -> Mutant:
     in_memory = bad.kit is MemoryTierKit
     good: type = MemoryTier if in_memory else SsdTier
-    walk = "test_tier_model.py::test_a_tier" if in_memory else "SsdTierKit]"
+    model_tests = (
+        (
+            "test_a_tier_does_what_a_dictionary_does",
+            "test_a_tier_that_is_full_has_room_for_as_much_as_before",
+        )
+        if in_memory
+        else ("SsdTierKit]",)
+    )
     tests = (
         f"{'TestMemoryTier' if in_memory else 'TestSsdTier'}::{bad.test}",
-        walk,
-        "test_tier_model.py::test_after",
+        *model_tests,
+        "test_after_a_power_loss_what_was_sealed_is_there_and_nothing_else",
         *(() if in_memory else ("test_node_process.py",)),
     )
     breaks = "rule 4, BYTES-1" if in_memory else "rule 9, BYTES-1, DUR-1"
@@ -82,6 +86,7 @@ def made_of(bad: BadTier) -> Mutant:
         "tier",
         breaks,
         line(bad.tier),
-        lambda: instead(good, bad.tier),
+        partial(instead, good, bad.tier),
+        pytest.MonkeyPatch,
         tests=tests,
     )

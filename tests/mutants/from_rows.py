@@ -6,13 +6,12 @@ other, for all checks to find.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from functools import partial
 
 from pinfold.core.directory.records.table import On
+from pinfold.verify.mutants.declaration import Mutant
 from pinfold.verify.mutants.patching import Planting
 from proofs.canaries import BY_NAME, CANARIES, Canary
-from tests.mutants.record import Mutant
 
 FAMILY: dict[On, str] = {
     On.CREATE: "writing",
@@ -47,15 +46,9 @@ def name_of(canary: Canary) -> str:
     return f"{canary.transition.name} {canary.name}"
 
 
-@contextmanager
-def in_the_table(canary: Canary) -> Iterator[None]:
-    planting = Planting()
+def in_the_table(canary: Canary, patcher: Planting) -> None:
     shipped = BY_NAME[canary.transition.name]
-    planting.rows(lambda row: canary.transition if row is shipped else row)
-    try:
-        yield
-    finally:
-        planting.undo()
+    patcher.rows(lambda row: canary.transition if row is shipped else row)
 
 
 def from_rows() -> list[Mutant]:
@@ -64,9 +57,5 @@ def from_rows() -> list[Mutant]:
         family = FAMILY[canary.transition.event]
         what = f"a faulty {canary.transition.name} transition"
         breaks = f"{RULE[family]}, {canary.breaks}"
-        made.append(
-            Mutant(
-                name_of(canary), family, breaks, what, lambda canary=canary: in_the_table(canary)
-            )
-        )  # type: ignore[misc]
+        made.append(Mutant(name_of(canary), family, breaks, what, partial(in_the_table, canary)))
     return made

@@ -10,12 +10,12 @@ from typing import Any
 
 from attrs import asdict, define, evolve, field
 
+from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants.baseline import Survey
 from tests.mutants.checks import Check
 from tests.mutants.forked import Done, Job, Say
 from tests.mutants.kills import SHARED, Death, pair_of
 from tests.mutants.reach import replaced_by
-from tests.mutants.record import Mutant
 from tests.mutants.without_invariants import blind
 
 SECOND_LOOK = 12
@@ -124,7 +124,7 @@ def work(mutant: Mutant, check: Check, points: list[str], cpu_s: float) -> Calla
     """
 
     def planted(point: str) -> Death | None:
-        with mutant.plant():
+        with mutant.inject():
             return check.run(point, mutant)
 
     def run(say: Say) -> None:

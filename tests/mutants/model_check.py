@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from functools import cache
 from typing import Any
 
 import pytest
@@ -10,8 +11,8 @@ import pytest
 from pinfold.verify.checker import search as explorer
 from pinfold.verify.checker.check import check_world
 from pinfold.verify.checker.world_file import load_world, world_names
+from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants.kills import Death, oracle_of
-from tests.mutants.record import Mutant
 
 DRIVER = "every order"
 STATES_MAX = 2_500
@@ -27,7 +28,13 @@ def points() -> list[str]:
 
 
 def first(mutant: Mutant) -> list[str]:
-    return list(mutant.worlds)
+    """Return the worlds that list `mutant` among those that they must detect."""
+    return [world for world, names in _load_expected_kills().items() if mutant.name in names]
+
+
+@cache
+def _load_expected_kills() -> dict[str, tuple[str, ...]]:
+    return {name: tuple(load_world(name).kills) for name in world_names()}
 
 
 def run(point: str, mutant: Mutant) -> Death | None:
@@ -44,7 +51,7 @@ def run(point: str, mutant: Mutant) -> Death | None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(explorer, "_record_violation", wrong)
         checked = check_world(
-            load_world(point), states_max=NAMED_MAX if point in mutant.worlds else STATES_MAX
+            load_world(point), states_max=NAMED_MAX if point in first(mutant) else STATES_MAX
         )
     if checked.outcome in ("FINE", "INCOMPLETE"):
         return None

@@ -13,9 +13,17 @@ from pinfold.core.directory.records import ledger
 from pinfold.core.evolve import evolve
 from pinfold.loops.directory import DirectoryLoop
 from tests.cases.switches import wrapped, wrapped_method
-from tests.mutants.record import Mutant, Switch, switched
+from tests.mutants.record import declare_test_mutant
 
 
+@declare_test_mutant(
+    "lapse and return",
+    "rule 10, why 22, HOLD-2",
+    "a pause of the directory counts in full",
+    tests=(
+        "test_a_pause_is_one_step_in_every_life_of_a_directory_and_what_is_between_them_is_none",
+    ),
+)
 def clocks_jump(patch: pytest.MonkeyPatch) -> None:
     """However long the directory was paused, all of it has passed."""
 
@@ -26,6 +34,9 @@ def clocks_jump(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, Directory, "step", step)
 
 
+@declare_test_mutant(
+    "move", "rule 14, why 21, LIVE-1", "moves of one group follow each other at once"
+)
 def moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
     """The next move of a group may begin at once, however often the last ones failed."""
 
@@ -37,6 +48,12 @@ def moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, ledger.gather_facts, read_off)
 
 
+@declare_test_mutant(
+    "exactly-once",
+    "rule 13, rule 1, why 14",
+    "numbers far ahead of the lowest are taken",
+    tests=("[window_full]", "test_a_number_beyond_the_window_is_refused_and_stays_unused"),
+)
 def windows_have_no_end(patch: pytest.MonkeyPatch) -> None:
     """A session may be ahead of its lowest unanswered number as far as it likes."""
 
@@ -50,6 +67,9 @@ def windows_have_no_end(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, sessions.check_sequence, admit)
 
 
+@declare_test_mutant(
+    "exactly-once", "rule 1, REFUSE-1", "a refused command counts as a use of its group"
+)
 def refusals_leave_a_trace(patch: pytest.MonkeyPatch) -> None:
     """A command that a check refuses counts as a use of its group."""
 
@@ -60,6 +80,12 @@ def refusals_leave_a_trace(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, ledger._make_refusal, refuse)
 
 
+@declare_test_mutant(
+    "client",
+    "rule 5, why 10, LIN-1, ROUTE-1",
+    "an answer is used however old it is",
+    tests=("test_a_deposed_directory_cannot_resume_a_session_as_it_was_before_its_successor",),
+)
 def old_answers_are_used(patch: pytest.MonkeyPatch) -> None:
     """A replaced directory does not look whether it still leads, and clients use each answer,
     however old it is.
@@ -74,58 +100,3 @@ def old_answers_are_used(patch: pytest.MonkeyPatch) -> None:
 
     wrapped(patch, client.on_query_answer, told)
     patch.setattr(DirectoryLoop, "_check_not_superseded", lambda _: None)
-
-
-MADE_FOR: dict[Switch, tuple[str, ...]] = {
-    clocks_jump: ("test_a_pause_is_one_step_in_every_life",),
-    old_answers_are_used: ("test_a_deposed_directory_cannot_resume_a_session",),
-    windows_have_no_end: ("[window_full]", "test_a_number_beyond_the_window_is_refused"),
-}
-"""What the names of tests contain that were made for one of these."""
-
-LISTED: tuple[tuple[Switch, str, str, str], ...] = (
-    (
-        clocks_jump,
-        "lapse and return",
-        "rule 10, why 22, HOLD-2",
-        "a pause of the directory counts in full",
-    ),
-    (
-        moves_never_back_off,
-        "move",
-        "rule 14, why 21, LIVE-1",
-        "moves of one group follow each other at once",
-    ),
-    (
-        windows_have_no_end,
-        "exactly-once",
-        "rule 13, rule 1, why 14",
-        "numbers far ahead of the lowest are taken",
-    ),
-    (
-        refusals_leave_a_trace,
-        "exactly-once",
-        "rule 1, REFUSE-1",
-        "a refused command counts as a use of its group",
-    ),
-    (
-        old_answers_are_used,
-        "client",
-        "rule 5, why 10, LIN-1, ROUTE-1",
-        "an answer is used however old it is",
-    ),
-)
-
-
-def more() -> list[Mutant]:
-    return [
-        Mutant(
-            switch.__name__,
-            family,
-            breaks,
-            what,
-            lambda switch=switch: switched(switch),  # type: ignore[misc]
-            tests=MADE_FOR.get(switch, ()),
-        )
-        for switch, family, breaks, what in LISTED
-    ]

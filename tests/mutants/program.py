@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 from attrs import define
 
+from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants import fast, report
 from tests.mutants.baseline import Survey, survey
 from tests.mutants.checks import Check, checks
 from tests.mutants.forked import run_all
 from tests.mutants.kills import ROOT, Death, pair_of
 from tests.mutants.matrix import Cell, cell_of, jobs, judge
-from tests.mutants.record import Mutant
 from tests.mutants.registry import mutants
 from tests.mutants.tests_run import TestPoints
 

@@ -13,11 +13,11 @@ import pytest
 
 from pinfold.core.directory.records import transitions
 from pinfold.core.directory.records.table import TABLE, TRANSITIONS, Transition
+from pinfold.verify.mutants.declaration import Mutant
 from proofs import canaries
 from proofs.obligations import Contract, all_contracts
 from proofs.run import analyze_contract
 from tests.mutants.kills import Death
-from tests.mutants.record import Mutant
 
 DRIVER = "symbols"
 ORACLE = "proofs/properties.py"
@@ -72,7 +72,7 @@ def called_by(row: Transition) -> set[str]:
 
 def contracts_of(mutant: Mutant) -> list[str]:
     """Planted for a moment to see which rows change."""
-    with mutant.plant():
+    with mutant.inject():
         names = {row.name for row in changed_rows()}
     return [one.function for one in all_contracts() if one.transition in names and not one.breaks][
         :MANY

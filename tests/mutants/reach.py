@@ -17,8 +17,8 @@ from types import CodeType, FrameType
 from typing import Any
 
 from pinfold.core.directory.records.table import Transition
+from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants.kills import PRODUCT, ROOT
-from tests.mutants.record import Mutant
 
 
 @cache
@@ -116,7 +116,7 @@ def _code_of(thing: Any, other: Any) -> Iterator[CodeType]:
 def replaced_by(mutant: Mutant, things: Callable[[], dict[Place, Any]] = _things) -> set[str]:
     """The names of the code that a mutant replaces; empty if it can't be told."""
     before = things()
-    with mutant.plant():
+    with mutant.inject():
         after = things()
     found: set[str] = set()
     for place, thing in before.items():

@@ -8,11 +8,12 @@ from typing import Any
 
 from attrs import define
 
+from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants.baseline import Survey
 from tests.mutants.checks import Check
 from tests.mutants.kills import ROOT
 from tests.mutants.matrix import Cell, Verdict
-from tests.mutants.record import FAMILIES, Mutant
+from tests.mutants.record import FAMILIES
 
 FILE = ROOT / "specs" / "mutants.md"
 MARK = "<!-- what follows is written by `python -m tests.mutants --deep --write` -->"

@@ -5,12 +5,12 @@ their clients were told.
 from __future__ import annotations
 
 from pinfold.verify.history import check as history_check
+from pinfold.verify.mutants.declaration import Mutant
 from pinfold.verify.simulator import make_plan
 from pinfold.verify.simulator.model import Run
 from pinfold.verify.simulator.run import PROFILES, Failure, generate_steps, run_steps
 from tests.model_based import test_mutants_die as model
 from tests.mutants.kills import Death, line_of, oracle_of
-from tests.mutants.record import Mutant, Switch, name_of
 
 DRIVER = "seeds"
 SEEDS = {"mixed": 12, "diet": 24, "memory": 4}
@@ -31,11 +31,7 @@ def points() -> list[str]:
 
 def first(mutant: Mutant) -> list[str]:
     """Where a diet is known to get to the fault, it goes first."""
-    return [f"diet {seed}" for seed in range(SEEDS["diet"])] if diet_of(mutant) else []
-
-
-def diet_of(mutant: Mutant) -> Switch | None:
-    return next((switch for switch in model.DIETS if name_of(switch) == mutant.name), None)
+    return [f"diet {seed}" for seed in range(SEEDS["diet"])] if mutant.name in model.DIETS else []
 
 
 def run(point: str, mutant: Mutant) -> Death | None:
@@ -44,8 +40,8 @@ def run(point: str, mutant: Mutant) -> Death | None:
     ended: Run | Failure
     if profile != "diet":
         ended = make_plan(seed, profile=profile, steps=STEPS).execute()
-    elif (switch := diet_of(mutant)) is not None:
-        wheel, changes = model.DIETS[switch]
+    elif mutant.name in model.DIETS:
+        wheel, changes = model.DIETS[mutant.name]
         ended = run_steps(seed, generate_steps(seed, STEPS, wheel), **changes)
     else:
         return None

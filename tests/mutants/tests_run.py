@@ -13,8 +13,8 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 from pinfold.testing import StoreConformance, TierConformance
+from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants.kills import Death, line_of, oracle_of
-from tests.mutants.record import Mutant
 
 FILES: dict[str, tuple[str, ...]] = {
     "table": ("tests/core/directory/test_table.py", "tests/core/directory/test_transitions.py"),
@@ -145,7 +145,7 @@ class TestPoints:
         def made_for(mutant: Mutant) -> list[str]:
             wanted = [
                 *mutant.tests,
-                *([f"::test_{mutant.case.partition(' ')[0].lower()}_"] if mutant.case else []),
+                *([f"::test_{mutant.case.lower()}_"] if mutant.case else []),
             ]
             return [
                 point for point in self.items.get(name, {}) if any(word in point for word in wanted)

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from pinfold.core.errors import InvariantViolation
+from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants.kills import CRASH, ROOT, Death, line_of, oracle_of
-from tests.mutants.record import Mutant
 
 BIND = ROOT / "specs" / "bind"
 CACHE = ROOT / "build" / "mutants" / "tlc"

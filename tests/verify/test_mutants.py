@@ -10,8 +10,6 @@ import re
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +19,7 @@ from pinfold.core.invariants import INVARIANTS as IDS
 from pinfold.testing import BAD_STORES
 from pinfold.testing.faulty_tiers import BAD_TIERS
 from pinfold.verify.mutants import MUTANTS as SEEDED
+from pinfold.verify.mutants.declaration import Mutant
 from proofs.canaries import CANARIES
 from tests.cases.mutants import MUTANTS as OF_CASES
 from tests.model_based.test_mutants_die import MUTANTS as OF_MODELS
@@ -29,7 +28,7 @@ from tests.mutants.checks import Check
 from tests.mutants.forked import Job, Say, run_all
 from tests.mutants.kills import CRASH, INVARIANTS, Death, independent, line_of, oracle_of, pair_of
 from tests.mutants.reach import replaced_by
-from tests.mutants.record import FAMILIES, NOTHING, Mutant, name_of
+from tests.mutants.record import FAMILIES, NOTHING
 from tests.mutants.registry import mutants
 from tests.mutation.guards import guards
 
@@ -67,8 +66,8 @@ def test_what_plants_mended_defects_again_is_there() -> None:
 
 def test_every_fault_that_is_written_down_is_a_mutant_once() -> None:
     known = mutants()
-    written = [one.switch for one in OF_CASES] + list(OF_MODELS)
-    there = {name_of(switch) for switch in written} | {from_rows.name_of(one) for one in CANARIES}
+    written = [*OF_CASES, *OF_MODELS]
+    there = {one.name for one in written} | {from_rows.name_of(one) for one in CANARIES}
     assert there - set(known) == {"words_leave_before_they_are_durable"}, (
         "which is a half of `speaks_before_the_commit`"
     )
@@ -123,14 +122,16 @@ def test_the_oracle_is_the_file_that_judged() -> None:
 
     assert judged(lambda: transitions.with_new_version(None)) == CRASH  # type: ignore[arg-type]
     assert judged(violated) == "tests/verify/test_mutants.py"
-    assert judged(lambda: more.windows_have_no_end(None)) == CRASH, "a fault that breaks by itself"  # type: ignore[arg-type]
+    assert judged(lambda: more.windows_have_no_end.apply(None)) == CRASH, (
+        "a fault that breaks by itself"
+    )
 
 
 def test_model_checker_violation_has_its_own_oracle() -> None:
     """The checker is inside the package, but its properties are not the built-in invariants."""
     mutant = mutants()[ONE]
-    with mutant.plant():
-        kill = model_check.run(mutant.worlds[0], mutant)
+    with mutant.inject():
+        kill = model_check.run(model_check.first(mutant)[0], mutant)
     assert kill is not None
     assert kill.oracle == "pinfold/verify/checker/properties.py"
 
@@ -283,11 +284,6 @@ def test_a_fault_is_not_found_out_by_what_it_remembers_of_another_point() -> Non
     """
     seen: list[str] = []
 
-    @contextmanager
-    def plant() -> Iterator[None]:
-        seen.clear()
-        yield
-
     def run(point: str, mutant: Mutant) -> Death | None:
         seen.append(point)
         return (
@@ -296,7 +292,7 @@ def test_a_fault_is_not_found_out_by_what_it_remembers_of_another_point() -> Non
             else None
         )
 
-    forgetful = Mutant("remembers", "client", "", "", plant)
+    forgetful = Mutant("remembers", "client", "", "", lambda patcher: seen.clear())
     said: list[Any] = []
     matrix.work(
         forgetful, Check("unit", "examples", "", ["a", "b", "c"], run), ["a", "b", "c"], 9.0

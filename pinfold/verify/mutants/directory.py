@@ -1,4 +1,4 @@
-"""Seeded faults of the directory; `pinfold/verify/mutants/registry.py` says what each is about."""
+"""Mutants of the directory's state machine."""
 
 from __future__ import annotations
 
@@ -21,9 +21,16 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, HoldKind, Reason, Role, SessionId, State
 from pinfold.core.reports import Condition
 from pinfold.verify.checker import directory_model
+from pinfold.verify.mutants.declaration import declare_mutant
 from pinfold.verify.mutants.patching import Planting
 
 
+@declare_mutant(
+    "fencing",
+    "rule 7, FENCE-1",
+    "the directory accepts reports of an older incarnation",
+    case="C61",
+)
 def reports_of_any_incarnation(p: Planting) -> None:
     def is_current(turn: StepContext, name: Any, incarnation: int) -> Node | None:
         return turn.state.nodes.get(name)
@@ -34,11 +41,15 @@ def reports_of_any_incarnation(p: Planting) -> None:
 # ---- holds
 
 
+@declare_mutant("holds", "rule 2, HOLD-2", "a session ends and its holds stay")
 def holds_outlive_sessions(p: Planting) -> None:
     p.function(holds.release_session_holds, lambda turn, owner, taker=0: 0)
     p.function(holds.release_owner_holds, lambda turn, owner: 0)
 
 
+@declare_mutant(
+    "holds", "rule 2, why 15, HOLD-1", "a hold that was lost leaves no record for its holder"
+)
 def lost_holds_vanish(p: Planting) -> None:
     lose = holds.mark_hold_lost
 
@@ -49,6 +60,7 @@ def lost_holds_vanish(p: Planting) -> None:
     p.function(lose, gone)
 
 
+@declare_mutant("holds", "rule 2, why 5, USE-1", "a retiring copy is freed while pinned")
 def pinned_copies_are_freed(p: Planting) -> None:
     p.function(
         indexes.must_keep_retiring_copy,
@@ -57,10 +69,14 @@ def pinned_copies_are_freed(p: Planting) -> None:
     p.says_yes(transitions.no_pins_on_it)
 
 
+@declare_mutant("holds", "rule 2, HOLD-1", "an evict is accepted under pins")
 def evicts_ignore_pins(p: Planting) -> None:
     p.says_yes(transitions.unpinned)
 
 
+@declare_mutant(
+    "holds", "rule 2, HOLD-1", "an evict that waits for a write is forgotten at its seal"
+)
 def seals_forget_evicts(p: Planting) -> None:
     def sealed(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
         after, copy = body(g, c, k)
@@ -70,10 +86,12 @@ def seals_forget_evicts(p: Planting) -> None:
     p.body(body, sealed)
 
 
+@declare_mutant("holds", "rule 2, HOLD-1", "an evict is accepted under refs")
 def evicts_ignore_refs(p: Planting) -> None:
     p.says_yes(transitions.unreferenced)
 
 
+@declare_mutant("holds", "rule 2, why 17, HOLD-1", "a pinned group is moved without allow_pinned")
 def moves_ignore_pins(p: Planting) -> None:
     p.says_yes(transitions.unpinned_or_allowed)
 
@@ -81,6 +99,7 @@ def moves_ignore_pins(p: Planting) -> None:
 # ---- writing and moving
 
 
+@declare_mutant("writing", "rule 3, why 16", "a write outlives its writer's session")
 def writes_outlive_sessions(p: Planting) -> None:
     end_session = sessions.end_session
 
@@ -95,6 +114,9 @@ def writes_outlive_sessions(p: Planting) -> None:
     p.function(end_session, end)
 
 
+@declare_mutant(
+    "move", "rule 4, MOVE-2, USE-1", "the source of a move is freed at once, pinned or not"
+)
 def source_goes_at_the_commit(p: Planting) -> None:
     def freed(g: Group, c: Copy, o: Copy, held: bool, k: Facts) -> Copy | None:
         return transitions.with_role(o, Role.FREEING) if o.role is Role.AUTHORITATIVE else o
@@ -102,10 +124,12 @@ def source_goes_at_the_commit(p: Planting) -> None:
     p.body(transitions.retire_authority, freed)
 
 
+@declare_mutant("move", "rule 4, COPY-2", "the source stays authoritative after the commit")
 def two_owners(p: Planting) -> None:
     p.body(transitions.retire_authority, lambda g, c, o, held, k: o)
 
 
+@declare_mutant("move", "why 6, COPY-3", "a copy is reused after its Free order was sent")
 def freeing_comes_back(p: Planting) -> None:
     def can_take_over(g: Group, c: Copy, k: Facts) -> bool:
         return (
@@ -126,11 +150,15 @@ def freeing_comes_back(p: Planting) -> None:
     p.function(migration.current_copies_at, already_there)
 
 
+@declare_mutant(
+    "move", "rule 4, MOVE-2", "the last readable copy is freed when its grace period ends"
+)
 def last_bytes_go(p: Planting) -> None:
     p.says_yes(transitions.not_the_last)
     p.function(indexes.is_last_intact_copy, lambda state, g, c: False)
 
 
+@declare_mutant("move", "rule 4, MOVE-1", "a loss is reported while the old copy still exists")
 def retired_are_no_heirs(p: Planting) -> None:
     read_off = ledger.gather_facts
 
@@ -144,6 +172,7 @@ def retired_are_no_heirs(p: Planting) -> None:
     p.function(read_off, without)
 
 
+@declare_mutant("move", "rule 4, OWN-1", "an aborted move leaves the epoch as it was")
 def aborts_keep_the_epoch(p: Planting) -> None:
     def ended(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
         after, left = transitions.abort_move(g, c, k)
@@ -153,6 +182,9 @@ def aborts_keep_the_epoch(p: Planting) -> None:
     p.body(transitions.abort_move, ended)
 
 
+@declare_mutant(
+    "move", "rule 4, why 18, MOVE-1", "a loss is reported while the target is still being copied"
+)
 def lost_source_ends_the_move(p: Planting) -> None:
     def gone(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
         after, left = transitions.remove_authority(g, c, k)
@@ -170,6 +202,11 @@ def lost_source_ends_the_move(p: Planting) -> None:
 # ---- capacity
 
 
+@declare_mutant(
+    "capacity",
+    "rule 11, why 11, CAP-1",
+    "an aborted move releases its capacity before the data is freed",
+)
 def space_back_at_the_abort(p: Planting) -> None:
     def ended(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
         return transitions.abort_move(g, c, k)[0], None
@@ -177,6 +214,9 @@ def space_back_at_the_abort(p: Planting) -> None:
     p.body(transitions.abort_move, ended)
 
 
+@declare_mutant(
+    "capacity", "rule 11, CAP-1", "capacity of copies that are still being freed is reallocated"
+)
 def freeing_takes_no_room(p: Planting) -> None:
     has_room = capacity.has_capacity
 
@@ -193,6 +233,7 @@ def freeing_takes_no_room(p: Planting) -> None:
     p.function(has_room, room)
 
 
+@declare_mutant("capacity", "rule 11, HOLD-1", "a tenant at its quota loses held groups")
 def quotas_ignore_holds(p: Planting) -> None:
     p.says_yes(transitions.unpinned)
     p.function(ranking.is_evictable, lambda state, group, copies: True)
@@ -201,6 +242,7 @@ def quotas_ignore_holds(p: Planting) -> None:
 # ---- exactly once, durable, in order
 
 
+@declare_mutant("exactly-once", "rule 1, why 14, ONCE-1", "a repeated command is applied again")
 def commands_apply_twice(p: Planting) -> None:
     admit = sessions.check_sequence
 
@@ -211,6 +253,7 @@ def commands_apply_twice(p: Planting) -> None:
     p.function(admit, admitted)
 
 
+@declare_mutant("exactly-once", "rule 1, why 13, ONCE-1", "commands are applied out of order")
 def numbers_in_any_order(p: Planting) -> None:
     admit = sessions.check_sequence
 
@@ -221,6 +264,9 @@ def numbers_in_any_order(p: Planting) -> None:
     p.function(admit, admitted)
 
 
+@declare_mutant(
+    "durability order", "rule 1, DUR-1", "a response is not committed atomically with its effect"
+)
 def answers_are_not_durable(p: Planting) -> None:
     record = sessions.store_response
 
@@ -234,6 +280,7 @@ def answers_are_not_durable(p: Planting) -> None:
     p.function(record, recorded)
 
 
+@declare_mutant("durability order", "rule 10, DUR-1", "a pin is answered and not persisted")
 def holds_are_not_durable(p: Planting) -> None:
     take = holds.take_hold
 
@@ -246,6 +293,7 @@ def holds_are_not_durable(p: Planting) -> None:
     p.function(take, taken)
 
 
+@declare_mutant("durability order", "rule 10, why 10, EPOCH-1", "a restart begins no new term")
 def terms_do_not_rise(p: Planting) -> None:
     start = Directory.start
 
@@ -256,6 +304,9 @@ def terms_do_not_rise(p: Planting) -> None:
     p.method(Directory, "start", started)
 
 
+@declare_mutant(
+    "durability order", "rule 10, why 9, DUR-1", "outputs are sent before their commit completes"
+)
 def speaks_before_the_commit(p: Planting) -> None:
     takes = directory_model.step_directory
 
@@ -274,6 +325,11 @@ def speaks_before_the_commit(p: Planting) -> None:
 # ---- inventories
 
 
+@declare_mutant(
+    "inventory",
+    "rule 8, why 3, INV-1",
+    "an inventory that predates an order drops the ordered copy",
+)
 def absence_always_counts(p: Planting) -> None:
     compare = reconcile._reconcile_copy
     p.function(
@@ -284,6 +340,9 @@ def absence_always_counts(p: Planting) -> None:
     )
 
 
+@declare_mutant(
+    "inventory", "rule 8, INV-1", "an inventory from before the verification ends a copy"
+)
 def reserved_means_lost(p: Planting) -> None:
     compare = reconcile._reconcile_copy
 
@@ -299,10 +358,12 @@ def reserved_means_lost(p: Planting) -> None:
     p.function(compare, compared)
 
 
+@declare_mutant("inventory", "rule 8, LIVE-1", "an orphaned copy is never freed")
 def unknown_copies_stay(p: Planting) -> None:
     p.function(reconcile._free_unknown_copy, lambda turn, node, copy_id, entry: None)
 
 
+@declare_mutant("inventory", "rule 7, LIVE-1", "an order that was lost is not sent again")
 def orders_are_not_repeated(p: Planting) -> None:
     p.function(reconcile._resend_order, lambda turn, group, copy: None)
 
@@ -310,6 +371,9 @@ def orders_are_not_repeated(p: Planting) -> None:
 # ---- lapse and return
 
 
+@declare_mutant(
+    "lapse and return", "rule 9, why 7, COPY-2", "a copy on an unreachable node is readable"
+)
 def absent_copies_are_pinned(p: Planting) -> None:
     def readable(c: Copy) -> bool:
         return c.role is Role.AUTHORITATIVE or c.role is Role.REPLICA
@@ -322,6 +386,9 @@ def absent_copies_are_pinned(p: Planting) -> None:
     p.says_yes(transitions.copy_is_readable)
 
 
+@declare_mutant(
+    "lapse and return", "rule 9, HOLD-1", "lease expiry ends the holds on the node's copies"
+)
 def lapse_breaks_holds(p: Planting) -> None:
     lapse_copy = membership._mark_expired_copy
 
@@ -333,6 +400,9 @@ def lapse_breaks_holds(p: Planting) -> None:
     p.function(lapse_copy, lapsed)
 
 
+@declare_mutant(
+    "lapse and return", "rule 9", "incoming copies stay on record after their node's lease expires"
+)
 def lapse_keeps_what_was_coming(p: Planting) -> None:
     lapse_copy = membership._mark_expired_copy
 
@@ -344,6 +414,11 @@ def lapse_keeps_what_was_coming(p: Planting) -> None:
     p.function(lapse_copy, lapsed)
 
 
+@declare_mutant(
+    "lapse and return",
+    "why 7, COPY-2",
+    "an absent owner still counts after its group was created again",
+)
 def recreated_owner_stays(p: Planting) -> None:
     p.body(transitions.supersede_others, lambda g, c, o, held, k: o)
 
@@ -351,6 +426,7 @@ def recreated_owner_stays(p: Planting) -> None:
 # ---- stores
 
 
+@declare_mutant("store", "rule 8, why 20, LIVE-1", "an orphaned object is never deleted")
 def stores_are_not_scanned(p: Planting) -> None:
     def only_frees(turn: StepContext) -> None:
         for store in turn.config.stores:
@@ -360,6 +436,7 @@ def stores_are_not_scanned(p: Planting) -> None:
     p.function(timers._maintain_stores, only_frees)
 
 
+@declare_mutant("store", "rule 8, why 20, LIVE-1", "a lost Free of an object is not sent again")
 def frees_of_objects_are_not_repeated(p: Planting) -> None:
     p.function(timers._resend_free_order, lambda turn, copy_id: None)
 
@@ -367,6 +444,9 @@ def frees_of_objects_are_not_repeated(p: Planting) -> None:
 # ---- restores
 
 
+@declare_mutant(
+    "restore", "rule 10, COPY-2", "after a restore, nodes free copies that are not in the backup"
+)
 def newer_copies_are_freed(p: Planting) -> None:
     def take(
         turn: StepContext, place: Any, unknown: Any, **_: Any
@@ -376,5 +456,6 @@ def newer_copies_are_freed(p: Planting) -> None:
     p.function(adoption.adopt_unknown_copies, take)
 
 
+@declare_mutant("restore", "rule 10, EPOCH-1", "revisions are reused after a restore")
 def numbers_come_again(p: Planting) -> None:
     p.function(restoration.beyond, lambda seconds: 1)

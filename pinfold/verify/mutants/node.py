@@ -1,4 +1,4 @@
-"""Seeded faults of the node; `pinfold/verify/mutants/registry.py` says what each is about."""
+"""Mutants of the node's state machine."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from pinfold.core.node.context import StepContext
 from pinfold.core.node.state import Copy, OpKind, Stage, StorageOp
 from pinfold.core.orders import Order
 from pinfold.core.reports import Condition, CopyDone, Freed, Sealed
+from pinfold.verify.mutants.declaration import declare_mutant
 from pinfold.verify.mutants.patching import Planting
 
 
@@ -27,6 +28,7 @@ def _take(turn: StepContext, order: Order) -> bool:
     return True
 
 
+@declare_mutant("fencing", "rule 7, why 3, FENCE-1", "a node accepts duplicate and late orders")
 def orders_under_any_number(p: Planting) -> None:
     def passes(turn: StepContext, order: Order) -> bool:
         link = turn.state.links[order.shard]
@@ -37,6 +39,7 @@ def orders_under_any_number(p: Planting) -> None:
     p.function(node_links.try_accept_order, passes)
 
 
+@declare_mutant("fencing", "rule 7, FENCE-1", "a node accepts orders for another incarnation")
 def orders_of_any_incarnation(p: Planting) -> None:
     def passes(turn: StepContext, order: Order) -> bool:
         link = turn.state.links[order.shard]
@@ -46,6 +49,7 @@ def orders_of_any_incarnation(p: Planting) -> None:
     p.function(node_links.try_accept_order, passes)
 
 
+@declare_mutant("fencing", "rule 7, LIVE-1", "after a restart a node drops the new term's orders")
 def orders_compared_without_term(p: Planting) -> None:
     def passes(turn: StepContext, order: Order) -> bool:
         link = turn.state.links[order.shard]
@@ -70,6 +74,7 @@ def orders_compared_without_term(p: Planting) -> None:
 # ---- guards
 
 
+@declare_mutant("guards", "rule 6, why 1, USE-1", "bytes are released under a guard", case="C21")
 def free_ignores_guards(p: Planting) -> None:
     def settle(turn: StepContext, copy_id: CopyId) -> None:
         copy = turn.state.copies.get(copy_id)
@@ -86,6 +91,7 @@ def free_ignores_guards(p: Planting) -> None:
     p.function(freeing.reclaim_unguarded, settle)
 
 
+@declare_mutant("guards", "rule 6, why 1, USE-1", "a node drops its guards when its lease expires")
 def guards_end_with_the_lease(p: Planting) -> None:
     register_again = node_links.on_register_again
 
@@ -97,10 +103,12 @@ def guards_end_with_the_lease(p: Planting) -> None:
     p.function(register_again, again)
 
 
+@declare_mutant("guards", "rule 6, LIVE-1", "a dead process keeps its guards")
 def exits_are_not_noticed(p: Planting) -> None:
     p.function(guards.on_owner_gone, lambda turn, event: turn.ignore_event())
 
 
+@declare_mutant("guards", "rule 6, ANSWER-1", "a repeated Acquire gets a second guard")
 def acquires_are_not_remembered(p: Planting) -> None:
     def acquire(turn: StepContext, request: requests.Acquire) -> None:
         turn.state.guard_by_token.pop((request.client, request.token), None)
@@ -109,6 +117,7 @@ def acquires_are_not_remembered(p: Planting) -> None:
     p.entry(node.HANDLERS, requests.Acquire, acquire)
 
 
+@declare_mutant("guards", "rule 6, why 12, USE-1", "bytes are released under a running read")
 def loads_are_no_guards(p: Planting) -> None:
     begin = StepContext.begin_op
 
@@ -125,6 +134,9 @@ def loads_are_no_guards(p: Planting) -> None:
 # ---- writing and fetching
 
 
+@declare_mutant(
+    "writing", "rule 3, why 8, COPY-1", "a write is sealed without verification", case="C29"
+)
 def seals_without_looking(p: Planting) -> None:
     verify = node_io.start_verification
 
@@ -144,6 +156,7 @@ def seals_without_looking(p: Planting) -> None:
     p.function(verify, sealed)
 
 
+@declare_mutant("move", "rule 4, COPY-1", "a fetch is done when its blocks are stored")
 def done_without_looking(p: Planting) -> None:
     verify = node_io.start_verification
 
@@ -158,6 +171,9 @@ def done_without_looking(p: Planting) -> None:
     p.function(verify, done)
 
 
+@declare_mutant(
+    "store", "rule 4, why 20, COPY-2", "a spill is reported done before the object is there"
+)
 def spill_done_at_once(p: Planting) -> None:
     take_spill = copy_jobs.on_spill
 
@@ -171,6 +187,7 @@ def spill_done_at_once(p: Planting) -> None:
 # ---- slots
 
 
+@declare_mutant("capacity", "rule 6, why 1, USE-1", "slots are free before their release is done")
 def slots_back_before_release(p: Planting) -> None:
     release = freeing.submit_release
 
