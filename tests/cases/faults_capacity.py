@@ -28,7 +28,9 @@ def wrapped_create(patch: pytest.MonkeyPatch, around: Any) -> None:
     )
 
 
-@declare_case_mutant("C62", "capacity", "rule 11, why 11, CAP-1", "only eviction releases capacity")
+@declare_case_mutant(
+    "C62", "capacity", "Capacity; Aborted move; CAP-1", "only eviction releases capacity"
+)
 def counted_down_by_eviction_only(patch: pytest.MonkeyPatch) -> None:
     def left(whole: Any, turn: Any, copy: Any) -> None:
         whole(turn, copy)
@@ -38,7 +40,7 @@ def counted_down_by_eviction_only(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, ledger._on_copy_removed, left)
 
 
-@declare_case_mutant("C63", "capacity", "rule 11, CAP-1", "a create reserves before it looks")
+@declare_case_mutant("C63", "capacity", "Capacity; CAP-1", "a create reserves before it looks")
 def reserve_before_looking(patch: pytest.MonkeyPatch) -> None:
     def create(whole: Any, turn: Any, session: Any, hold: Any, body: Any) -> Any:
         group = turn.state.groups.get(body.spec.group)
@@ -50,7 +52,9 @@ def reserve_before_looking(patch: pytest.MonkeyPatch) -> None:
     wrapped_create(patch, create)
 
 
-@declare_case_mutant("C65", "capacity", "rule 4, CAP-1", "an abort forgets one stage of a transfer")
+@declare_case_mutant(
+    "C65", "capacity", "Migration; CAP-1", "an abort forgets one stage of a transfer"
+)
 def one_stage_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     """An abort of a job of which bytes are being stored leaves the job."""
 
@@ -63,7 +67,7 @@ def one_stage_is_forgotten(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C66", "capacity", "rule 11, CAP-1", "sizes of entries are summed, whatever room they have"
+    "C66", "capacity", "Capacity; CAP-1", "sizes of entries are summed, whatever room they have"
 )
 def sizes_are_summed(patch: pytest.MonkeyPatch) -> None:
     """An entry counts the blocks of its group, not the slots that it has."""
@@ -77,7 +81,7 @@ def sizes_are_summed(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C67",
     "capacity",
-    "rule 12, rule 14, LIVE-1",
+    "Tiering within a node; Bounded work; LIVE-1",
     "ends of copies are heard only when something is admitted",
 )
 def acknowledged_when_admitting(patch: pytest.MonkeyPatch) -> None:
@@ -100,7 +104,7 @@ def acknowledged_when_admitting(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C68", "writing", "rule 3, why 16, LIVE-1", "what has timed out is swept by create only"
+    "C68", "writing", "Writes; Crashed writer; LIVE-1", "what has timed out is swept by create only"
 )
 def swept_when_creating(patch: pytest.MonkeyPatch) -> None:
     sweep = timers._expire_due_copies
@@ -114,7 +118,7 @@ def swept_when_creating(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C69", "client", "rule 13, why 21", "who finds no room asks again without a pause"
+    "C69", "client", "Limits; Livelock", "who finds no room asks again without a pause"
 )
 def asks_again_at_once(patch: pytest.MonkeyPatch) -> None:
     """A call that has to wait does not wait."""
@@ -129,7 +133,7 @@ def asks_again_at_once(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C73",
     "capacity",
-    "rule 11, why 11, CAP-1",
+    "Capacity; Aborted move; CAP-1",
     "the record of a copy is dropped when it is told to go",
 )
 def dropped_at_the_end(patch: pytest.MonkeyPatch) -> None:
@@ -148,7 +152,7 @@ def dropped_at_the_end(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C83",
     "writing",
-    "rule 3, why 16, OWN-1",
+    "Writes; Crashed writer; OWN-1",
     "a second create of a group that is being written is accepted, too",
 )
 def no_joining(patch: pytest.MonkeyPatch) -> None:
@@ -168,7 +172,7 @@ def no_joining(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C83", "writing", "rule 14, ANSWER-1", "any write in progress blocks all waiters"
+    "C83", "writing", "Bounded work; ANSWER-1", "any write in progress blocks all waiters"
 )
 def all_wait_for_all(patch: pytest.MonkeyPatch) -> None:
     """Nobody who waits is told anything while anything at all is being written."""
@@ -183,7 +187,7 @@ def all_wait_for_all(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C86", "holds", "rule 13, why 21", "while a hold is in the way the next look is now"
+    "C86", "holds", "Limits; Livelock", "while a hold is in the way the next look is now"
 )
 def tries_in_a_tight_loop(patch: pytest.MonkeyPatch) -> None:
     """While somebody is in the way the next look is now."""
@@ -198,7 +202,7 @@ def tries_in_a_tight_loop(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C105",
     "move",
-    "rule 4, why 18, MOVE-1",
+    "Migration; Lost source; MOVE-1",
     "a decision is guarded by the state before the last one",
 )
 def accepted_between_guard_and_write(patch: pytest.MonkeyPatch) -> None:

@@ -27,7 +27,7 @@ READ_AFTER_THE_PIN = 3
 @declare_case_mutant(
     "C01",
     "holds",
-    "rule 2, why 13, HOLD-1",
+    "Holds; Overtaking release; HOLD-1",
     "a request's end releases only the groups that were read",
 )
 def only_what_was_read(patch: pytest.MonkeyPatch) -> None:
@@ -47,7 +47,10 @@ def only_what_was_read(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C03", "holds", "rule 2, why 15, HOLD-1", "a release of an unknown hold is a silent success"
+    "C03",
+    "holds",
+    "Holds; Double release; HOLD-1",
+    "a release of an unknown hold is a silent success",
 )
 def unknown_release_is_silent(patch: pytest.MonkeyPatch) -> None:
     def quiet(release: Any, turn: Any, session: Any, hold_id: Any, *given: Any) -> Any:
@@ -60,7 +63,10 @@ def unknown_release_is_silent(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C05", "holds", "rule 2, why 15, HOLD-1", "a second release lowers the count, clamped at zero"
+    "C05",
+    "holds",
+    "Holds; Double release; HOLD-1",
+    "a second release lowers the count, clamped at zero",
 )
 def clamped_count(patch: pytest.MonkeyPatch) -> None:
     """An ended hold lowers the count of whatever is pinned, not below zero."""
@@ -78,7 +84,10 @@ def clamped_count(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C09", "move", "rule 4, MOVE-1", "a move whose target has gone keeps its source and its state"
+    "C09",
+    "move",
+    "Migration; MOVE-1",
+    "a move whose target has gone keeps its source and its state",
 )
 def record_before_hold(patch: pytest.MonkeyPatch) -> None:
     """A move whose target has gone loses its target from the list, and nothing else."""
@@ -107,7 +116,7 @@ def record_before_hold(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C13",
     "move",
-    "rule 4, rule 7",
+    "Migration; Fencing",
     "a copy is ordered to go whenever it is FREEING, not when it becomes so",
 )
 def free_whenever_freeing(patch: pytest.MonkeyPatch) -> None:
@@ -126,7 +135,7 @@ def free_whenever_freeing(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C16",
     "holds",
-    "rule 2, why 17, HOLD-1",
+    "Holds; Pinned drain; HOLD-1",
     "a batch evicts past the guards",
     tests=("test_an_eviction_in_a_batch_meets_the_checks_that_it_meets_alone",),
 )
@@ -150,7 +159,7 @@ def batch_past_the_checks(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, directory.apply_batch, apply_batch)
 
 
-@declare_case_mutant("C19", "writing", "rule 2, why 16, HOLD-1", "a create gives no pin")
+@declare_case_mutant("C19", "writing", "Holds; Crashed writer; HOLD-1", "a create gives no pin")
 def put_without_a_hold(patch: pytest.MonkeyPatch) -> None:
     def reserve(whole: Any, turn: Any, session: Any, hold: Any, *given: Any) -> Any:
         answer = whole(turn, session, hold, *given)
@@ -162,7 +171,10 @@ def put_without_a_hold(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C108", "client", "rule 2, why 13, HOLD-2", "only a call that reads gives its hold back"
+    "C108",
+    "client",
+    "Holds; Overtaking release; HOLD-2",
+    "only a call that reads gives its hold back",
 )
 def release_from_reading_only(patch: pytest.MonkeyPatch) -> None:
     """A call that ends gives its hold back only if it was reading."""

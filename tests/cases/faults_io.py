@@ -34,7 +34,7 @@ from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapp
 
 
 @declare_case_mutant(
-    "C74", "tier", "rule 6, BYTES-1", "a file is taken for the copy whose name it has"
+    "C74", "tier", "Guards; BYTES-1", "a file is taken for the copy whose name it has"
 )
 def whose_it_is_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     """A file is read for the copy whose name it has, whatever its header says."""
@@ -58,7 +58,7 @@ def whose_it_is_is_not_checked(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C79",
     "tier",
-    "rule 14",
+    "Bounded work",
     "a tier's error is not the end of its work but of the node",
     tests=("test_a_tier_that_fails_ends_its_work_and_the_next_work_is_done",),
 )
@@ -72,7 +72,10 @@ def errors_go_up(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C81", "client", "rule 14, why 21", "a peer that does not answer is asked as often as ever"
+    "C81",
+    "client",
+    "Bounded work; Livelock",
+    "a peer that does not answer is asked as often as ever",
 )
 def no_breaker(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, pacing.breaker_after_failure, lambda found, now, limits: pacing.CLOSED)
@@ -81,7 +84,7 @@ def no_breaker(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C82",
     "tier",
-    "rule 4, COPY-1",
+    "Migration; COPY-1",
     "a write for which the medium has no room is told as done",
     tests=("test_a_write_that_the_medium_has_no_room_for_is_never_told_as_done",),
 )
@@ -102,7 +105,7 @@ def full_is_a_success(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C82",
     "tier",
-    "rule 11, CAP-1",
+    "Capacity; CAP-1",
     "what a medium lacks is told nobody",
     tests=("test_a_write_without_room_tells_at_once_how_much_is_short",),
 )
@@ -118,7 +121,7 @@ def shortfalls_are_not_told(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C100",
     "capacity",
-    "rule 11, BYTES-1",
+    "Capacity; BYTES-1",
     "a block takes one slot, however large it is",
     tests=("test_a_block_takes_as_many_slots_as_it_needs",),
 )
@@ -127,7 +130,7 @@ def any_slot_will_do(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, ids.slots_of, len)
 
 
-@declare_case_mutant("C87", "move", "rule 13", "a group is fetched in one piece")
+@declare_case_mutant("C87", "move", "Limits", "a group is fetched in one piece")
 def in_one_piece(patch: pytest.MonkeyPatch) -> None:
     """A fetch asks for all that is missing at once."""
 
@@ -145,7 +148,7 @@ def in_one_piece(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C47",
     "wire",
-    "rule 8, INV-1, LIVE-1",
+    "Reconciliation; INV-1; LIVE-1",
     "who has connected is believed to have heard everything",
     slow=True,
 )
@@ -162,7 +165,11 @@ def snapshot_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C48", "fencing", "rule 7, why 10, LIVE-1", "numbers and terms are not compared", slow=True
+    "C48",
+    "fencing",
+    "Fencing; Superseded directory; LIVE-1",
+    "numbers and terms are not compared",
+    slow=True,
 )
 def numbers_are_not_compared(patch: pytest.MonkeyPatch) -> None:
     """A node hears neither that the term is another one nor that an inventory is wanted, and nobody
@@ -173,7 +180,7 @@ def numbers_are_not_compared(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C94", "wire", "rule 13, ANSWER-1", "a ROUTER throws away what does not fit", slow=True
+    "C94", "wire", "Limits; ANSWER-1", "a ROUTER throws away what does not fit", slow=True
 )
 def router_by_default(patch: pytest.MonkeyPatch) -> None:
     """A ROUTER that throws away what does not fit."""
@@ -185,7 +192,9 @@ def router_by_default(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, sockets.Router, "__init__", init)
 
 
-@declare_case_mutant("C96", "wire", "rule 14", "a send to a full pipe waits for room", slow=True)
+@declare_case_mutant(
+    "C96", "wire", "Bounded work", "a send to a full pipe waits for room", slow=True
+)
 def sends_wait(patch: pytest.MonkeyPatch) -> None:
     """A send to a full pipe waits for room."""
 
@@ -199,7 +208,7 @@ def sends_wait(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, sockets._ZmqSocket, "_send_frame", send)
 
 
-@declare_case_mutant("C97", "client", "rule 5, BYTES-1", "answers are matched in order")
+@declare_case_mutant("C97", "client", "Reads; BYTES-1", "answers are matched in order")
 def answers_in_order(patch: pytest.MonkeyPatch) -> None:
     """An answer belongs to the oldest question that waits."""
 
@@ -210,7 +219,7 @@ def answers_in_order(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, client.on_node_answer, node_answered)
 
 
-@declare_case_mutant("C98", "wire", "rule 14", "sockets linger as by default")
+@declare_case_mutant("C98", "wire", "Bounded work", "sockets linger as by default")
 def linger_by_default(patch: pytest.MonkeyPatch) -> None:
     def configure(whole: Any, socket: Any, limits: Any) -> None:
         whole(socket, limits)
@@ -219,7 +228,7 @@ def linger_by_default(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, sockets._configure_socket, configure)
 
 
-@declare_case_mutant("C99", "wire", "rule 13", "a socket is shared between threads")
+@declare_case_mutant("C99", "wire", "Limits", "a socket is shared between threads")
 def anybody_s_socket(patch: pytest.MonkeyPatch) -> None:
     """Whose thread it is is not asked."""
 
@@ -231,7 +240,7 @@ def anybody_s_socket(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C71", "wire", "rule 14, LIVE-1", "the loop sleeps on edges of a descriptor", slow=True
+    "C71", "wire", "Bounded work; LIVE-1", "the loop sleeps on edges of a descriptor", slow=True
 )
 def woken_by_edges(patch: pytest.MonkeyPatch) -> None:
     """The loop sleeps on the sockets' descriptors, and asks none of them before."""
@@ -255,7 +264,7 @@ def woken_by_edges(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, sockets.Selector, "run_once", turn)
 
 
-@declare_case_mutant("C103", "wire", "rule 13", "what arrives is unpickled", slow=True)
+@declare_case_mutant("C103", "wire", "Limits", "what arrives is unpickled", slow=True)
 def unpickles(patch: pytest.MonkeyPatch) -> None:
     """What begins like a pickle is unpickled, for those who send one."""
 
@@ -295,7 +304,10 @@ def python_s_own_hash(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C88", "store", "rule 10, why 9, DUR-1", "the map grows under an open transaction"
+    "C88",
+    "store",
+    "Directory restart and restore; Lost acknowledgment; DUR-1",
+    "the map grows under an open transaction",
 )
 def grows_under_a_transaction(patch: pytest.MonkeyPatch) -> None:
     """The map is made larger where its being full is met."""
@@ -323,7 +335,7 @@ def grows_under_a_transaction(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C89",
     "store",
-    "rule 10, DUR-1",
+    "Directory restart and restore; DUR-1",
     "a handle does not know which process opened it",
     tests=("test_a_handle_is_of_no_use_in_a_forked_child_and_the_child_s_close_does_not_close_it",),
     slow=True,
@@ -340,13 +352,19 @@ def handles_survive_a_fork(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C90", "store", "rule 10, why 10, OWN-1", "nobody keeps a list of open paths", slow=True
+    "C90",
+    "store",
+    "Directory restart and restore; Superseded directory; OWN-1",
+    "nobody keeps a list of open paths",
+    slow=True,
 )
 def no_registry_of_paths(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "_try_flock", lambda descriptor, kind: True)
 
 
-@declare_case_mutant("C92", "store", "rule 10, DUR-1", "the map is writable", slow=True)
+@declare_case_mutant(
+    "C92", "store", "Directory restart and restore; DUR-1", "the map is writable", slow=True
+)
 def writable_map(patch: pytest.MonkeyPatch) -> None:
     whole = lmdb.open
     patch.setattr(

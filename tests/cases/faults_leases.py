@@ -22,7 +22,7 @@ from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapp
 @declare_case_mutant(
     "C52",
     "lapse and return",
-    "rule 10, why 22, HOLD-2",
+    "Directory restart and restore; Paused directory; HOLD-2",
     "leases that were granted before a restart are not counted after it",
 )
 def leases_end_with_the_term(patch: pytest.MonkeyPatch) -> None:
@@ -37,7 +37,10 @@ def leases_end_with_the_term(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C52", "lapse and return", "rule 10, why 22, DUR-1", "deadlines are reset on recovery"
+    "C52",
+    "lapse and return",
+    "Directory restart and restore; Paused directory; DUR-1",
+    "deadlines are reset on recovery",
 )
 def starts_forget_what_starts_have_given(patch: pytest.MonkeyPatch) -> None:
     """Deadlines are reset on recovery: each start gives each lease its full length."""
@@ -53,7 +56,7 @@ def starts_forget_what_starts_have_given(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C52",
     "durability order",
-    "rule 10, why 22, DUR-1",
+    "Directory restart and restore; Paused directory; DUR-1",
     "the time that a dead holder's lease counts by is not kept",
 )
 def time_of_waits_is_not_kept(patch: pytest.MonkeyPatch) -> None:
@@ -64,7 +67,7 @@ def time_of_waits_is_not_kept(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C54", "tier", "rule 4, BYTES-1", "what was read is not compared after it was read"
+    "C54", "tier", "Migration; BYTES-1", "what was read is not compared after it was read"
 )
 def checked_before_the_copy_only(patch: pytest.MonkeyPatch) -> None:
     """What was read is given out as it is."""
@@ -83,7 +86,9 @@ def checked_before_the_copy_only(patch: pytest.MonkeyPatch) -> None:
     assert whole is node_io.on_blocks_loaded
 
 
-@declare_case_mutant("C55", "guards", "rule 6, why 1, COPY-1", "one way of reading is not checked")
+@declare_case_mutant(
+    "C55", "guards", "Guards; Paused reader; COPY-1", "one way of reading is not checked"
+)
 def one_way_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     """A guard for mapped memory asks for nothing."""
     patch.setattr(
@@ -94,7 +99,7 @@ def one_way_is_not_checked(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C57", "client", "rule 5, ROUTE-1", "a node's no is logged and the call succeeds"
+    "C57", "client", "Reads; ROUTE-1", "a node's no is logged and the call succeeds"
 )
 def stale_is_a_success(patch: pytest.MonkeyPatch) -> None:
     """A node's no is logged, and the call goes on."""
@@ -110,7 +115,7 @@ def stale_is_a_success(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C59",
     "move",
-    "rule 7, why 22",
+    "Fencing; Paused directory",
     "a deadline travels as an instant of the sender's clock",
     tests=("test_a_deadline_travels_as_the_time_that_is_left",),
 )
@@ -130,7 +135,10 @@ def instants_travel(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C56", "durability order", "rule 10, DUR-1", "recovery erases what has no live lease"
+    "C56",
+    "durability order",
+    "Directory restart and restore; DUR-1",
+    "recovery erases what has no live lease",
 )
 def recovery_sweeps(patch: pytest.MonkeyPatch) -> None:
     """What has no live lease when it is read back is erased."""
@@ -147,7 +155,10 @@ def recovery_sweeps(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C61", "fencing", "rule 9, why 7, FENCE-1", "any registration takes over the node name"
+    "C61",
+    "fencing",
+    "Node leases and rejoining; Brief outage; FENCE-1",
+    "any registration takes over the node name",
 )
 def the_last_word_has_the_name(patch: pytest.MonkeyPatch) -> None:
     """A registration replaces another boot, though that one may live, and without saying that it

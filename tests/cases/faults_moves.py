@@ -18,7 +18,7 @@ from tests.cases.switches import declare_case_mutant, everywhere, wrapped
 @declare_case_mutant(
     "C35",
     "writing",
-    "rule 5, COPY-1",
+    "Reads; COPY-1",
     "what exists is told from the record's list and not from readable copies",
 )
 def exists_by_the_record(patch: pytest.MonkeyPatch) -> None:
@@ -36,7 +36,10 @@ def exists_by_the_record(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C37", "move", "rule 4, LIVE-1", "a target that is being freed is in the way of the next move"
+    "C37",
+    "move",
+    "Migration; LIVE-1",
+    "a target that is being freed is in the way of the next move",
 )
 def no_second_pull(patch: pytest.MonkeyPatch) -> None:
     """A target that is being freed is in the way of the next move."""
@@ -48,7 +51,10 @@ def no_second_pull(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C38", "lapse and return", "rule 9, MOVE-1, COPY-2", "old bytes are never the group's again"
+    "C38",
+    "lapse and return",
+    "Node leases and rejoining; MOVE-1; COPY-2",
+    "old bytes are never the group's again",
 )
 def retired_for_good(patch: pytest.MonkeyPatch) -> None:
     """What was moved from is promoted for nobody, whoever is lost."""
@@ -64,7 +70,10 @@ def retired_for_good(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C38", "durability order", "rule 10, DUR-1", "a move's commit is not durable at the directory"
+    "C38",
+    "durability order",
+    "Directory restart and restore; DUR-1",
+    "a move's commit is not durable at the directory",
 )
 def commit_at_the_target_only(patch: pytest.MonkeyPatch) -> None:
     """The commit of a move changes memory and not the store."""

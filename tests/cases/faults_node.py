@@ -29,7 +29,10 @@ def wrapped_entry(
 
 
 @declare_case_mutant(
-    "C07", "guards", "rule 12, USE-1", "the copy between tiers takes one more guard and keeps it"
+    "C07",
+    "guards",
+    "Tiering within a node; USE-1",
+    "the copy between tiers takes one more guard and keeps it",
 )
 def reference_in_the_codec(patch: pytest.MonkeyPatch) -> None:
     def start(whole: Any, turn: Any, copy: Any, source: Any, tier: Any) -> bool:
@@ -41,13 +44,15 @@ def reference_in_the_codec(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, tiering._start_local_move, start)
 
 
-@declare_case_mutant("C08", "capacity", "rule 12, CAP-1", "a failed demotion is not cleaned up")
+@declare_case_mutant(
+    "C08", "capacity", "Tiering within a node; CAP-1", "a failed demotion is not cleaned up"
+)
 def no_cleanup_on_failure(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, tiering._abort_local_move, lambda turn, copy, target: None)
 
 
 @declare_case_mutant(
-    "C12", "capacity", "rule 11, CAP-1", "a copy that has gone is counted free once more"
+    "C12", "capacity", "Capacity; CAP-1", "a copy that has gone is counted free once more"
 )
 def freed_again(patch: pytest.MonkeyPatch) -> None:
     """A copy that has gone gives its slots back once more when it is told to go once more."""
@@ -71,7 +76,10 @@ def freed_again(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C17", "guards", "rule 6, rule 12, USE-1", "the source of a queued copy is let go at once"
+    "C17",
+    "guards",
+    "Guards; Tiering within a node; USE-1",
+    "the source of a queued copy is let go at once",
 )
 def source_let_go_at_once(patch: pytest.MonkeyPatch) -> None:
     """The guard on the source of a local move ends when the copy is queued."""
@@ -90,7 +98,7 @@ def source_let_go_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C24", "guards", "rule 6, why 1, USE-1", "bytes are free when one writer is left"
+    "C24", "guards", "Guards; Paused reader; USE-1", "bytes are free when one writer is left"
 )
 def freed_under_the_last_guard(patch: pytest.MonkeyPatch) -> None:
     """One guard more or less: a copy is released when one guard is left."""
@@ -110,7 +118,10 @@ def freed_under_the_last_guard(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C21", "guards", "rule 6, why 1, LIVE-1", "an abort always waits for one more completion"
+    "C21",
+    "guards",
+    "Guards; Paused reader; LIVE-1",
+    "an abort always waits for one more completion",
 )
 def one_more_completion(patch: pytest.MonkeyPatch) -> None:
     """A copy that is told to go waits for a completion, also when none is to come."""
@@ -126,7 +137,7 @@ def one_more_completion(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C22",
     "move",
-    "rule 4, why 21, ANSWER-1",
+    "Migration; Livelock; ANSWER-1",
     "the deadline of a transfer only forgets that it was waited for",
 )
 def deadline_forgets_only(patch: pytest.MonkeyPatch) -> None:
@@ -140,7 +151,10 @@ def deadline_forgets_only(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C41", "move", "rule 4, why 19, COPY-1", "every end of a transfer is told as a success"
+    "C41",
+    "move",
+    "Migration; Delayed failure; COPY-1",
+    "every end of a transfer is told as a success",
 )
 def every_end_is_done(patch: pytest.MonkeyPatch) -> None:
     """The source's no ends the job as a success."""
@@ -154,7 +168,7 @@ def every_end_is_done(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C25", "capacity", "rule 11, why 11, CAP-1", "an abort returns the slots to the pool"
+    "C25", "capacity", "Capacity; Aborted move; CAP-1", "an abort returns the slots to the pool"
 )
 def slots_back_at_abort(patch: pytest.MonkeyPatch) -> None:
     def abort(whole: Any, turn: Any, request: Any) -> None:
@@ -173,7 +187,7 @@ def slots_back_at_abort(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C26", "guards", "rule 6, why 12, USE-1", "registrations are told apart by name only"
+    "C26", "guards", "Guards; Freed source; USE-1", "registrations are told apart by name only"
 )
 def peers_by_name(patch: pytest.MonkeyPatch) -> None:
     """The end of one registration ends the guards of every registration of that name."""
@@ -191,7 +205,7 @@ def peers_by_name(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C42",
     "tier",
-    "rule 6, USE-1, BYTES-1",
+    "Guards; USE-1; BYTES-1",
     "staging buffers are lent again as soon as the copy is queued",
     tests=("test_bytes_that_were_given_to_be_stored_are_only_read",),
 )
@@ -205,7 +219,10 @@ def buffers_back_when_queued(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C31", "guards", "rule 6, rule 12, USE-1", "waits are kept by copy and not by place"
+    "C31",
+    "guards",
+    "Guards; Tiering within a node; USE-1",
+    "waits are kept by copy and not by place",
 )
 def guards_by_name(patch: pytest.MonkeyPatch) -> None:
     """What touches a copy is counted at its first place, whichever place it touches."""
@@ -217,7 +234,7 @@ def guards_by_name(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C36", "tier", "rule 11, CAP-1", "room on disk is counted when a file is published"
+    "C36", "tier", "Capacity; CAP-1", "room on disk is counted when a file is published"
 )
 def counted_when_published(patch: pytest.MonkeyPatch) -> None:
     """A file's room is taken when it is published and not when it is begun."""
@@ -231,7 +248,7 @@ def counted_when_published(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, SsdTier, "_on_published", published)
 
 
-@declare_case_mutant("C32", "move", "rule 4, COPY-1", "a fetch that ran out of space is served")
+@declare_case_mutant("C32", "move", "Migration; COPY-1", "a fetch that ran out of space is served")
 def room_without_bytes(patch: pytest.MonkeyPatch) -> None:
     """A fetch that has failed half-way is given out as if it were there."""
 

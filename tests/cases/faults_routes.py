@@ -20,14 +20,19 @@ from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapp
 
 
 @declare_case_mutant(
-    "C40", "move", "rule 4, why 19", "a job that is ordered again overwrites what it has made"
+    "C40",
+    "move",
+    "Migration; Delayed failure",
+    "a job that is ordered again overwrites what it has made",
 )
 def overwrite_on_retry(patch: pytest.MonkeyPatch) -> None:
     """A job that is ordered again begins again, over what it has."""
     everywhere(patch, copy_jobs.report_if_duplicate, lambda turn, copy_id: False)
 
 
-@declare_case_mutant("C77", "move", "rule 4, why 18", "a completion asserts what state it finds")
+@declare_case_mutant(
+    "C77", "move", "Migration; Lost source", "a completion asserts what state it finds"
+)
 def asserts_at_completion(patch: pytest.MonkeyPatch) -> None:
     def done(whole: Any, turn: Any, group: Any, copy: Any, manifest: bytes) -> Any:
         assert group.state in table.MOVING, f"completion of {copy.id} in {group.state.name}"
@@ -37,7 +42,7 @@ def asserts_at_completion(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C43", "inventory", "rule 8, COPY-2", "a node that finds a copy lost tells nobody"
+    "C43", "inventory", "Reconciliation; COPY-2", "a node that finds a copy lost tells nobody"
 )
 def loss_is_not_told(patch: pytest.MonkeyPatch) -> None:
     def tell(whole: Any, turn: Any, fact: Any, shard: int) -> None:
@@ -50,7 +55,7 @@ def loss_is_not_told(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C44",
     "inventory",
-    "rule 8, why 3, INV-1",
+    "Reconciliation; Delayed inventory; INV-1",
     "a snapshot's place in the order is taken from its entries",
 )
 def place_from_the_dump(patch: pytest.MonkeyPatch) -> None:
@@ -65,7 +70,10 @@ def place_from_the_dump(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C45", "exactly-once", "rule 1, ANSWER-1", "a batch stops at the first item that is refused"
+    "C45",
+    "exactly-once",
+    "Exactly-once, ordered commands; ANSWER-1",
+    "a batch stops at the first item that is refused",
 )
 def batch_stops_at_the_first_no(patch: pytest.MonkeyPatch) -> None:
     def apply_batch(turn: Any, session: Any, first: Any, batch: Any) -> Any:
@@ -90,7 +98,7 @@ def batch_stops_at_the_first_no(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C49",
     "lapse and return",
-    "rule 10, why 22, HOLD-2",
+    "Directory restart and restore; Paused directory; HOLD-2",
     "the lease of a session that waits is not checked again",
 )
 def leases_of_waiters_are_not_checked(patch: pytest.MonkeyPatch) -> None:
@@ -109,7 +117,7 @@ def leases_of_waiters_are_not_checked(patch: pytest.MonkeyPatch) -> None:
 @declare_case_mutant(
     "C50",
     "fencing",
-    "rule 7, why 10, FENCE-1",
+    "Fencing; Superseded directory; FENCE-1",
     "a node remembers the owner and not the highest number",
     tests=("test_a_new_term_restarts_the_numbers_and_is_told_everything",),
 )
@@ -124,14 +132,17 @@ def the_first_owner_is_remembered(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C60", "guards", "rule 6, why 2 and 12, USE-1", "a possibly live writer's slots are reused"
+    "C60",
+    "guards",
+    "Guards; Reused mapping; Freed source; USE-1",
+    "a possibly live writer's slots are reused",
 )
 def takeover_frees_the_room(patch: pytest.MonkeyPatch) -> None:
     """Whether a late writer can be ruled out is not asked."""
     patch.setitem(node.HANDLERS, events.WriterUncertain, lambda turn, event: turn.ignore_event())
 
 
-@declare_case_mutant("C60", "writing", "rule 3, why 16", "any client may end a write")
+@declare_case_mutant("C60", "writing", "Writes; Crashed writer", "any client may end a write")
 def anybody_may_end(patch: pytest.MonkeyPatch) -> None:
     def why_unwritable(whole: Any, copy: Any, client: str) -> Any:
         return whole(copy, client if copy is None else copy.writer)

@@ -51,7 +51,9 @@ def around(patch: pytest.MonkeyPatch, module: Any, name: str, make: Callable[[An
 
 
 @declare_test_mutant(
-    "lapse and return", "rule 9, why 7, COPY-2", "at a lapse readable copies leave the record"
+    "lapse and return",
+    "Node leases and rejoining; Brief outage; COPY-2",
+    "at a lapse readable copies leave the record",
 )
 def what_is_away_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     """At a lapse readable copies leave the record as if they were lost."""
@@ -68,7 +70,11 @@ def what_is_away_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(membership, "_mark_expired_copy", lapse_copy)
 
 
-@declare_test_mutant("lapse and return", "rule 9, why 7, LIVE-1", "absent copies are never dropped")
+@declare_test_mutant(
+    "lapse and return",
+    "Node leases and rejoining; Brief outage; LIVE-1",
+    "absent copies are never dropped",
+)
 def absence_has_no_end(patch: pytest.MonkeyPatch) -> None:
     """Absent copies are never dropped."""
 
@@ -85,7 +91,7 @@ def absence_has_no_end(patch: pytest.MonkeyPatch) -> None:
 # ---- bytes
 
 
-@declare_test_mutant("move", "why 4, COPY-3", "copy ids are taken from a small set")
+@declare_test_mutant("move", "Reused copy ID; COPY-3", "copy ids are taken from a small set")
 def copy_ids_come_back(patch: pytest.MonkeyPatch) -> None:
     """COPY-3 off: ids are taken from a small set."""
     for module in (creation, migration):
@@ -97,7 +103,9 @@ def copy_ids_come_back(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_test_mutant(
-    "writing", "rule 3, why 16, COPY-1", "a write that was given up becomes readable after all"
+    "writing",
+    "Writes; Crashed writer; COPY-1",
+    "a write that was given up becomes readable after all",
 )
 def a_late_sealed_counts(patch: pytest.MonkeyPatch) -> None:
     """A write that was given up becomes readable when its node says so at last."""
@@ -108,7 +116,7 @@ def a_late_sealed_counts(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_test_mutant(
-    "writing", "rule 3, why 8, BYTES-1", "a rewritten group keeps its previous manifest"
+    "writing", "Writes; Incomplete write; BYTES-1", "a rewritten group keeps its previous manifest"
 )
 def the_first_content_is_remembered(patch: pytest.MonkeyPatch) -> None:
     """A group that is written anew keeps the manifest of what it was before."""
@@ -131,7 +139,7 @@ def the_first_content_is_remembered(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_test_mutant(
-    "move", "why 18, MOVE-1", "the authoritative copy is lost, and its replicas with it"
+    "move", "Lost source; MOVE-1", "the authoritative copy is lost, and its replicas with it"
 )
 def nobody_is_promoted(patch: pytest.MonkeyPatch) -> None:
     """The authoritative copy is lost, and its replicas with it."""
@@ -147,7 +155,7 @@ def nobody_is_promoted(patch: pytest.MonkeyPatch) -> None:
     around(patch, migration, "gather_facts", make)
 
 
-@declare_test_mutant("fencing", "why 27, EPOCH-1, OWN-1", "decisions leave the epoch as it was")
+@declare_test_mutant("fencing", "Epoch race; EPOCH-1; OWN-1", "decisions leave the epoch as it was")
 def an_epoch_lasts_for_ever(patch: pytest.MonkeyPatch) -> None:
     """EPOCH-1 off: decisions leave the epoch as it was."""
 
@@ -163,7 +171,7 @@ def an_epoch_lasts_for_ever(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_test_mutant(
-    "capacity", "rule 11, why 11, CAP-1", "capacity is released before the copy is freed"
+    "capacity", "Capacity; Aborted move; CAP-1", "capacity is released before the copy is freed"
 )
 def room_is_back_at_the_decision(patch: pytest.MonkeyPatch) -> None:
     """CAP-1 off: space is given back when a copy is to be freed, not when it has gone."""
@@ -183,7 +191,9 @@ def room_is_back_at_the_decision(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_test_mutant(
-    "exactly-once", "rule 1, why 14, ONCE-1", "an answer is kept until the next number comes"
+    "exactly-once",
+    "Exactly-once, ordered commands; Repeated command; ONCE-1",
+    "an answer is kept until the next number comes",
 )
 def answers_are_dropped_early(patch: pytest.MonkeyPatch) -> None:
     """An answer is kept until the next number comes, not until the caller has it."""
@@ -197,7 +207,9 @@ def answers_are_dropped_early(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_mutant(
-    "durability order", "rule 10, why 9, DUR-1", "the driver sends outputs before it commits"
+    "durability order",
+    "Directory restart and restore; Lost acknowledgment; DUR-1",
+    "the driver sends outputs before it commits",
 )
 def words_leave_before_they_are_durable(patcher: Planting) -> None:
     """DUR-1 off in the driver: outputs first, then the commit."""
@@ -212,7 +224,7 @@ def words_leave_before_they_are_durable(patcher: Planting) -> None:
 
 
 @declare_test_mutant(
-    "client", "rule 2, why 13, HOLD-2", "a get that is over does not give its PIN back"
+    "client", "Holds; Overtaking release; HOLD-2", "a get that is over does not give its PIN back"
 )
 def clients_keep_what_they_took(patch: pytest.MonkeyPatch) -> None:
     """A get that is over does not give its PIN back."""

@@ -45,7 +45,7 @@ def from_stores() -> list[Mutant]:
         Mutant(
             f"store {bad.__name__}",
             "store",
-            "rule 10, DUR-1",
+            "Directory restart and restore; DUR-1",
             line(bad),
             partial(instead, MemoryStore, bad),
             pytest.MonkeyPatch,
@@ -80,7 +80,7 @@ def made_of(bad: BadTier) -> Mutant:
         "test_after_a_power_loss_what_was_sealed_is_there_and_nothing_else",
         *(() if in_memory else ("test_node_process.py",)),
     )
-    breaks = "rule 4, BYTES-1" if in_memory else "rule 9, BYTES-1, DUR-1"
+    breaks = "Migration; BYTES-1" if in_memory else "Node leases and rejoining; BYTES-1; DUR-1"
     return Mutant(
         f"tier {bad.tier.__name__}",
         "tier",

@@ -34,11 +34,11 @@ FAMILY: dict[On, str] = {
     On.FOUND: "restore",
 }
 RULE: dict[str, str] = {
-    "writing": "rule 3",
-    "holds": "rule 2",
-    "move": "rule 4",
-    "lapse and return": "rule 9",
-    "restore": "rule 10",
+    "writing": "Writes",
+    "holds": "Holds",
+    "move": "Migration",
+    "lapse and return": "Node leases and rejoining",
+    "restore": "Directory restart and restore",
 }
 
 
@@ -56,6 +56,6 @@ def from_rows() -> list[Mutant]:
     for canary in CANARIES:
         family = FAMILY[canary.transition.event]
         what = f"a faulty {canary.transition.name} transition"
-        breaks = f"{RULE[family]}, {canary.breaks}"
+        breaks = f"{RULE[family]}; {canary.breaks}"
         made.append(Mutant(name_of(canary), family, breaks, what, partial(in_the_table, canary)))
     return made

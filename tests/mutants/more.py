@@ -18,7 +18,7 @@ from tests.mutants.record import declare_test_mutant
 
 @declare_test_mutant(
     "lapse and return",
-    "rule 10, why 22, HOLD-2",
+    "Directory restart and restore; Paused directory; HOLD-2",
     "a pause of the directory counts in full",
     tests=(
         "test_a_pause_is_one_step_in_every_life_of_a_directory_and_what_is_between_them_is_none",
@@ -35,7 +35,7 @@ def clocks_jump(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_test_mutant(
-    "move", "rule 14, why 21, LIVE-1", "moves of one group follow each other at once"
+    "move", "Bounded work; Livelock; LIVE-1", "moves of one group follow each other at once"
 )
 def moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
     """The next move of a group may begin at once, however often the last ones failed."""
@@ -50,7 +50,7 @@ def moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
 
 @declare_test_mutant(
     "exactly-once",
-    "rule 13, rule 1, why 14",
+    "Limits; Exactly-once, ordered commands; Repeated command",
     "numbers far ahead of the lowest are taken",
     tests=("[window_full]", "test_a_number_beyond_the_window_is_refused_and_stays_unused"),
 )
@@ -68,7 +68,9 @@ def windows_have_no_end(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_test_mutant(
-    "exactly-once", "rule 1, REFUSE-1", "a refused command counts as a use of its group"
+    "exactly-once",
+    "Exactly-once, ordered commands; REFUSE-1",
+    "a refused command counts as a use of its group",
 )
 def refusals_leave_a_trace(patch: pytest.MonkeyPatch) -> None:
     """A command that a check refuses counts as a use of its group."""
@@ -82,7 +84,7 @@ def refusals_leave_a_trace(patch: pytest.MonkeyPatch) -> None:
 
 @declare_test_mutant(
     "client",
-    "rule 5, why 10, LIN-1, ROUTE-1",
+    "Reads; Superseded directory; LIN-1; ROUTE-1",
     "an answer is used however old it is",
     tests=("test_a_deposed_directory_cannot_resume_a_session_as_it_was_before_its_successor",),
 )

@@ -35,26 +35,44 @@ from tests.mutation.guards import guards
 ROOT = Path(__file__).resolve().parents[2]
 ONE = "evicts_ignore_refs"
 """A mutant that dies soon."""
-RULES = range(1, 15)
-WHYS = range(1, 23)
-"""Those that can break an invariant, leak, block or be retried for ever."""
+RULES_WITH_SOURCE_EDITS = {"Purge"}
+"""The protocol rules whose mutants are in tests/mutation/guards.toml instead."""
+LAST_RATIONALE = "Paused directory"
+"""The last row of specs/why.md that needs a mutant.
+
+The rows down to it describe failures that violate an invariant, leak, block or retry forever.
+"""
 
 
-# ---- the registry
+def read_rule_names() -> list[str]:
+    section = (ROOT / "specs/protocol.md").read_text().partition("\n## Rules\n")[2]
+    return re.findall(r"^### (.+)$", section, re.MULTILINE)
+
+
+def read_rationale_names() -> list[str]:
+    _header, *names = re.findall(r"^\| (.+?) \|", (ROOT / "specs/why.md").read_text(), re.MULTILINE)
+    return names
+
+
+def collect_citations() -> set[str]:
+    """Return the rules, rationale rows and invariants that at least one mutant breaks."""
+    return {name for mutant in mutants().values() for name in mutant.breaks.split("; ")}
 
 
 def test_every_family_rule_why_and_invariant_has_a_mutant() -> None:
     listed = list(mutants().values())
     assert len(listed) >= 60
     assert {one.family for one in listed} == set(FAMILIES)
-    said = [one.breaks for one in listed]
-    rules = {int(number) for text in said for number in re.findall(r"rule (\d+)", text)}
-    assert rules == set(RULES)
-    words = [word for text in said for word in re.findall(r"why [\d and]+", text)]
-    whys = {int(number) for word in words for number in re.findall(r"\d+", word)}
-    assert whys >= set(WHYS)
-    quoted = {quote for text in said for quote in re.findall(r"\b[A-Z]+-\d\b", text)}
-    assert quoted >= set(IDS)
+    cited = collect_citations()
+    assert set(read_rule_names()) - cited == RULES_WITH_SOURCE_EDITS
+    rationales = read_rationale_names()
+    assert cited >= set(rationales[: rationales.index(LAST_RATIONALE) + 1])
+    assert cited >= set(IDS)
+
+
+def test_mutants_cite_only_names_in_the_specs() -> None:
+    """`TABLE` is the proofs' property that a transition ends in one of its listed states."""
+    assert collect_citations() - {*read_rule_names(), *read_rationale_names(), *IDS} <= {"TABLE"}
 
 
 def test_what_plants_mended_defects_again_is_there() -> None:

@@ -19,7 +19,10 @@ class Mutant:
     family: str
     """The part of the system that has the bug, such as "fencing"."""
     breaks: str
-    """The violated rules, rationale rows and invariants."""
+    """The names of what the bug violates, separated by "; ".
+
+    Each is a rule of specs/protocol.md, a row of specs/why.md or an invariant ID.
+    """
     what: str
     """A one-line description of the bug."""
     apply: Callable[[Any], None]

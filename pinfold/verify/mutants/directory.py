@@ -27,7 +27,7 @@ from pinfold.verify.mutants.patching import Planting
 
 @declare_mutant(
     "fencing",
-    "rule 7, FENCE-1",
+    "Fencing; FENCE-1",
     "the directory accepts reports of an older incarnation",
     case="C61",
 )
@@ -41,14 +41,14 @@ def reports_of_any_incarnation(p: Planting) -> None:
 # ---- holds
 
 
-@declare_mutant("holds", "rule 2, HOLD-2", "a session ends and its holds stay")
+@declare_mutant("holds", "Holds; HOLD-2", "a session ends and its holds stay")
 def holds_outlive_sessions(p: Planting) -> None:
     p.function(holds.release_session_holds, lambda turn, owner, taker=0: 0)
     p.function(holds.release_owner_holds, lambda turn, owner: 0)
 
 
 @declare_mutant(
-    "holds", "rule 2, why 15, HOLD-1", "a hold that was lost leaves no record for its holder"
+    "holds", "Holds; Double release; HOLD-1", "a hold that was lost leaves no record for its holder"
 )
 def lost_holds_vanish(p: Planting) -> None:
     lose = holds.mark_hold_lost
@@ -60,7 +60,7 @@ def lost_holds_vanish(p: Planting) -> None:
     p.function(lose, gone)
 
 
-@declare_mutant("holds", "rule 2, why 5, USE-1", "a retiring copy is freed while pinned")
+@declare_mutant("holds", "Holds; Pinned old copy; USE-1", "a retiring copy is freed while pinned")
 def pinned_copies_are_freed(p: Planting) -> None:
     p.function(
         indexes.must_keep_retiring_copy,
@@ -69,13 +69,13 @@ def pinned_copies_are_freed(p: Planting) -> None:
     p.says_yes(transitions.no_pins_on_it)
 
 
-@declare_mutant("holds", "rule 2, HOLD-1", "an evict is accepted under pins")
+@declare_mutant("holds", "Holds; HOLD-1", "an evict is accepted under pins")
 def evicts_ignore_pins(p: Planting) -> None:
     p.says_yes(transitions.unpinned)
 
 
 @declare_mutant(
-    "holds", "rule 2, HOLD-1", "an evict that waits for a write is forgotten at its seal"
+    "holds", "Holds; HOLD-1", "an evict that waits for a write is forgotten at its seal"
 )
 def seals_forget_evicts(p: Planting) -> None:
     def sealed(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
@@ -86,12 +86,14 @@ def seals_forget_evicts(p: Planting) -> None:
     p.body(body, sealed)
 
 
-@declare_mutant("holds", "rule 2, HOLD-1", "an evict is accepted under refs")
+@declare_mutant("holds", "Holds; HOLD-1", "an evict is accepted under refs")
 def evicts_ignore_refs(p: Planting) -> None:
     p.says_yes(transitions.unreferenced)
 
 
-@declare_mutant("holds", "rule 2, why 17, HOLD-1", "a pinned group is moved without allow_pinned")
+@declare_mutant(
+    "holds", "Holds; Pinned drain; HOLD-1", "a pinned group is moved without allow_pinned"
+)
 def moves_ignore_pins(p: Planting) -> None:
     p.says_yes(transitions.unpinned_or_allowed)
 
@@ -99,7 +101,7 @@ def moves_ignore_pins(p: Planting) -> None:
 # ---- writing and moving
 
 
-@declare_mutant("writing", "rule 3, why 16", "a write outlives its writer's session")
+@declare_mutant("writing", "Writes; Crashed writer", "a write outlives its writer's session")
 def writes_outlive_sessions(p: Planting) -> None:
     end_session = sessions.end_session
 
@@ -115,7 +117,7 @@ def writes_outlive_sessions(p: Planting) -> None:
 
 
 @declare_mutant(
-    "move", "rule 4, MOVE-2, USE-1", "the source of a move is freed at once, pinned or not"
+    "move", "Migration; MOVE-2; USE-1", "the source of a move is freed at once, pinned or not"
 )
 def source_goes_at_the_commit(p: Planting) -> None:
     def freed(g: Group, c: Copy, o: Copy, held: bool, k: Facts) -> Copy | None:
@@ -124,12 +126,12 @@ def source_goes_at_the_commit(p: Planting) -> None:
     p.body(transitions.retire_authority, freed)
 
 
-@declare_mutant("move", "rule 4, COPY-2", "the source stays authoritative after the commit")
+@declare_mutant("move", "Migration; COPY-2", "the source stays authoritative after the commit")
 def two_owners(p: Planting) -> None:
     p.body(transitions.retire_authority, lambda g, c, o, held, k: o)
 
 
-@declare_mutant("move", "why 6, COPY-3", "a copy is reused after its Free order was sent")
+@declare_mutant("move", "Free in flight; COPY-3", "a copy is reused after its Free order was sent")
 def freeing_comes_back(p: Planting) -> None:
     def can_take_over(g: Group, c: Copy, k: Facts) -> bool:
         return (
@@ -151,14 +153,14 @@ def freeing_comes_back(p: Planting) -> None:
 
 
 @declare_mutant(
-    "move", "rule 4, MOVE-2", "the last readable copy is freed when its grace period ends"
+    "move", "Migration; MOVE-2", "the last readable copy is freed when its grace period ends"
 )
 def last_bytes_go(p: Planting) -> None:
     p.says_yes(transitions.not_the_last)
     p.function(indexes.is_last_intact_copy, lambda state, g, c: False)
 
 
-@declare_mutant("move", "rule 4, MOVE-1", "a loss is reported while the old copy still exists")
+@declare_mutant("move", "Migration; MOVE-1", "a loss is reported while the old copy still exists")
 def retired_are_no_heirs(p: Planting) -> None:
     read_off = ledger.gather_facts
 
@@ -172,7 +174,7 @@ def retired_are_no_heirs(p: Planting) -> None:
     p.function(read_off, without)
 
 
-@declare_mutant("move", "rule 4, OWN-1", "an aborted move leaves the epoch as it was")
+@declare_mutant("move", "Migration; OWN-1", "an aborted move leaves the epoch as it was")
 def aborts_keep_the_epoch(p: Planting) -> None:
     def ended(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
         after, left = transitions.abort_move(g, c, k)
@@ -183,7 +185,9 @@ def aborts_keep_the_epoch(p: Planting) -> None:
 
 
 @declare_mutant(
-    "move", "rule 4, why 18, MOVE-1", "a loss is reported while the target is still being copied"
+    "move",
+    "Migration; Lost source; MOVE-1",
+    "a loss is reported while the target is still being copied",
 )
 def lost_source_ends_the_move(p: Planting) -> None:
     def gone(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
@@ -204,7 +208,7 @@ def lost_source_ends_the_move(p: Planting) -> None:
 
 @declare_mutant(
     "capacity",
-    "rule 11, why 11, CAP-1",
+    "Capacity; Aborted move; CAP-1",
     "an aborted move releases its capacity before the data is freed",
 )
 def space_back_at_the_abort(p: Planting) -> None:
@@ -215,7 +219,7 @@ def space_back_at_the_abort(p: Planting) -> None:
 
 
 @declare_mutant(
-    "capacity", "rule 11, CAP-1", "capacity of copies that are still being freed is reallocated"
+    "capacity", "Capacity; CAP-1", "capacity of copies that are still being freed is reallocated"
 )
 def freeing_takes_no_room(p: Planting) -> None:
     has_room = capacity.has_capacity
@@ -233,7 +237,7 @@ def freeing_takes_no_room(p: Planting) -> None:
     p.function(has_room, room)
 
 
-@declare_mutant("capacity", "rule 11, HOLD-1", "a tenant at its quota loses held groups")
+@declare_mutant("capacity", "Capacity; HOLD-1", "a tenant at its quota loses held groups")
 def quotas_ignore_holds(p: Planting) -> None:
     p.says_yes(transitions.unpinned)
     p.function(ranking.is_evictable, lambda state, group, copies: True)
@@ -242,7 +246,11 @@ def quotas_ignore_holds(p: Planting) -> None:
 # ---- exactly once, durable, in order
 
 
-@declare_mutant("exactly-once", "rule 1, why 14, ONCE-1", "a repeated command is applied again")
+@declare_mutant(
+    "exactly-once",
+    "Exactly-once, ordered commands; Repeated command; ONCE-1",
+    "a repeated command is applied again",
+)
 def commands_apply_twice(p: Planting) -> None:
     admit = sessions.check_sequence
 
@@ -253,7 +261,11 @@ def commands_apply_twice(p: Planting) -> None:
     p.function(admit, admitted)
 
 
-@declare_mutant("exactly-once", "rule 1, why 13, ONCE-1", "commands are applied out of order")
+@declare_mutant(
+    "exactly-once",
+    "Exactly-once, ordered commands; Overtaking release; ONCE-1",
+    "commands are applied out of order",
+)
 def numbers_in_any_order(p: Planting) -> None:
     admit = sessions.check_sequence
 
@@ -265,7 +277,9 @@ def numbers_in_any_order(p: Planting) -> None:
 
 
 @declare_mutant(
-    "durability order", "rule 1, DUR-1", "a response is not committed atomically with its effect"
+    "durability order",
+    "Exactly-once, ordered commands; DUR-1",
+    "a response is not committed atomically with its effect",
 )
 def answers_are_not_durable(p: Planting) -> None:
     record = sessions.store_response
@@ -280,7 +294,11 @@ def answers_are_not_durable(p: Planting) -> None:
     p.function(record, recorded)
 
 
-@declare_mutant("durability order", "rule 10, DUR-1", "a pin is answered and not persisted")
+@declare_mutant(
+    "durability order",
+    "Directory restart and restore; DUR-1",
+    "a pin is answered and not persisted",
+)
 def holds_are_not_durable(p: Planting) -> None:
     take = holds.take_hold
 
@@ -293,7 +311,11 @@ def holds_are_not_durable(p: Planting) -> None:
     p.function(take, taken)
 
 
-@declare_mutant("durability order", "rule 10, why 10, EPOCH-1", "a restart begins no new term")
+@declare_mutant(
+    "durability order",
+    "Directory restart and restore; Superseded directory; EPOCH-1",
+    "a restart begins no new term",
+)
 def terms_do_not_rise(p: Planting) -> None:
     start = Directory.start
 
@@ -305,7 +327,9 @@ def terms_do_not_rise(p: Planting) -> None:
 
 
 @declare_mutant(
-    "durability order", "rule 10, why 9, DUR-1", "outputs are sent before their commit completes"
+    "durability order",
+    "Directory restart and restore; Lost acknowledgment; DUR-1",
+    "outputs are sent before their commit completes",
 )
 def speaks_before_the_commit(p: Planting) -> None:
     takes = directory_model.step_directory
@@ -327,7 +351,7 @@ def speaks_before_the_commit(p: Planting) -> None:
 
 @declare_mutant(
     "inventory",
-    "rule 8, why 3, INV-1",
+    "Reconciliation; Delayed inventory; INV-1",
     "an inventory that predates an order drops the ordered copy",
 )
 def absence_always_counts(p: Planting) -> None:
@@ -341,7 +365,7 @@ def absence_always_counts(p: Planting) -> None:
 
 
 @declare_mutant(
-    "inventory", "rule 8, INV-1", "an inventory from before the verification ends a copy"
+    "inventory", "Reconciliation; INV-1", "an inventory from before the verification ends a copy"
 )
 def reserved_means_lost(p: Planting) -> None:
     compare = reconcile._reconcile_copy
@@ -358,12 +382,12 @@ def reserved_means_lost(p: Planting) -> None:
     p.function(compare, compared)
 
 
-@declare_mutant("inventory", "rule 8, LIVE-1", "an orphaned copy is never freed")
+@declare_mutant("inventory", "Reconciliation; LIVE-1", "an orphaned copy is never freed")
 def unknown_copies_stay(p: Planting) -> None:
     p.function(reconcile._free_unknown_copy, lambda turn, node, copy_id, entry: None)
 
 
-@declare_mutant("inventory", "rule 7, LIVE-1", "an order that was lost is not sent again")
+@declare_mutant("inventory", "Fencing; LIVE-1", "an order that was lost is not sent again")
 def orders_are_not_repeated(p: Planting) -> None:
     p.function(reconcile._resend_order, lambda turn, group, copy: None)
 
@@ -372,7 +396,9 @@ def orders_are_not_repeated(p: Planting) -> None:
 
 
 @declare_mutant(
-    "lapse and return", "rule 9, why 7, COPY-2", "a copy on an unreachable node is readable"
+    "lapse and return",
+    "Node leases and rejoining; Brief outage; COPY-2",
+    "a copy on an unreachable node is readable",
 )
 def absent_copies_are_pinned(p: Planting) -> None:
     def readable(c: Copy) -> bool:
@@ -387,7 +413,9 @@ def absent_copies_are_pinned(p: Planting) -> None:
 
 
 @declare_mutant(
-    "lapse and return", "rule 9, HOLD-1", "lease expiry ends the holds on the node's copies"
+    "lapse and return",
+    "Node leases and rejoining; HOLD-1",
+    "lease expiry ends the holds on the node's copies",
 )
 def lapse_breaks_holds(p: Planting) -> None:
     lapse_copy = membership._mark_expired_copy
@@ -401,7 +429,9 @@ def lapse_breaks_holds(p: Planting) -> None:
 
 
 @declare_mutant(
-    "lapse and return", "rule 9", "incoming copies stay on record after their node's lease expires"
+    "lapse and return",
+    "Node leases and rejoining",
+    "incoming copies stay on record after their node's lease expires",
 )
 def lapse_keeps_what_was_coming(p: Planting) -> None:
     lapse_copy = membership._mark_expired_copy
@@ -416,7 +446,7 @@ def lapse_keeps_what_was_coming(p: Planting) -> None:
 
 @declare_mutant(
     "lapse and return",
-    "why 7, COPY-2",
+    "Brief outage; COPY-2",
     "an absent owner still counts after its group was created again",
 )
 def recreated_owner_stays(p: Planting) -> None:
@@ -426,7 +456,9 @@ def recreated_owner_stays(p: Planting) -> None:
 # ---- stores
 
 
-@declare_mutant("store", "rule 8, why 20, LIVE-1", "an orphaned object is never deleted")
+@declare_mutant(
+    "store", "Reconciliation; Leaked objects; LIVE-1", "an orphaned object is never deleted"
+)
 def stores_are_not_scanned(p: Planting) -> None:
     def only_frees(turn: StepContext) -> None:
         for store in turn.config.stores:
@@ -436,7 +468,9 @@ def stores_are_not_scanned(p: Planting) -> None:
     p.function(timers._maintain_stores, only_frees)
 
 
-@declare_mutant("store", "rule 8, why 20, LIVE-1", "a lost Free of an object is not sent again")
+@declare_mutant(
+    "store", "Reconciliation; Leaked objects; LIVE-1", "a lost Free of an object is not sent again"
+)
 def frees_of_objects_are_not_repeated(p: Planting) -> None:
     p.function(timers._resend_free_order, lambda turn, copy_id: None)
 
@@ -445,7 +479,9 @@ def frees_of_objects_are_not_repeated(p: Planting) -> None:
 
 
 @declare_mutant(
-    "restore", "rule 10, COPY-2", "after a restore, nodes free copies that are not in the backup"
+    "restore",
+    "Directory restart and restore; COPY-2",
+    "after a restore, nodes free copies that are not in the backup",
 )
 def newer_copies_are_freed(p: Planting) -> None:
     def take(
@@ -456,6 +492,8 @@ def newer_copies_are_freed(p: Planting) -> None:
     p.function(adoption.adopt_unknown_copies, take)
 
 
-@declare_mutant("restore", "rule 10, EPOCH-1", "revisions are reused after a restore")
+@declare_mutant(
+    "restore", "Directory restart and restore; EPOCH-1", "revisions are reused after a restore"
+)
 def numbers_come_again(p: Planting) -> None:
     p.function(restoration.beyond, lambda seconds: 1)

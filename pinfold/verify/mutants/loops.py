@@ -18,7 +18,7 @@ from pinfold.verify.mutants.patching import Planting
 
 @declare_mutant(
     "loop",
-    "rule 7, LEASE-1",
+    "Fencing; LEASE-1",
     "heartbeats and renewals wait behind everything else",
     tests=(
         "test_a_renewal_that_has_arrived_is_stepped_before_its_lease_ends_whatever_waits_before_it",
@@ -30,7 +30,7 @@ def renewals_wait_their_turn(p: Planting) -> None:
 
 @declare_mutant(
     "loop",
-    "rule 2, HOLD-1",
+    "Holds; HOLD-1",
     "holds taken by a cancelled call are never released",
     tests=("test_an_answer_that_comes_just_as_its_caller_gives_up_is_given_back",),
 )
@@ -40,7 +40,7 @@ def late_answers_keep_their_holds(p: Planting) -> None:
 
 @declare_mutant(
     "loop",
-    "rule 6, LENT-1",
+    "Guards; LENT-1",
     "a cancelled call returns while still using its buffer",
     tests=("test_a_cancelled_call_is_over_when_the_loop_has_let_go",),
 )
@@ -63,7 +63,7 @@ def cancelled_calls_are_over_at_once(p: Planting) -> None:
 
 @declare_mutant(
     "loop",
-    "rule 10, DUR-1",
+    "Directory restart and restore; DUR-1",
     "a failed commit is treated as done",
     tests=("test_a_commit_that_surely_did_not_happen_is_tried_again_and_said_only_if_it_happens",),
 )
@@ -80,7 +80,7 @@ def a_refused_commit_counts_as_done(p: Planting) -> None:
 
 @declare_mutant(
     "loop",
-    "rule 9, LIVE-1",
+    "Node leases and rejoining; LIVE-1",
     "a node joins with whatever disk it has",
     tests=("test_a_node_does_not_join_without_its_disk_or_with_anothers_folder",),
 )
@@ -96,7 +96,7 @@ def any_disk_will_do(p: Planting) -> None:
 
 @declare_mutant(
     "loop",
-    "rule 10, EPOCH-1",
+    "Directory restart and restore; EPOCH-1",
     "revisions are issued before their range is durable",
     tests=("test_the_first_commit_of_a_term_waits_for_its_ceiling_and_the_next_ones_for_nothing",),
 )
@@ -111,7 +111,7 @@ def ceilings_count_before_they_are_there(p: Planting) -> None:
 
 @declare_mutant(
     "loop",
-    "rule 10, COPY-2",
+    "Directory restart and restore; COPY-2",
     "an in-memory directory restarts without recovering its metadata",
     tests=("test_what_is_left_is_a_restore_from_nothing_for_either_kind_of_directory",),
 )
@@ -122,7 +122,7 @@ def nothing_is_taken_in(p: Planting) -> None:
 
 @declare_mutant(
     "loop",
-    "rule 10, HOLD-1",
+    "Directory restart and restore; HOLD-1",
     "unknown sessions are renewed",
     tests=("test_a_holder_that_says_nothing_hears_with_its_next_renewal_that_it_holds_nothing",),
 )

@@ -28,7 +28,9 @@ def _take(turn: StepContext, order: Order) -> bool:
     return True
 
 
-@declare_mutant("fencing", "rule 7, why 3, FENCE-1", "a node accepts duplicate and late orders")
+@declare_mutant(
+    "fencing", "Fencing; Delayed inventory; FENCE-1", "a node accepts duplicate and late orders"
+)
 def orders_under_any_number(p: Planting) -> None:
     def passes(turn: StepContext, order: Order) -> bool:
         link = turn.state.links[order.shard]
@@ -39,7 +41,7 @@ def orders_under_any_number(p: Planting) -> None:
     p.function(node_links.try_accept_order, passes)
 
 
-@declare_mutant("fencing", "rule 7, FENCE-1", "a node accepts orders for another incarnation")
+@declare_mutant("fencing", "Fencing; FENCE-1", "a node accepts orders for another incarnation")
 def orders_of_any_incarnation(p: Planting) -> None:
     def passes(turn: StepContext, order: Order) -> bool:
         link = turn.state.links[order.shard]
@@ -49,7 +51,7 @@ def orders_of_any_incarnation(p: Planting) -> None:
     p.function(node_links.try_accept_order, passes)
 
 
-@declare_mutant("fencing", "rule 7, LIVE-1", "after a restart a node drops the new term's orders")
+@declare_mutant("fencing", "Fencing; LIVE-1", "after a restart a node drops the new term's orders")
 def orders_compared_without_term(p: Planting) -> None:
     def passes(turn: StepContext, order: Order) -> bool:
         link = turn.state.links[order.shard]
@@ -74,7 +76,9 @@ def orders_compared_without_term(p: Planting) -> None:
 # ---- guards
 
 
-@declare_mutant("guards", "rule 6, why 1, USE-1", "bytes are released under a guard", case="C21")
+@declare_mutant(
+    "guards", "Guards; Paused reader; USE-1", "bytes are released under a guard", case="C21"
+)
 def free_ignores_guards(p: Planting) -> None:
     def settle(turn: StepContext, copy_id: CopyId) -> None:
         copy = turn.state.copies.get(copy_id)
@@ -91,7 +95,9 @@ def free_ignores_guards(p: Planting) -> None:
     p.function(freeing.reclaim_unguarded, settle)
 
 
-@declare_mutant("guards", "rule 6, why 1, USE-1", "a node drops its guards when its lease expires")
+@declare_mutant(
+    "guards", "Guards; Paused reader; USE-1", "a node drops its guards when its lease expires"
+)
 def guards_end_with_the_lease(p: Planting) -> None:
     register_again = node_links.on_register_again
 
@@ -103,12 +109,12 @@ def guards_end_with_the_lease(p: Planting) -> None:
     p.function(register_again, again)
 
 
-@declare_mutant("guards", "rule 6, LIVE-1", "a dead process keeps its guards")
+@declare_mutant("guards", "Guards; LIVE-1", "a dead process keeps its guards")
 def exits_are_not_noticed(p: Planting) -> None:
     p.function(guards.on_owner_gone, lambda turn, event: turn.ignore_event())
 
 
-@declare_mutant("guards", "rule 6, ANSWER-1", "a repeated Acquire gets a second guard")
+@declare_mutant("guards", "Guards; ANSWER-1", "a repeated Acquire gets a second guard")
 def acquires_are_not_remembered(p: Planting) -> None:
     def acquire(turn: StepContext, request: requests.Acquire) -> None:
         turn.state.guard_by_token.pop((request.client, request.token), None)
@@ -117,7 +123,7 @@ def acquires_are_not_remembered(p: Planting) -> None:
     p.entry(node.HANDLERS, requests.Acquire, acquire)
 
 
-@declare_mutant("guards", "rule 6, why 12, USE-1", "bytes are released under a running read")
+@declare_mutant("guards", "Guards; Freed source; USE-1", "bytes are released under a running read")
 def loads_are_no_guards(p: Planting) -> None:
     begin = StepContext.begin_op
 
@@ -135,7 +141,10 @@ def loads_are_no_guards(p: Planting) -> None:
 
 
 @declare_mutant(
-    "writing", "rule 3, why 8, COPY-1", "a write is sealed without verification", case="C29"
+    "writing",
+    "Writes; Incomplete write; COPY-1",
+    "a write is sealed without verification",
+    case="C29",
 )
 def seals_without_looking(p: Planting) -> None:
     verify = node_io.start_verification
@@ -156,7 +165,7 @@ def seals_without_looking(p: Planting) -> None:
     p.function(verify, sealed)
 
 
-@declare_mutant("move", "rule 4, COPY-1", "a fetch is done when its blocks are stored")
+@declare_mutant("move", "Migration; COPY-1", "a fetch is done when its blocks are stored")
 def done_without_looking(p: Planting) -> None:
     verify = node_io.start_verification
 
@@ -172,7 +181,9 @@ def done_without_looking(p: Planting) -> None:
 
 
 @declare_mutant(
-    "store", "rule 4, why 20, COPY-2", "a spill is reported done before the object is there"
+    "store",
+    "Migration; Leaked objects; COPY-2",
+    "a spill is reported done before the object is there",
 )
 def spill_done_at_once(p: Planting) -> None:
     take_spill = copy_jobs.on_spill
@@ -187,7 +198,9 @@ def spill_done_at_once(p: Planting) -> None:
 # ---- slots
 
 
-@declare_mutant("capacity", "rule 6, why 1, USE-1", "slots are free before their release is done")
+@declare_mutant(
+    "capacity", "Guards; Paused reader; USE-1", "slots are free before their release is done"
+)
 def slots_back_before_release(p: Planting) -> None:
     release = freeing.submit_release
 
