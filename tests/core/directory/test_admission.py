@@ -1,4 +1,4 @@
-"""A put into a full node waits at the directory for the space that is being freed."""
+"""A put to a full node is deferred at the directory until the node has freed space."""
 
 import pytest
 
@@ -23,6 +23,7 @@ def world():
 
 
 def command(world, ahead, body):
+    """Build a command whose sequence number is `ahead` beyond the session's next one."""
     first = world.sequences[world.session] + 1
     return c.Command(CLIENT, world.session, first + ahead, first, body)
 

@@ -1,5 +1,6 @@
-"""After a restore: what nodes and stores have, and no record knows, is taken in by stated rules
-(rule 10).
+"""Adoption of unrecorded copies from nodes and shared stores after a restore.
+
+See "Directory restart and restore" in protocol.md.
 """
 
 from __future__ import annotations
@@ -29,18 +30,18 @@ from tests.support.directory_harness import (
 
 
 def told(copy: CopyId, name: str = "A", manifest: bytes = MANIFEST) -> InventoryEntry:
-    """An entry of a node that was asked what this copy is."""
+    """Build an inventory entry with the group's spec, as a node sends after `Identify`."""
     return evolve(entry(copy, manifest=manifest), spec=spec_of(name))
 
 
 def lost(number: int) -> CopyId:
-    """A copy that was made after the backup; of two the one with the higher number is newer."""
+    """Return the ID of a copy made after the backup. A higher `number` is newer."""
     return CopyId(0, 1_000 + number, 0)
 
 
 @pytest.fixture
 def restored() -> World:
-    """Nobody has registered since the restore."""
+    """A restored directory with which no node has registered yet."""
     world = World(N1, N2, stores=10)
     world.put("A")
     world.restore()
@@ -136,7 +137,7 @@ def test_what_was_written_since_the_restore_stays(restored: World) -> None:
 
 
 def bring(world: World, state: State) -> None:
-    """Group A, which n1 owns, gets into this state."""
+    """Bring group A, which n1 owns, into `state`."""
     world.register(N3)
     world.advance(300)
     if state in (State.REMOTE, State.MIGRATING_IN):
@@ -151,6 +152,7 @@ def bring(world: World, state: State) -> None:
 def test_a_second_copy_at_one_node_is_freed_and_so_is_one_from_before_the_group_was_written_anew(
     state: State,
 ) -> None:
+    """A node's second copy of a group is freed, as is any copy older than a new write."""
     for written in False, True:
         world = World(N1, stores=10)
         world.restore()
@@ -186,11 +188,11 @@ def test_an_older_content_is_freed_where_a_newer_one_is_in_a_store_or_still_read
 
 
 def test_an_inventory_from_before_the_last_order_adopts_nothing(restored: World) -> None:
-    """The copy may have been freed since."""
+    """A listed copy may have been freed since the inventory was taken."""
     restored.register(N2, ready=False)
     half = entry(lost(9), Condition.RESERVED)
     restored.inventory(N2, [half, entry(lost(1))])
-    assert restored.orders(orders.Free) == [orders.Free(lost(9))], "nobody will end that write"
+    assert restored.orders(orders.Free) == [orders.Free(lost(9))], "no writer can finish that copy"
     restored.inventory(N2, [told(lost(1), "B")], number=0)
     assert id_of("B") not in restored.state.groups
     restored.inventory(N2, [told(lost(1), "B")])
@@ -208,7 +210,7 @@ def test_a_copy_that_cannot_be_read_now_is_waited_for(restored: World) -> None:
 def test_a_copy_that_has_failed_is_freed_and_does_not_look_like_one_that_cannot_be_read(
     restored: World,
 ) -> None:
-    """Both are RESERVED, without slots."""
+    """A failed copy resembles a temporarily unreadable one: both are RESERVED without slots."""
     restored.register(N2, ready=False)
     restored.inventory(N2, [evolve(entry(lost(1), Condition.RESERVED, slots=0), tier=Tier.HBM)])
     assert restored.orders(orders.Free, N2) == [orders.Free(lost(1))]
@@ -231,13 +233,11 @@ def test_facts_about_unknown_copies_free_nothing_while_their_node_is_awaited(
     restored.report(
         N2, reports.Sealed(lost(1), MANIFEST), reports.CopyFailed(lost(2), Reason.FAILED)
     )
-    assert restored.orders(orders.Free) == [], (
-        "its inventory decides, also about one that has failed"
-    )
+    assert restored.orders(orders.Free) == [], "only the inventory decides, even for a failed copy"
 
 
 def test_a_node_of_which_nobody_knows_is_told_to_register_again() -> None:
-    """Its memory has lived on, and all records are lost."""
+    """The node kept running while the directory lost all its records."""
     world = World(N1)
     world.step(reports.Heartbeat(N2, 7, 1, 0, address=world.state.nodes[N1].address))
     assert world.sent[-1] == (world.state.nodes[N1].address, orders.RegisterAgain(0, 1, 7))
@@ -261,13 +261,13 @@ def test_objects_of_a_store_are_sought_by_name_and_adopted(restored: World) -> N
     scan(found)
     assert restored.is_in("B", State.REMOTE)
     assert restored.orders(orders.FreeObject) == [orders.FreeObject(lost(2), STORE)], (
-        "half an object is no copy"
+        "an incomplete object must not be adopted"
     )
     assert not is_awaited(restored.state, STORE)
 
 
 def test_many_objects_of_a_store_are_sought_at_once(restored: World) -> None:
-    """Each answer lists the whole store: with a few at a time a large one took hours."""
+    """Each scan lists the whole store, so seeking a few at a time would take hours."""
     restored.register(N1)
     restored.advance(1_000)
     objects = tuple([CopyId(0, 1, number) for number in range(1_000)])

@@ -33,7 +33,7 @@ def full_cluster(chain=HOT, size=60, **settings):
 
 
 def read(cluster, chain, seconds, per_s=10, **options):
-    """Returns the reads that each node served."""
+    """Read `chain` repeatedly, and return the number of reads that each node served."""
     served = Counter()
     for _ in range(seconds * per_s):
         served.update(
@@ -46,6 +46,7 @@ def read(cluster, chain, seconds, per_s=10, **options):
 
 @pytest.fixture
 def heated():
+    """A full cluster whose hot chain has been replicated to every node."""
     cluster = full_cluster(balance_mib_per_s=4)
     read(cluster, HOT, 4)
     assert cluster.nodes_of(HOT) == [set(NODES)] * len(HOT)
@@ -89,7 +90,7 @@ def test_a_tenant_sees_only_its_own_hot_chains(heated):
 
 
 def test_replicas_made_in_one_step_have_distinct_revisions(heated):
-    """The proofs tell copy IDs apart by revision alone."""
+    """The proofs distinguish copy IDs by revision alone."""
     copies = heated.state.group_of
     assert {copy.ordinal for copy in copies} == {0, 1}
     assert len({copy.revision for copy in copies}) == len(copies)

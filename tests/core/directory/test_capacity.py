@@ -1,4 +1,4 @@
-"""Who has to go when there is no room, and who is spared (rules 11 and 14)."""
+"""Which groups are evicted when space runs out (see Capacity and Bounded work in protocol.md)."""
 
 from __future__ import annotations
 
@@ -11,10 +11,9 @@ from pinfold.core.directory.policy.policies import BUSY_INCOMING_COPIES
 from pinfold.core.ids import NodeName, Reason, Role, State
 from tests.support.directory_harness import N1, N2, STORE, World, id_of, spec_of
 
-# ---- watermarks
-
 
 def gone(world: World, names: str) -> str:
+    """Return those of the one-letter group `names` that are no longer LOCAL."""
     return "".join(name for name in names if not world.is_in(name, State.LOCAL))
 
 
@@ -24,31 +23,29 @@ def test_above_the_high_mark_the_coldest_go_until_the_low_mark() -> None:
     for name in names[:18]:
         world.put(name)
     world.tick()
-    assert gone(world, names[:18]) == "", "at the mark is not above it"
+    assert gone(world, names[:18]) == "", (
+        "usage equal to the high watermark must not trigger eviction"
+    )
     world.do(c.Pin(id_of("A")))
     world.put("S")
     world.tick()
-    assert gone(world, names) == "BCDEF", "19 in use, 14 at the low mark; A was used last"
+    assert gone(world, names) == "BCDEF", "19 in use, 14 at the low watermark; A was used last"
 
 
 def test_the_step_that_crosses_the_high_mark_asks_for_a_tick_at_once() -> None:
-    """Relief is the Tick's: without the wake-up a node would stay above its mark until something
-    else is due.
-    """
+    """Eviction runs in a `Tick`, so without the alarm it would wait for an unrelated timer."""
     world = World(N1, capacity=20, high=900, low=500)
     for number in range(9):
         world.tick()
         world.create(f"g{number}", blocks=2)
     assert world.ready.alarm is not None
-    assert world.ready.alarm > world.now, "18 of 20 slots are the mark, not above it"
+    assert world.ready.alarm > world.now, "18 of 20 slots do not exceed the high watermark"
     world.create("more", blocks=2)
     assert world.ready.alarm == world.now
 
 
 def test_what_is_on_its_way_out_is_not_asked_for_twice() -> None:
-    """Freeing copies still count as used: without seeing that they leave, each Tick would evict as
-    much again.
-    """
+    """FREEING copies still count as used, so each `Tick` could otherwise evict as much again."""
     world = World(N1, capacity=10, high=800, low=500)
     for name in "ABCDEFGHI":
         world.put(name)
@@ -61,11 +58,11 @@ def test_what_is_on_its_way_out_is_not_asked_for_twice() -> None:
     for name in "GHI":
         world.moved(name)
     world.advance(1_000)
-    assert gone(world, "ABCDEF") == "", "G, H and I were leaving, first in grace, then freeing"
+    assert gone(world, "ABCDEF") == "", "G, H and I were RETIRING, then FREEING"
 
 
 def test_a_pinned_retiring_copy_is_no_promise_of_room() -> None:
-    """Its holder may keep it for long: other groups have to go for who waits."""
+    """The pin may last long, so other groups must be evicted for the waiting client."""
     world = World(N1, N2, capacity=2, high=1000, low=1000)
     world.put("A", N1)
     world.pin("A")
@@ -85,7 +82,7 @@ def test_held_groups_never_go_and_the_next_hold_that_ends_asks_for_another_look(
     world.tick()
     assert gone(world, "ABCD") == ""
     assert world.state.eviction_blocked
-    assert world.ready.alarm == world.now + world.config.repair_ms, "nobody looks again and again"
+    assert world.ready.alarm == world.now + world.config.repair_ms, "blocked eviction must not poll"
     world.do(c.Unpin(pins["B"]))
     assert world.ready.alarm == world.now
     world.tick()
@@ -160,9 +157,6 @@ def test_each_policy_by_its_name_picks_its_own_victim(policy: str, victim: str) 
     assert went == [victim]
 
 
-# ---- spilling
-
-
 def test_victims_go_to_the_store_instead_where_that_is_configured() -> None:
     world = World(N1, capacity=4, stores=1, spill=True, high=700, low=500)
     copies = {name: world.put(name) for name in "ABC"}
@@ -173,11 +167,11 @@ def test_victims_go_to_the_store_instead_where_that_is_configured() -> None:
     world.put("D")
     world.advance(600)
     world.tick()
-    assert names_in(world, State.LOCAL) == "BCD", "the store is full, and nobody waits"
+    assert names_in(world, State.LOCAL) == "BCD", "the store is full, and no client needs space"
     world.refused(c.Create(spec_of("E", 2), N1), "NoSpace")
     world.tick()
     assert names_in(world, State.EVICTING) == "AB", (
-        "A had to leave the store, and B makes room for E"
+        "A is evicted from the store, and B to free space for E"
     )
 
 
@@ -198,7 +192,7 @@ def test_a_node_gets_no_more_spills_at_once_than_it_may_and_other_victims_wait()
     assert (names_in(world, State.MIGRATING_OUT), names_in(world, State.LOCAL)) == (
         "AB",
         "CDEFGHIJ",
-    ), "they wait"
+    ), "victims beyond the spill limit must wait"
     for name in "AB":
         [copy] = [copy.id for copy in world.state.copies[id_of(name)] if copy.node == N1]
         world.done(world.group(name).target)
@@ -242,11 +236,11 @@ def test_whoever_can_not_get_enough_room_costs_nobody_a_group() -> None:
     world.refused(c.Create(spec_of("G", 3), N1), "NoSpace")
     world.tick()
     assert gone(world, "ABCDEF") == "CEF"
-    assert world.state.counters["room_in_vain"] == 1, "who tries again finds some"
+    assert world.state.counters["room_in_vain"] == 1, "the retry must find enough to evict"
 
 
 def test_room_is_made_at_the_node_that_has_it_to_give() -> None:
-    """Also where the caller wished for the other one, and where that one is the less full."""
+    """This holds even if the client prefers the other node and that node is less full."""
     for wish in (N1, N2, ""):
         world = World(N1, N2, capacity=4, high=1000, low=1000)
         for name in "ABC":
@@ -275,9 +269,9 @@ def test_a_cold_replica_is_freed_at_once_and_its_group_stays() -> None:
 
 
 def test_a_replica_that_is_the_last_to_be_read_is_no_room_for_anybody() -> None:
-    """Its owner is away.
+    """The replica's owner is unreachable, so freeing the replica could lose the group.
 
-    To give it up could lose the group; to count it would cost others theirs, for nothing.
+    Counting the replica as evictable would evict other groups without freeing enough space.
     """
     world = World(N1, N2, capacity=2, high=1000, low=1000)
     world.put("A", N1)
@@ -293,9 +287,9 @@ def test_a_replica_that_is_the_last_to_be_read_is_no_room_for_anybody() -> None:
 
 
 def test_a_tick_takes_a_bite_and_the_next_goes_on_at_once() -> None:
-    """However large a node is, nobody waits for more than a bite.
+    """No request waits for more than one batch, however large the node is.
 
-    What is held at the front does not hide the rest for long.
+    Held groups at the front of the eviction order do not delay the eviction of the others.
     """
     world = World(N1, capacity=40, high=900, low=500, housekeeping_items=2)
     names = [f"g{number:02}" for number in range(38)]
@@ -317,8 +311,9 @@ def test_a_tick_takes_a_bite_and_the_next_goes_on_at_once() -> None:
 
 
 def test_full_nodes_take_new_groups_in_turn() -> None:
-    """One that has just made room is no emptier than the others: they would keep for ever what
-    nobody reads any more.
+    """A node that has just evicted must not count as emptier than other full nodes.
+
+    Otherwise the other nodes would keep their unused groups forever.
     """
     world = World(N1, N2, capacity=20, high=900, low=700)
     where = []
@@ -335,13 +330,13 @@ def test_full_nodes_take_new_groups_in_turn() -> None:
     late = where[40:]
     assert 15 <= late.count(N1) <= 25
     assert not any(world.is_in(f"g{number}", State.LOCAL) for number in range(20)), (
-        "old groups go from both"
+        "both nodes must evict their old groups"
     )
 
 
 @pytest.mark.parametrize("end", ["others evict", "its node is lost"])
 def test_a_place_that_needs_no_more_bites_asks_for_no_more_ticks(end: str) -> None:
-    """Else the directory turns in circles for ever, and nobody sees why it is busy."""
+    """Otherwise the directory would busy-poll forever, with no visible cause."""
     world = World(N1, capacity=40, high=900, low=500, housekeeping_items=2)
     names = [f"g{number:02}" for number in range(38)]
     for name in names:
@@ -384,9 +379,7 @@ def test_a_place_that_waits_for_its_spills_asks_for_no_ticks_meanwhile() -> None
 
 
 def test_nobody_looks_again_at_what_has_not_changed() -> None:
-    """Pins stand in the way of a full node, and somebody asks for room again and again: only an
-    event is a reason for a look.
-    """
+    """Repeated creates on a full node of pinned groups must not rescan those groups."""
     world = World(N1, capacity=40, high=1000, low=1000, housekeeping_items=2)
     pins = []
     for number in range(40):

@@ -1,6 +1,4 @@
-"""Writing (rule 3): one writer, joiners, what exists; the end at the node; writes that are given
-up.
-"""
+"""Creating, joining, sealing and aborting the write of a group (see Writes in protocol.md)."""
 
 from __future__ import annotations
 
@@ -39,9 +37,6 @@ def told(world: World, token: str) -> list[Any]:
         for r in world.ready.reply
         if isinstance(r.message, Told) and r.message.token == token
     ]
-
-
-# ---- who writes
 
 
 def test_create_reserves_room_orders_a_reservation_and_pins_for_the_writer(world: World) -> None:
@@ -114,9 +109,6 @@ def test_create_joins_a_move_that_brings_the_only_copy(world: World) -> None:
     assert joined == Joined(id_of("A"), move, world.state.meta.revision)
 
 
-# ---- how writing ends
-
-
 def test_the_writers_session_ends_the_write(world: World) -> None:
     other = world.open()
     created = world.create("A", session=other)
@@ -160,7 +152,7 @@ def test_an_evict_waits_for_the_end_of_the_write(world: World, unpinned: str) ->
     world.refused(c.Pin(id_of("A")), "Leaving")
     if unpinned == "after it":
         ready = world.step(world.command(c.Unpin(created.hold)))
-    assert ready.alarm == world.now, "nobody else asks for the eviction"
+    assert ready.alarm == world.now, "this step must schedule the deferred eviction"
     world.tick()
     assert world.is_in("A", State.EVICTING)
 
@@ -188,7 +180,7 @@ def test_a_duplicate_seal_changes_nothing(world: World) -> None:
 
 
 def test_a_seal_without_a_manifest_hash_is_refused(world: World) -> None:
-    """A broken node must not end the directory: COPY-1 would be violated by its word alone."""
+    """A faulty node's report must not violate COPY-1 and thereby stop the directory."""
     created = world.create("A")
     world.sealed(created.copy, b"")
     assert world.is_in("A", State.WRITING)
@@ -208,12 +200,10 @@ def test_a_group_whose_copy_is_freed_may_be_deleted_and_created_again(world: Wor
     assert created.copy > copy
 
 
-# ---- writing again
-
-
 def test_a_group_is_created_again_during_its_eviction_and_the_old_copy_is_only_a_list_entry(
     world: World,
 ) -> None:
+    """The old copy stays listed until it is freed, and does not affect the new write."""
     old = world.put("A")
     world.do(c.Evict(id_of("A")))
     assert world.is_in("A", State.EVICTING)
@@ -256,10 +246,7 @@ def test_what_is_absent_may_be_created_again_and_never_counts_as_authoritative_a
 
 
 def test_a_copy_of_an_older_content_is_never_adopted_by_a_move(world: World) -> None:
-    """BYTES-1.
-
-    A pinned old copy of other bytes lies at the move's target: it must be copied, not taken over.
-    """
+    """A pinned old copy at the target has other bytes, so the move must transfer (BYTES-1)."""
     old = world.put("A")
     hold = world.pin("A")
     world.moved("A", N2, allow_pinned=True)
@@ -287,9 +274,6 @@ def test_an_old_content_at_a_node_does_not_keep_a_replica_away(world: World) -> 
     created = world.create("A", N2)
     world.sealed(created.copy, OTHER_MANIFEST)
     assert not isinstance(world.do(c.Replicate(id_of("A"), N1)), Refused)
-
-
-# ---- what is no group
 
 
 def changed(name: str, **fields: Any) -> Spec:
@@ -332,9 +316,6 @@ def test_the_same_key_with_other_sizes_or_another_checksum_is_a_layout_mismatch(
     )
 
 
-# ---- where it goes
-
-
 def test_a_wish_is_granted_where_it_fits_and_another_node_taken_where_not() -> None:
     world = World(N1, N2, capacity=2)
     assert world.create("A", N1, 2).node == N1
@@ -347,7 +328,7 @@ def test_a_node_that_a_writer_can_t_reach_is_avoided_and_what_it_wrote_there_is_
     first = world.create("A", N1)
     again = c.Create(spec_of("A", 1), N1, avoid=N1)
     assert isinstance(world.do(again, other), Joined)
-    assert world.role(first.copy) is Role.INCOMING  # it is not theirs to end
+    assert world.role(first.copy) is Role.INCOMING  # only the writer may abort its write
     assert isinstance(world.do(evolve(again, avoid=N2)), Joined)
     assert world.role(first.copy) is Role.INCOMING
     assert isinstance(world.do(again), Joined)
@@ -400,9 +381,7 @@ def test_a_group_whose_owner_is_away_is_made_anew_only_where_there_is_room(movin
 def test_a_wish_for_a_node_that_can_not_take_it_does_not_keep_room_from_being_made(
     gone: str,
 ) -> None:
-    """Pressure that was noted at a place where nothing can be freed would let the caller retry for
-    ever.
-    """
+    """Otherwise nothing could be freed at that node, and the client would retry forever."""
     world = World(N1, N2, capacity=4, high=1000, low=1000)
     for name in ("A", "B"):
         world.put(name, N1, 2)

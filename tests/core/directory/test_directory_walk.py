@@ -1,5 +1,6 @@
-"""Random walks of the directory among honest nodes: every step is checked, and everything comes to
-rest at the end (LIVE-1).
+"""Random walks of the directory with correct nodes.
+
+Invariants are checked after every step, and each walk must reach quiescence (LIVE-1).
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ def test_a_long_walk_breaks_nothing_and_comes_to_rest(seed: int) -> None:
 
 
 @pytest.mark.parametrize("backed_up", [True, False], ids=["backed up", "from nodes"])
-# The last four have each found a hole.
+# The last four seeds are regression cases: each exposed a bug.
 @pytest.mark.parametrize("seed", [*range(6), 16, 41, 55, 128])
 def test_what_could_be_read_before_the_metadata_were_lost_can_be_read_afterwards(
     seed: int, backed_up: bool
@@ -73,9 +74,7 @@ def test_what_could_be_read_before_the_metadata_were_lost_can_be_read_afterwards
 
 
 def test_a_walk_does_what_it_is_for() -> None:
-    """Moves commit and abort, groups are lost, nodes return, sessions end: a walk that does none of
-    it would prove nothing.
-    """
+    """A walk without commits, aborts, losses, returning nodes and ended sessions is vacuous."""
     done: dict[str, int] = {}
     for seed in range(4):
         walk = Walk(seed, restarts=False)
@@ -95,7 +94,7 @@ def test_a_walk_does_what_it_is_for() -> None:
 
 
 def digest(seed: int) -> str:
-    """Everything that a walk said and persisted, as one number."""
+    """Return a hash of a random walk's messages, persisted records, trace and counters."""
     walk = Walk(seed)
     walk.run(150)
     text = repr((walk.world.sent, walk.world.store.frozen(), walk.story, walk.world.state.counters))
@@ -103,7 +102,7 @@ def digest(seed: int) -> str:
 
 
 def test_a_walk_is_the_same_under_every_hash_seed() -> None:
-    """DET-1."""
+    """The directory must be deterministic (DET-1)."""
     code = "from tests.core.directory.test_directory_walk import digest; print(digest(7))"
     said = {
         subprocess.run(

@@ -1,5 +1,6 @@
-"""Drain: a node is emptied, a bounded number of moves at once; what is held goes too, and late
-(rules 2 and 14).
+"""Draining a node: concurrent moves are bounded, and held copies are freed only after release.
+
+See Holds and Bounded work in protocol.md.
 """
 
 from __future__ import annotations

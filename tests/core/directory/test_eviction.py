@@ -1,4 +1,4 @@
-"""Eviction policies, and `pick_victims` against the sentence that defines it, taken literally."""
+"""Eviction policies, and `pick_victims` compared with a brute-force reference."""
 
 import random
 from itertools import pairwise
@@ -38,7 +38,7 @@ def order(
 def by_brute_force(
     candidates: list[Candidate], need: int, policy: Policy, weights: Weights, now_ms: int
 ) -> list[GroupId]:
-    """The definition: score everybody again before each choice."""
+    """Pick victims as `pick_victims` should, by rescoring all candidates before each choice."""
     left = {c.group: c for c in candidates}
     children = {c.group: c.children for c in candidates}
     victims: list[GroupId] = []
@@ -59,8 +59,9 @@ small = st.integers(0, 4)
 
 @st.composite
 def forests(draw: st.DrawFn) -> list[Candidate]:
-    """Trees of candidates with scores close enough to tie; some have children that are no
-    candidates (held ones).
+    """Generate trees of candidates whose scores often tie.
+
+    Some candidates have held children, which are not candidates themselves.
     """
     count = draw(st.integers(0, 14))
     made: list[Candidate] = []
@@ -102,7 +103,7 @@ def test_victims_are_those_of_the_definition(
     assert pick_victims(forest, need, policy, weight, now_ms) == by_brute_force(
         forest, need, policy, weight, now_ms
     )
-    assert [repr(c) for c in forest] == before, "candidates are only looked at"
+    assert [repr(c) for c in forest] == before, "candidates must not be modified"
 
 
 @given(forests(), st.sampled_from(sorted(POLICIES)), weights, st.randoms(use_true_random=False))
@@ -139,7 +140,7 @@ def test_fifo_takes_the_first_created_however_often_it_was_touched() -> None:
 def test_ttl_takes_the_expired_first_and_then_the_longest_untouched() -> None:
     group = [
         candidate(1, ttl_ms=0, last_access_ms=0),  # never expires
-        candidate(2, ttl_ms=100, last_access_ms=901),  # one ms to live
+        candidate(2, ttl_ms=100, last_access_ms=901),  # expires in 1 ms
         candidate(3, ttl_ms=100, last_access_ms=900),  # expired just now
         candidate(4, ttl_ms=5, last_access_ms=100),  # expired long ago, touched later
     ]
@@ -154,7 +155,7 @@ def test_ttl_takes_the_expired_first_and_then_the_longest_untouched() -> None:
         ("recompute_cost", False),
         ("priority", False),
         ("locality", False),
-        ("last_access_ms", False),  # more is warmer
+        ("last_access_ms", False),  # a later access is less cold
     ],
 )
 def test_each_part_of_the_cost_score_pulls_its_way_and_its_weight_can_silence_it(
@@ -165,11 +166,12 @@ def test_each_part_of_the_cost_score_pulls_its_way_and_its_weight_can_silence_it
     assert order("cost", [less, more], now_ms=10) == ([2, 1] if more_goes_first else [1, 2])
     silent = Weights(**{"coldness" if part == "last_access_ms" else part: 0})
     assert order("cost", [less, more], now_ms=10, weights=silent) == [1, 2], (
-        "a tie goes by group id"
+        "ties are broken by group ID"
     )
 
 
 def test_the_score_is_the_sum_of_the_design_and_a_clock_set_back_is_not_heat() -> None:
+    """A clock that was set back must not make a group look hot."""
     one = Candidate(gid(1), 2, 0, 40, recompute_cost=3, priority=5, migration_cost=7, locality=11)
     weight = Weights(
         size=1,
@@ -195,7 +197,7 @@ def test_leaves_go_before_parents_and_a_parent_follows_its_last_child_at_once() 
 
 def test_a_parent_of_a_held_child_goes_only_when_no_leaf_is_left() -> None:
     root = candidate(1, children=1)
-    middle = candidate(2, children=1)  # its child is held and no candidate
+    middle = candidate(2, children=1)  # its child is held, so not a candidate
     middle.parent = root.group
     leaf = candidate(3, last_touch=77)
     assert order("lru", [root, middle, leaf]) == [3, 1, 2]
@@ -203,7 +205,7 @@ def test_a_parent_of_a_held_child_goes_only_when_no_leaf_is_left() -> None:
 
 def test_a_parent_that_went_before_its_child_is_no_reason_to_stop() -> None:
     ring = [candidate(1, children=1), candidate(2, children=1)]
-    ring[0].parent, ring[1].parent = gid(2), gid(1)  # cannot be, and must not hang
+    ring[0].parent, ring[1].parent = gid(2), gid(1)  # a cycle must not cause a hang
     assert order("lru", ring) == [1, 2]
 
 
@@ -227,13 +229,13 @@ def test_a_long_chain_goes_from_its_end() -> None:
     ("used", "needed", "expected"),
     [
         (0, 0, 0),
-        (90, 0, 0),  # at the high mark: not above it
-        (91, 0, 21),  # above: down to the low mark
-        (90, 10, 0),  # fits exactly
-        (90, 11, 20),  # does not fit: to the low mark, which is enough
-        (60, 50, 10),  # below the low mark, but the need wants it
-        (75, 60, 35),  # the need wants more than the low mark
-        (100, 101, 30),  # never fits: only the mark speaks
+        (90, 0, 0),  # exactly at the high watermark
+        (91, 0, 21),  # above the high watermark: evict down to the low one
+        (90, 10, 0),  # the request fits exactly
+        (90, 11, 20),  # the request does not fit: evicting to the low watermark is enough
+        (60, 50, 10),  # below the low watermark, but the request does not fit
+        (75, 60, 35),  # the request needs eviction beyond the low watermark
+        (100, 101, 30),  # the request can never fit, so only the watermarks apply
         (50, 101, 0),
     ],
 )

@@ -5,8 +5,9 @@ from tests.support.directory_harness import N1, N2, World, spec_of
 
 
 def test_a_group_that_no_node_takes_is_too_large_at_create_not_at_its_first_write() -> None:
-    """A node that can't hold the group in one tier refuses the reserve; the writer would learn of
-    it by a strange refusal.
+    """Otherwise the node would refuse the `Reserve`, since a group must fit in one tier.
+
+    The writer would then get a confusing refusal at its first write.
     """
     world = World(N1, capacity=64)
     world.register(N1, "b2", capacity=64, group_slots=4)

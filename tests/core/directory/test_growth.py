@@ -1,6 +1,4 @@
-"""No step looks at everything: the same lines run among few groups and among many, and large things
-end in bites.
-"""
+"""The cost of a step does not grow with the number of groups; large tasks run in batches."""
 
 from __future__ import annotations
 
@@ -24,9 +22,9 @@ FEW, MANY = 60, 240
 
 
 class Full(World):
-    """n1 has `count` groups, each pinned if `held`.
+    """A world whose node n1 is full with `count` groups, each pinned if `held`.
 
-    A step is taken as in production: without the checks around it.
+    Invariant checks are off, as in production.
     """
 
     def __init__(self, count: int, *, held: bool = False, **config: Any) -> None:
@@ -51,7 +49,7 @@ class Full(World):
 
 
 def lines(run: Callable[[], object]) -> int:
-    """How many lines of Python run: what a step costs, without a clock."""
+    """Count the Python lines that `run` executes, as a measure of cost that needs no clock."""
     count = 0
 
     def trace(frame: Any, event: str, _: Any) -> Any:
@@ -69,7 +67,7 @@ def lines(run: Callable[[], object]) -> int:
 
 
 STEPS: dict[str, tuple[bool, Callable[[Full], Any]]] = {
-    # name -> are all groups pinned, and the step
+    # Case name -> (whether all groups are pinned, function that builds the event).
     "a refused evict": (True, lambda w: w.next(c.Evict(id_of("g3")))),
     "explain": (False, lambda w: c.Explain(CLIENT, "", w.session, c.Evict(id_of("g3")))),
     "describe": (True, lambda w: c.Describe(CLIENT, "", id_of("g3"))),
@@ -115,13 +113,10 @@ def test_relief_of_a_full_node_takes_equal_bites_whatever_its_size(policy: str) 
     assert spent[1] <= 1.2 * spent[0], spent
 
 
-# ---- in bites
-
-
 def test_a_large_inventory_is_compared_in_bites_and_the_node_is_ready_after_the_last() -> None:
-    """Nobody waits for a node with many copies.
+    """A node with many copies does not block the directory, and is ready after the last batch.
 
-    What happens to a copy meanwhile is not undone by the older inventory.
+    The older inventory does not undo a change to a copy between two batches.
     """
     world = World(N1, N2, housekeeping_items=2)
     names = "ABCDEFGH"
@@ -167,7 +162,7 @@ def test_a_node_that_is_still_lapsing_registers_when_that_is_done() -> None:
 
 
 def test_the_holds_of_a_session_that_has_ended_go_in_bites() -> None:
-    """A start goes on with that."""
+    """The release continues after a directory restart."""
     world = World(N1, housekeeping_items=2)
     for name in NAMES:
         world.put(name)

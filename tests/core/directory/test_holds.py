@@ -1,4 +1,7 @@
-"""Holds: counted from records, each ends exactly once (rule 2, HOLD-1, HOLD-2)."""
+"""Pins and refs: counts are derived from hold records, and each hold ends exactly once.
+
+See Holds in protocol.md, HOLD-1 and HOLD-2.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +24,6 @@ def world() -> World:
     return World()
 
 
-# ---- ends
-
-
 def test_a_second_release_is_already_done_and_one_that_never_was_is_unknown(world: World) -> None:
     world.put("A")
     hold = world.pin("A")
@@ -42,6 +42,7 @@ def test_a_second_release_is_already_done_and_one_that_never_was_is_unknown(worl
 def test_already_done_is_known_without_memory_of_ended_holds_also_after_a_restart(
     world: World,
 ) -> None:
+    """The directory recognizes a released hold without keeping a record of it."""
     world.put("A")
     hold = world.pin("A")
     world.do(c.Unpin(hold))
@@ -107,9 +108,6 @@ def test_release_request_ends_all_holds_of_one_request_and_no_others(world: Worl
     assert again.released == 0
 
 
-# ---- what a hold keeps
-
-
 def test_a_pinned_group_is_not_evicted_and_the_refusal_names_the_holder(world: World) -> None:
     copy = world.put("A")
     hold = world.pin("A")
@@ -122,9 +120,7 @@ def test_a_pinned_group_is_not_evicted_and_the_refusal_names_the_holder(world: W
 def test_an_eviction_in_a_batch_meets_the_checks_that_it_meets_alone(
     world: World, kind: str
 ) -> None:
-    """A batch is no way round a hold: the held group is refused as alone, its copy stays, and the
-    others go.
-    """
+    """The held group gets the same refusal as outside a batch, and the others are evicted."""
     held, free = world.put("A"), world.put("B")
     world.pin("A") if kind == "Pinned" else world.ref("A")
     alone = world.refused(c.Evict(id_of("A")), kind)
@@ -136,9 +132,7 @@ def test_an_eviction_in_a_batch_meets_the_checks_that_it_meets_alone(
 
 
 def test_a_refusal_names_a_holder_that_came_in_the_same_step(world: World) -> None:
-    """Who stands in the way was looked up by the first refusal of a batch: a hold that is taken
-    after that is found too.
-    """
+    """A batch's first refusal looks up the holders; holds taken after it must be found too."""
     world.put("A")
     there = world.put("B")
     world.pin("A")
@@ -187,7 +181,7 @@ def test_a_waiting_evict_refuses_new_holds_and_goes_with_the_last_old_one(world:
     world.tick()
     assert world.is_in("A", State.LOCAL)
     world.do(c.Unref(ref))
-    assert world.ready.alarm == world.now, "the last hold asks for a Tick at once"
+    assert world.ready.alarm == world.now, "the last release must request a Tick"
     world.tick()
     assert world.role(copy) is Role.FREEING
 
@@ -217,7 +211,7 @@ def test_a_waiting_evict_survives_a_restart(world: World) -> None:
 def test_a_waiting_evict_is_not_forgotten_when_a_move_of_the_group_ends(
     world: World, ending: str
 ) -> None:
-    """An accepted request must not vanish with another decision about the same group."""
+    """Another decision about the same group must not discard an accepted eviction request."""
     world = World(N1, N2, "n3")  # type: ignore[arg-type]
     world.put("A")
     if ending == "promotion":
@@ -236,9 +230,6 @@ def test_a_waiting_evict_is_not_forgotten_when_a_move_of_the_group_ends(
     world.do(c.Unref(ref))
     world.tick()
     assert world.is_in("A", State.EVICTING)
-
-
-# ---- loss
 
 
 def test_a_hold_that_was_lost_says_so_once(world: World) -> None:
@@ -289,9 +280,6 @@ def test_refs_end_as_lost_with_the_last_copy(world: World) -> None:
     world.lost(copy)
     assert world.group("A").reason is Reason.LOST
     world.refused(c.Unref(ref), "HoldLost")
-
-
-# ---- prefixes
 
 
 def test_pin_prefix_pins_the_longest_readable_run_from_the_front(world: World) -> None:

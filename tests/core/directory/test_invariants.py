@@ -1,6 +1,4 @@
-"""Each invariant of the directory can fail: a state that breaks it is told by its id, and nothing
-else breaks with it.
-"""
+"""Every directory invariant can fail: a corrupted state raises a violation with the expected ID."""
 
 from __future__ import annotations
 
@@ -38,7 +36,7 @@ TESTS = Path(__file__).parents[2]
 
 
 def scene() -> World:
-    """A moves from n1 to n2, has a replica at n3, a pin on its source and a ref."""
+    """Build a world where A moves from n1 to n2, with a replica at n3, a source pin and a ref."""
     world = World(N1, N2, N3)
     world.put("A")
     world.replica("A", N3)
@@ -60,7 +58,7 @@ def copy(world: World, at: int, **fields: Any) -> None:
 
 
 def hold(world: World, **fields: Any) -> None:
-    """Another hold record, of which no count knows."""
+    """Add a hold record without updating the hold counts."""
     values = {
         "id": HoldId(world.session, 99, 0),
         "kind": HoldKind.REF,
@@ -109,7 +107,8 @@ def no_room(world: World) -> None:
 
 
 BROKEN: dict[str, tuple[str, str, Callable[[World], object]]] = {
-    # name -> id, words of the message, how to break it. Copies: 0 source, 1 replica, 2 target.
+    # Case name -> (invariant ID, message pattern, function that corrupts the state).
+    # The copies of A are, by index: 0 source, 1 replica, 2 target.
     "two authorities": ("COPY-2", "2 authoritative", lambda w: copy(w, 1, role=Role.AUTHORITATIVE)),
     "no authority": ("COPY-2", "0 authoritative", lambda w: copy(w, 0, role=Role.RETIRING)),
     "a store owns it": ("COPY-2", "authoritative copy is at", lambda w: copy(w, 0, store=True)),
@@ -152,7 +151,11 @@ BROKEN: dict[str, tuple[str, str, Callable[[World], object]]] = {
         "has ended",
         lambda w: w.state.progress.update({SessionId(777): (0, 1)}),
     ),
-    "an answer is missing": ("ONCE-1", "lacks an answer", lambda w: w.state.answers.clear()),
+    "an answer is missing": (
+        "ONCE-1",
+        "lacks a stored response",
+        lambda w: w.state.answers.clear(),
+    ),
     "an answer too many": ("ONCE-1", "outside", too_many),
     "an answer that asks for its number again": ("ONCE-1", "would retry forever", asks_again),
     "an index that forgot": ("DUR-1", "unsettled", lambda w: w.state.unsettled.clear()),
@@ -277,8 +280,9 @@ def test_freeing_never_counts_again_between_two_states() -> None:
 
 
 def test_every_check_of_the_directory_is_broken_by_a_case_here() -> None:
-    """Functions by the ids that they raise; OWN-1's local check can only fail with COPY-2, which is
-    asked first.
+    """Coverage is counted by invariant ID, not by check function.
+
+    The single-state check of OWN-1 can fail only together with COPY-2, which is checked first.
     """
     raised = {case[0] for case in (*BROKEN.values(), *BACKWARDS.values())}
     ours = {

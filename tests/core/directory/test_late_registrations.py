@@ -1,5 +1,6 @@
-"""A name belongs to its node for as long as that one may live, and a `Register` that comes late
-replaces nobody (rule 9).
+"""A node keeps its name during its lease, and a delayed `Register` never replaces it.
+
+See "Node leases and rejoining" in protocol.md.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ def world() -> World:
 def register(
     world: World, boot: str, over: int = 0, name: NodeName = N1
 ) -> orders.Registered | orders.NameTaken:
-    """As the wire brings it; the directory's answer."""
+    """Deliver one raw `Register` message, and return the directory's response."""
     ready = world.step(reports.Register(name, boot, Peer(f"node/{name}"), 100, over=over))
     (answer,) = [
         send.message
@@ -32,7 +33,7 @@ def register(
 
 
 def taken(world: World, boot: str) -> orders.NameTaken:
-    """What `boot` is told of who has the name."""
+    """Build the `NameTaken` that `boot` should receive about the current holder of n1's name."""
     known, lease_ms = world.state.nodes[N1], world.config.node_lease_ms
     notice = orders.NameTaken(0, world.state.meta.term, N1, boot, known.incarnation)
     if known.alive:
@@ -53,9 +54,7 @@ def taken(world: World, boot: str) -> orders.NameTaken:
 def test_the_late_word_of_a_dead_boot_changes_nothing(
     world: World, lapsed: bool, over: str
 ) -> None:
-    """Whether its node had been heard of before or not, and whether the living one can be heard or
-    not.
-    """
+    """This holds for a boot that never registered too, and after the current lease has expired."""
     first = world.incarnation(N1)
     copy = world.put("A", N1)
     world.register(N1, "b2")
@@ -80,11 +79,11 @@ def test_a_newcomer_is_told_whom_it_replaces_and_replaces_it(world: World) -> No
     welcome = register(world, "b2", before)
     assert isinstance(welcome, orders.Registered)
     assert welcome.incarnation > before
-    assert register(world, "b2") == welcome, "idempotent by boot, whatever it knows"
+    assert register(world, "b2") == welcome, "idempotent by boot, regardless of `over`"
 
 
 def test_nobody_gets_the_name_of_a_node_whose_lease_holds(world: World) -> None:
-    """Whatever it names. The one that lives goes on, with all that it has."""
+    """The live node keeps its name and copies, whatever the new boot gives in `over`."""
     copy = world.put("A", N1)
     before = world.state.copy()
     for over in (0, world.incarnation(N1)):
@@ -138,9 +137,6 @@ def test_a_restart_remembers_who_has_the_name(world: World) -> None:
     assert notice.incarnation == now
 
 
-# ---- at the node
-
-
 def registers(world: NodeWorld) -> list[reports.Register]:
     return [send.message for send in world.ready.send if isinstance(send.message, reports.Register)]
 
@@ -162,7 +158,7 @@ def test_a_node_whose_name_is_taken_says_so_and_registers_over_it() -> None:
 
 
 def test_a_newcomer_asks_again_until_the_lease_of_the_last_one_is_over() -> None:
-    """And not before. A renewal that was late is no sign of life."""
+    """A delayed renewal within the first observed lease does not prove the holder alive."""
     world = NodeWorld(boot="b2")
     world.tick()
     world.step(orders.NameTaken(0, 1, N1, "b2", 7, Peer("node/other"), 1_000, 3_000, 900))
@@ -180,7 +176,7 @@ def test_a_newcomer_asks_again_until_the_lease_of_the_last_one_is_over() -> None
 
 
 def test_a_newcomer_stops_when_the_one_that_has_its_name_lives() -> None:
-    """It was heard after the lease that it had when the newcomer first asked."""
+    """The holder sent a message after the end of the lease that the new node first observed."""
     world = NodeWorld(boot="b2")
     world.tick()
     world.step(orders.NameTaken(0, 1, N1, "b2", 7, Peer("node/other"), 1_000, 3_000))

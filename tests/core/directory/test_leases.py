@@ -1,5 +1,7 @@
-"""Leases over restarts (rule 10): fixed by a start, lifted by the holder's word, never given
-twice.
+"""Leases across directory restarts.
+
+A restart persists each lease's expiry, the holder's next message deletes that record, and later
+restarts do not extend it (see "Directory restart and restore" in protocol.md).
 """
 
 from __future__ import annotations
@@ -126,7 +128,7 @@ def test_a_heartbeat_and_a_registration_of_the_same_boot_lift_what_was_fixed(wor
 
 
 def test_who_goes_takes_its_record_along(world: World) -> None:
-    """Closed, expired, lapsed, replaced by another boot."""
+    """Cover a closed session, an expired session, an expired node and a replaced boot."""
     other = world.open(lease_ms=LEASE_MS)
     world.restart()
     world.ask(c.CloseSession(CLIENT, "c", world.session))
@@ -158,7 +160,7 @@ def test_a_silent_holder_is_over_one_lease_after_the_first_start_whatever_the_la
     while session in world.state.sessions:
         assert world.state.session_due[session] == over
         world.advance(500, alive=False)
-        world.open()  # a commit, so that no time is lost
+        world.open()  # forces a commit, which saves the clock before the restart
         world.restart()
     assert over <= world.state.meta.clock_ms <= over + 500
 

@@ -1,4 +1,7 @@
-"""Every limit has a name, a typed refusal, and room for what only gives back (rule 13)."""
+"""Each limit has a setting and a typed refusal, and never blocks a release.
+
+See Limits in protocol.md.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +100,7 @@ def test_session_holds_max(by: str) -> None:
     answer = world.do(bodies[by])
     assert not isinstance(answer, Refused)
     if isinstance(answer, PrefixPinned):
-        assert len(answer.holds) == 1, "a run that the limit ends is a run"
+        assert len(answer.holds) == 1, "the limit must shorten the prefix, not refuse it"
 
 
 def test_groups_max_and_what_is_there_can_still_be_used() -> None:
@@ -136,7 +139,7 @@ def test_list_max(limit: int) -> None:
 
 @pytest.mark.parametrize("filters", [{"tenant": "other"}, {"node": N1, "tenant": "other"}, {}])
 def test_list_look_max(filters: dict[str, str]) -> None:
-    """A page that finds nothing in so many groups says from where to go on."""
+    """A page without matches still returns the position at which to continue."""
     world = World(list_look_max=2)
     for name in "ABCDE":
         world.put(name)
@@ -179,8 +182,9 @@ def test_scan_objects_max() -> None:
 
 
 def test_what_only_gives_back_is_never_refused_for_load() -> None:
-    """At every limit at once: release, close, reports, KeepAlive, Heartbeat still count (why
-    21).
+    """Releases, closes, reports, `KeepAlive` and `Heartbeat` work with several limits reached.
+
+    See "Livelock" in why.md.
     """
     world = World(
         N1, N2, capacity=2, sessions_max=2, session_holds_max=2, groups_max=2, waiters_max=1
@@ -265,12 +269,14 @@ TESTED_ELSEWHERE = {
     "weight_replicas",
     "balance_mib_per_s",
 }
-"""Durations, marks, switches: test_housekeeping, test_membership, test_migration, test_purge,
-test_quotas, test_sessions, ...
+"""Durations, watermarks and switches that other files test.
+
+See test_timers, test_membership, test_migration, test_purge, test_quotas and test_sessions.
 """
 
 
 def test_every_named_limit_has_a_test_here() -> None:
+    """Each setting must occur in a test name of this file or in `TESTED_ELSEWHERE`."""
     names = {field.name for field in attrs.fields(DirectoryConfig)}
     here = {name.removeprefix("test_") for name in globals() if name.startswith("test_")}
     assert {

@@ -1,5 +1,6 @@
-"""Whose bytes are in a folder (rule 9): nobody registers with another cluster's, and a disk that is
-away is not a new one.
+"""Folder marks: a node cannot register another cluster's data, and a missing disk is not new.
+
+See "Node leases and rejoining" in protocol.md.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ DISK = (TierFill(Tier.DRAM, 8), TierFill(Tier.SSD, 8))
 
 @pytest.fixture
 def world() -> World:
-    """n1 and the store were in use before there were marks; now this is cluster c1."""
+    """A world whose node n1 and shared store predate marks, restarted as cluster c1."""
     world = World(N1, stores=10)
     world.cluster = "c1"
     world.restart()
@@ -26,7 +27,7 @@ def world() -> World:
 
 
 def told(world: World, register: Register) -> orders.OtherCluster:
-    """What answers a registration that must change nothing."""
+    """Send a `Register` that must change nothing, and return the `OtherCluster` response."""
     (answer,) = [send.message for send in world.changes_nothing(register).send]
     assert isinstance(answer, orders.OtherCluster)
     return answer

@@ -1,4 +1,7 @@
-"""Nodes come, renew, lapse, return and drain (rules 7 and 9)."""
+"""Node registration, fencing, lease expiry and rejoining.
+
+See Fencing and "Node leases and rejoining" in protocol.md.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +37,6 @@ def notices(world: World, kind: type, name: NodeName) -> list[object]:
         for target, message in world.sent
         if isinstance(message, kind) and target == f"node/{name}"
     ]
-
-
-# ---- registration
 
 
 def test_a_registration_is_idempotent_by_boot_while_its_lease_holds(world: World) -> None:
@@ -83,7 +83,7 @@ def test_an_inventory_of_an_older_term_does_not_make_a_node_ready(world: World) 
 
 
 def test_others_are_told_that_a_registration_is_over(world: World) -> None:
-    """Checks that it owned at them end then (rule 6)."""
+    """The peers then release the old incarnation's guards (see Guards in protocol.md)."""
     old = world.incarnation(N1)
     world.register(N1, "b2")
     assert notices(world, orders.PeerGone, N2) == [orders.PeerGone(0, 1, N1, old)]
@@ -91,9 +91,7 @@ def test_others_are_told_that_a_registration_is_over(world: World) -> None:
 
 
 def test_who_has_not_heard_that_a_registration_is_over_is_told_again(world: World) -> None:
-    """`PeerGone` may be lost; whoever still has checks of that registration says so with each
-    heartbeat.
-    """
+    """`PeerGone` may be lost, so each heartbeat lists the peers that still own guards."""
     old = world.incarnation(N1)
     now = world.register(N1, "b2")
     world.restart()
@@ -108,7 +106,7 @@ def test_who_has_not_heard_that_a_registration_is_over_is_told_again(world: Worl
     world.lapse(N1)
     ready = world.step(reports.Heartbeat(N2, world.incarnation(N2), term, 0, peers=((N1, now),)))
     assert not [send for send in ready.send if isinstance(send.message, orders.PeerGone)], (
-        "it may come back"
+        "a node whose lease expired may return"
     )
 
 
@@ -131,7 +129,7 @@ def test_a_senseless_registration_changes_nothing(event: Register) -> None:
 
 @pytest.mark.parametrize("name", ["n" * 255, "n" + "\u00f6" * 127])
 def test_a_registration_at_the_edge_of_what_is_taken_is_taken(world: World, name: str) -> None:
-    """255 bytes of name, and room for nothing."""
+    """The name has 255 bytes, and the capacity is zero."""
     at = world.counter("registrations")
     world.register(NodeName(name), "b1", capacity=0, group_slots=0)
     assert world.state.nodes[NodeName(name)].alive
@@ -142,14 +140,14 @@ def test_a_registration_at_the_edge_of_what_is_taken_is_taken(world: World, name
 def test_a_node_that_takes_no_order_for_a_repair_interval_is_asked_for_an_inventory_once_in_each(
     world: World,
 ) -> None:
-    world.create("A", N1)  # an order that n1 does not take
+    world.create("A", N1)  # sends an order that n1 never acknowledges
     asked = []
     for _ in range(9):
         world.now += world.config.repair_ms // 4
         asked.append(world.beat(N1, 0).inventory)
     assert asked == [False, False, False, True, False, False, False, True, False]
     world.now += world.config.repair_ms // 4
-    assert not world.beat(N1).inventory, "it has taken it"
+    assert not world.beat(N1).inventory, "n1 has acknowledged the order"
 
 
 def test_the_number_of_another_term_says_nothing(world: World) -> None:
@@ -199,14 +197,11 @@ def test_a_node_that_came_back_smaller_than_its_copies_is_no_violation_also_afte
     assert world.state.used[N1] == 4
 
 
-# ---- fencing
-
-
 @pytest.mark.parametrize("fact", ["sealed", "done", "freed", "inventory", "heartbeat"])
 def test_reports_of_an_older_incarnation_have_no_effect_and_their_sender_learns_why(
     world: World, fact: str
 ) -> None:
-    """FENCE-1."""
+    """The report has no effect, and its sender receives `FencedOff` (FENCE-1)."""
     old = world.incarnation(N1)
     copy = world.put("A")
     world.register(N1, "b2", ready=False)
@@ -231,9 +226,7 @@ def test_reports_of_an_older_incarnation_have_no_effect_and_their_sender_learns_
 def test_the_same_boot_under_an_old_number_is_told_its_own_boot_and_not_fenced_by_itself(
     world: World,
 ) -> None:
-    """Lapse, return, and a heartbeat of before that comes late: nobody has replaced the sender, and
-    it must see that.
-    """
+    """A delayed heartbeat from before a rejoin must not make the node think it was replaced."""
     old = world.incarnation(N1)
     world.lapse(N1)
     world.register(N1, "b1")
@@ -265,12 +258,10 @@ def test_a_node_that_hears_of_its_own_boot_registers_again_instead_of_stopping()
     assert node.node.state.fenced
 
 
-# ---- lapse
-
-
 def test_at_lapse_what_was_coming_or_going_leaves_the_record_and_the_rest_is_absent(
     world: World,
 ) -> None:
+    """INCOMING and FREEING copies leave the record, and the other copies become absent."""
     kept = world.put("A")
     pin = world.pin("A")
     writing = world.create("B")
@@ -318,11 +309,8 @@ def test_no_order_goes_to_a_lapsed_node(world: World) -> None:
     world.ask(c.CloseSession(CLIENT, "c", world.session))
     world.session = world.open()
     world.do(c.Evict(id_of("A")))
-    assert world.role(copy) is None, "absent and not held: it leaves at once"
+    assert world.role(copy) is None, "an absent, unheld copy is removed immediately"
     assert len(world.orders(orders.Free)) == count
-
-
-# ---- return
 
 
 def test_the_same_boot_returns_and_its_listed_copies_count_again_at_a_new_epoch(
@@ -335,7 +323,7 @@ def test_the_same_boot_returns_and_its_listed_copies_count_again_at_a_new_epoch(
     world.lapse(N1)
     world.lapse(N2)
     world.register(N2)
-    assert world.group("A").epoch == epoch, "a replica's return is no decision"
+    assert world.group("A").epoch == epoch, "restoring a replica must not raise the epoch"
     assert not world.copy(replica).absent
     world.register(N1)
     assert world.incarnation(N1) > first
@@ -346,7 +334,7 @@ def test_the_same_boot_returns_and_its_listed_copies_count_again_at_a_new_epoch(
 
 
 def test_what_left_the_record_meanwhile_never_comes_back(world: World) -> None:
-    """Neither an evicted group nor a half made copy is revived by its node's return (why 7)."""
+    """An evicted group and an incomplete copy stay removed (see "Brief outage" in why.md)."""
     evicted, dropped = world.put("A"), world.put("B", N2)
     move = world.move("B", N1)
     world.lapse(N1)
@@ -409,7 +397,7 @@ def test_after_the_limit_a_replica_is_promoted(world: World) -> None:
 def test_a_new_incarnation_counts_orders_anew_so_that_its_heartbeats_are_not_behind(
     world: World,
 ) -> None:
-    """Else a full inventory would be asked for with every beat until the next order."""
+    """Otherwise every heartbeat until the next order would trigger a full inventory."""
     for name in "ABC":
         world.put(name)
     world.register(N1, "b2")

@@ -1,5 +1,6 @@
-"""Moves and replicas (rules 4 and 5): all or nothing, the commit point, and every way in which a
-move may end.
+"""Atomicity of moves: the commit point, refusals and every cause of an abort.
+
+See Migration and Reads in protocol.md.
 """
 
 from __future__ import annotations
@@ -33,9 +34,6 @@ def roles(world: World, name: str = "A") -> dict[CopyId, Role]:
     return {copy.id: copy.role for copy in world.state.copies[id_of(name)]}
 
 
-# ---- the happy path
-
-
 def test_a_move_begins_with_a_new_epoch_counted_space_and_then_the_order(world: World) -> None:
     copy = world.put("A")
     before = world.group("A").epoch
@@ -65,7 +63,7 @@ def test_copy_done_is_the_commit_point_and_the_source_retires_late(world: World)
     world.done(move)
     assert roles(world) == {copy: Role.RETIRING, move: Role.AUTHORITATIVE}
     assert world.group("A").epoch > begun
-    assert world.orders(orders.Free) == [], "holders of old routes have the grace period"
+    assert world.orders(orders.Free) == [], "old routes stay valid during the grace period"
     world.advance(600)
     assert world.role(copy) is Role.FREEING
     assert world.orders(orders.Free) == [orders.Free(copy)]
@@ -75,7 +73,7 @@ def test_copy_done_is_the_commit_point_and_the_source_retires_late(world: World)
 
 
 def test_nothing_else_about_the_group_needs_to_match_at_the_commit(world: World) -> None:
-    """A replica, a hold or a return in between must not kill a move (why 18)."""
+    """Add a replica, holds and a rejoining owner during the move (see "Lost source" in why.md)."""
     world.put("A")
     move = world.move("A", N2, expected_epoch=world.group("A").epoch)
     world.replica("A", N3)
@@ -115,9 +113,6 @@ def test_a_group_is_pulled_in_from_the_store_and_the_object_is_freed_by_the_stew
     world.report(N1, reports.Freed(stored))
     assert world.role(stored) is None
     assert STORE not in world.state.used
-
-
-# ---- refusals
 
 
 def test_a_pinned_group_moves_only_where_that_is_allowed_and_then_retires_late(
@@ -180,9 +175,7 @@ def test_a_move_to_nowhere_is_refused(world: World) -> None:
 
 @pytest.mark.parametrize("which", ["worker", "target", "replica"])
 def test_a_node_that_can_not_reach_the_store_neither_spills_nor_fetches(which: str) -> None:
-    """Nobody would report, and nobody would free what came of it: the object would be counted for
-    ever.
-    """
+    """No node would report or free the resulting object, so its space would be counted forever."""
     world = World(N1, N2, stores=10)
     world.put("A")
     if which == "worker":
@@ -214,8 +207,6 @@ def test_moves_of_one_group_are_spaced_by_a_growing_back_off(world: World) -> No
     assert world.group("A").failures == 0
 
 
-# ---- how a move ends without commit
-
 ABORTS: dict[str, Callable[[World, CopyId], object]] = {
     "failed": lambda world, move: world.failed(move),
     "no space": lambda world, move: world.failed(move, Reason.NO_SPACE),
@@ -233,7 +224,7 @@ ABORTS: dict[str, Callable[[World, CopyId], object]] = {
 
 @pytest.mark.parametrize("cause", ABORTS)
 def test_every_abort_ends_in_the_state_before_at_a_higher_epoch(world: World, cause: str) -> None:
-    """MOVE-1, while the source lives."""
+    """Check MOVE-1 for a move whose source stays available."""
     copy = world.put("A")
     move = world.move("A")
     begun = world.group("A").epoch
@@ -249,7 +240,10 @@ def test_every_abort_ends_in_the_state_before_at_a_higher_epoch(world: World, ca
 
 @pytest.mark.parametrize("cause", ["failed", "cancel", "deadline"])
 def test_the_space_of_an_aborted_target_counts_until_it_has_gone(world: World, cause: str) -> None:
-    """Returned at the decision, the next copy would find no slot (why 11)."""
+    """If the abort released the space, the next copy would find no free slot.
+
+    See "Aborted move" in why.md.
+    """
     world.put("A")
     move = world.move("A")
     ABORTS[cause](world, move)
@@ -283,8 +277,9 @@ def test_a_spill_ends_when_its_worker_lapses_and_the_steward_frees_the_object(wo
 def test_a_copy_id_that_failed_is_never_tried_again_and_late_facts_about_it_are_stale(
     world: World,
 ) -> None:
-    """A late duplicate CopyFailed must not kill the second attempt, nor a late CopyDone the first
-    one's end (why 19).
+    """A retry gets a new copy ID (see "Delayed failure" in why.md).
+
+    A duplicate `CopyFailed` must not abort the retry, nor a late `CopyDone` revive the first move.
     """
     world.put("A")
     first = world.move("A")
@@ -332,14 +327,9 @@ def test_evict_during_a_move_ends_both_in_one_step(world: World) -> None:
     assert world.role(move) is Role.FREEING
 
 
-# ---- what the caller gave
-
-
 @pytest.mark.parametrize("given", [50, 0, 10**9])
 def test_a_caller_may_give_a_move_less_time_and_never_more(world: World, given: int) -> None:
-    """The deadline is a fact of the copy in the making and of the order about it; 0 takes the
-    configured one.
-    """
+    """Both the INCOMING copy and its order carry the deadline. 0 selects the configured one."""
     world.put("A")
     within = min(given or world.config.move_ms, world.config.move_ms)
     move = world.move("A", deadline_ms=given)
@@ -350,9 +340,7 @@ def test_a_caller_may_give_a_move_less_time_and_never_more(world: World, given: 
 
 @pytest.mark.parametrize("uptime_ms", [0, 3_000])
 def test_a_deadline_travels_as_the_time_that_is_left(world: World, uptime_ms: int) -> None:
-    """A node has another clock: an order says how long, at first and less when it is repeated,
-    whatever the time is here.
-    """
+    """Nodes have their own clocks, so an order gives a duration, which is shorter when resent."""
     world.put("A")
     world.advance(uptime_ms)
     world.move("A", deadline_ms=800)
@@ -373,7 +361,7 @@ def test_what_is_asked_of_an_unknown_group_is_refused_by_name(world: World) -> N
 
 
 def test_a_copy_in_the_making_belongs_to_the_registration_of_its_node(world: World) -> None:
-    """What a node says in a later incarnation is about another life; a store has none."""
+    """Reports from a later incarnation concern another registration. A shared store has none."""
     world.put("A")
     world.put("B")
     move = world.move("A")
@@ -382,7 +370,7 @@ def test_a_copy_in_the_making_belongs_to_the_registration_of_its_node(world: Wor
 
 
 def test_a_replica_without_room_asks_for_room_as_a_move_does() -> None:
-    """Refused is not forgotten: the next Tick gives up what nobody holds at the target."""
+    """The next `Tick` evicts unheld groups at the target, as it does for a refused move."""
     world = World(N1, N2, capacity=1)
     world.put("A", N1)
     world.put("B", N2)
@@ -393,7 +381,7 @@ def test_a_replica_without_room_asks_for_room_as_a_move_does() -> None:
 
 
 def test_nobody_is_asked_to_scan_a_store_that_nobody_reaches() -> None:
-    """A scan that was asked of nobody would put off the next one, for when somebody is back."""
+    """Recording a scan that no node received would delay the first scan after a node returns."""
     world = World(N1, stores=10)
     world.lapse(N1)
     world.state.scans.clear()

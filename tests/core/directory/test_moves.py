@@ -1,5 +1,6 @@
-"""Moves, continued: the source is lost, going back, readers during a move (rule 5), replicas, and
-restarts in every phase.
+"""More move tests: source loss, moving back, reads during a move, replicas and restarts.
+
+See Migration and Reads in protocol.md.
 """
 
 from __future__ import annotations
@@ -17,9 +18,6 @@ from tests.support.directory_harness import CLIENT, N1, N2, N3, STORE, World, en
 @pytest.fixture
 def world() -> World:
     return World(N1, N2, N3, stores=100)
-
-
-# ---- the source is lost
 
 
 def test_if_the_source_is_lost_a_replica_is_promoted_and_the_move_aborts(world: World) -> None:
@@ -65,7 +63,7 @@ def test_if_the_source_is_lost_and_the_move_fails_the_loss_is_said(
 def test_a_replica_that_came_after_the_source_was_lost_is_promoted_when_the_move_fails(
     world: World,
 ) -> None:
-    """There are verified bytes: to say LOST would be a loss by decision."""
+    """A verified copy exists, so declaring the group LOST would discard good data."""
     copy = world.put("A")
     move = world.move("A")
     replica = world.do(c.Replicate(id_of("A"), N3)).copy
@@ -99,9 +97,6 @@ def test_a_source_that_lapses_under_a_move_may_still_be_replaced_by_the_target(
     assert world.role(copy) is Role.FREEING
 
 
-# ---- going back
-
-
 def test_a_retiring_copy_takes_over_again_without_a_transfer(world: World) -> None:
     copy = world.put("A")
     move = world.moved("A")
@@ -115,7 +110,7 @@ def test_a_retiring_copy_takes_over_again_without_a_transfer(world: World) -> No
 
 
 def test_freeing_is_final_and_a_move_back_makes_a_new_copy(world: World) -> None:
-    """Its Free was decided, if not taken: it never counts again (why 6)."""
+    """The `Free` order may still be in flight (see "Free in flight" in why.md)."""
     copy = world.put("A")
     world.moved("A")
     world.advance(600)
@@ -136,8 +131,9 @@ def test_a_move_to_a_replica_promotes_it(world: World) -> None:
 
 
 def test_an_evict_that_forgets_a_pinned_retiring_copy_keeps_it_listed(world: World) -> None:
-    """The record must not be EVICTED while a pinned copy is there, or the next inventory would free
-    it (why 5).
+    """If the record became EVICTED, the next inventory would free the pinned copy.
+
+    See "Pinned old copy" in why.md.
     """
     copy = world.put("A")
     hold = world.pin("A")
@@ -152,9 +148,6 @@ def test_an_evict_that_forgets_a_pinned_retiring_copy_keeps_it_listed(world: Wor
     world.tick()
     world.freed(copy)
     assert world.is_in("A", State.EVICTED)
-
-
-# ---- reading during a move (rule 5)
 
 
 @pytest.mark.parametrize(
@@ -196,7 +189,7 @@ def test_policy_cancel_ends_the_move_and_reads_the_source(world: World) -> None:
 
 @pytest.mark.parametrize("named", ["the target", "nothing known", "a leaving group"])
 def test_a_pin_that_is_refused_cancels_no_move(world: World, named: str) -> None:
-    """REFUSE-1 for the one command that may do two things."""
+    """Check REFUSE-1 for the only command with two effects: canceling a move and pinning."""
     world.put("A")
     if named == "a leaving group":
         world.ref("A")
@@ -230,9 +223,6 @@ def test_rotten_copies_are_counted(world: World) -> None:
     assert (world.counter("copies_rotten"), world.counter("authorities_lost")) == (1, 2)
 
 
-# ---- replicas
-
-
 def test_a_replica_becomes_readable_and_goes_when_it_is_dropped(world: World) -> None:
     copy = world.put("A")
     epoch = world.group("A").epoch
@@ -240,7 +230,7 @@ def test_a_replica_becomes_readable_and_goes_when_it_is_dropped(world: World) ->
     assert isinstance(accepted, ReplicaAccepted)
     assert world.do(c.Pin(id_of("A"), near=N2)).route.copy == copy
     world.done(accepted.copy)
-    assert world.group("A").epoch == epoch, "a replica is no decision about ownership"
+    assert world.group("A").epoch == epoch, "adding a replica must not raise the epoch"
     hold = world.do(c.Pin(id_of("A"), near=N2)).hold
     assert world.state.holds[hold].copy == accepted.copy
     world.do(c.DropReplica(id_of("A"), accepted.copy))
@@ -294,9 +284,6 @@ def test_two_replicas_in_the_making_and_a_move_do_not_disturb_each_other(world: 
     assert world.group("A").target == move
     world.done(move)
     assert roles(world)[move] is Role.AUTHORITATIVE
-
-
-# ---- restart in every phase
 
 
 @pytest.mark.parametrize("phase", ["begun", "committed", "freeing", "aborted"])

@@ -1,4 +1,4 @@
-"""Placement: who can take a copy, who is chosen, and that chance is an argument."""
+"""Placement policies: which nodes are eligible, which is chosen, and seeded randomness."""
 
 from collections import Counter
 from typing import Any
@@ -91,7 +91,7 @@ def test_power_of_two_is_the_less_loaded_of_two_different_nodes(up: bool) -> Non
     drawn = Counter(
         place_copy(cluster, 1, PLACEMENTS["power_of_two"], number=n) for n in range(4_000)
     )
-    # Of the ten pairs, the node that is i-th by load wins the 4 - i in which it meets a fuller one.
+    # The node with load rank i wins 4 - i of the ten pairs: those with a fuller node.
     assert drawn[NodeName(by_load[4])] == 0
     for i in range(4):
         assert drawn[NodeName(by_load[i])] == pytest.approx(400 * (4 - i), rel=0.15)
@@ -119,8 +119,8 @@ def test_a_node_without_capacity_is_full_and_an_empty_cluster_has_no_room() -> N
 
 
 def test_splitmix_gives_the_published_numbers() -> None:
-    # First outputs of the reference generator seeded with 1234567 (its state grows by the golden
-    # gamma).
+    # The first outputs of the reference generator for seed 1234567. Its state advances by the
+    # golden gamma.
     gamma = 0x9E3779B97F4A7C15
     outputs = [splitmix64(1234567 + gamma * n) for n in range(3)]
     assert outputs == [6457827717110365317, 3203168211198807973, 9817491932198370423]

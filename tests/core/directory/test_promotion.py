@@ -1,5 +1,6 @@
-"""Who follows a lost owner: an old copy of the present content stays while nothing else can be
-read, and is promoted (C38).
+"""Promotion of a RETIRING copy after the loss of the owner (C38 in cases.md).
+
+A RETIRING copy of the current content is kept while no other copy is readable.
 """
 
 from __future__ import annotations
@@ -25,8 +26,9 @@ from tests.support.directory_harness import (
 )
 
 GRACE = 5_000
-"""Longer than a lease: a silent death is noticed while the old bytes are there. Where it is
-shorter, they outlive losses that are told or that a new boot shows.
+"""Longer than a node lease, so that a silent crash is detected while the old copy exists.
+
+A shorter grace period covers only losses that a node reports or that a new boot reveals.
 """
 
 
@@ -36,7 +38,7 @@ def world() -> World:
 
 
 def moved(world: World) -> tuple[CopyId, CopyId]:
-    """A is at n2, and what n1 has of it retires."""
+    """Put A on n1 and move it to n2. Return the RETIRING copy and the authoritative one."""
     return world.put("A"), world.moved("A")
 
 
@@ -98,6 +100,7 @@ def test_a_restart_of_the_directory_keeps_them_too(world: World) -> None:
 def test_when_the_new_owner_is_back_they_go_and_until_then_nobody_asks_for_ticks(
     world: World,
 ) -> None:
+    """The directory does not poll while it waits for the owner."""
     old, new = moved(world)
     world.lapse(N2)
     world.advance(GRACE)
@@ -110,7 +113,7 @@ def test_when_the_new_owner_is_back_they_go_and_until_then_nobody_asks_for_ticks
 
 
 def test_both_may_be_away_and_the_old_one_be_back_in_time(world: World) -> None:
-    """The next time nobody is: the loss is said."""
+    """Both nodes become unreachable. In a second outage no copy returns, and the group is lost."""
     old, _ = moved(world)
     ref = world.ref("A")
     world.lapse(N1)
@@ -203,7 +206,7 @@ def test_the_next_move_aborts_as_it_would_for_a_replica(world: World) -> None:
 
 
 def test_a_move_that_goes_on_alone_leaves_what_has_come_back_to_its_failure(world: World) -> None:
-    """The old bytes were away when the source was lost; they are back before the move fails."""
+    """The RETIRING copy is absent when the source is lost, and returns before the move fails."""
     old, new = moved(world)
     world.lapse(N1)
     move = world.move("A", N3)
@@ -252,7 +255,7 @@ def test_other_bytes_under_a_retiring_id_are_no_heir(world: World) -> None:
 
 
 def test_older_bytes_that_return_under_a_pin_keep_their_place(world: World) -> None:
-    """They are another content, which is no damage."""
+    """The manifest differs because the group was rewritten, not because the copy is corrupt."""
     old = world.put("A")
     world.pin("A")
     world.lapse(N1)
@@ -264,7 +267,7 @@ def test_older_bytes_that_return_under_a_pin_keep_their_place(world: World) -> N
 
 
 def test_what_stays_is_not_counted_as_room_that_comes_by_itself() -> None:
-    """Two slots, one of them kept for an owner who is away: whoever wants one gets the other's."""
+    """One of two slots is kept for an unreachable owner, so a create evicts the other group."""
     world = World(N1, N2, capacity=2, high=1000, low=1000, grace_ms=GRACE)
     old, _ = moved(world)
     other = world.put("B", N1)

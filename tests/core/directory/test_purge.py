@@ -1,6 +1,4 @@
-"""A purge: all groups of a tenant or model go, whoever writes or holds them, wherever they lie, and
-stay away.
-"""
+"""A purge permanently removes all groups of a tenant or model, even held or unfinished ones."""
 
 import pytest
 
@@ -40,7 +38,7 @@ def test_what_is_free_goes_at_once_and_what_is_written_or_held_when_that_ends() 
     world.sealed(writing.copy)
     world.do(c.Unpin(writing.hold))
     world.advance(1_000)
-    assert outcome(world, name) == "timeout", "nodes have yet to say that the bytes are gone"
+    assert outcome(world, name) == "timeout", "the nodes have not reported the copies freed yet"
     for copy in list(world.state.group_of):
         world.freed(copy)
     world.advance(3_000)
@@ -64,6 +62,7 @@ def test_whoever_waits_is_told_of_the_end() -> None:
 
 
 def test_nobody_begins_a_new_group_until_all_old_ones_are_given_up_and_then_it_stays() -> None:
+    """Groups that are created after the pass survive the purge."""
     world = World()
     world.put("A")
     name = purge(world)
@@ -154,7 +153,7 @@ def test_a_directory_that_takes_in_what_nodes_have_frees_what_was_purged(is_over
 
 
 def without_records() -> World:
-    """A directory that keeps none has started again. Its two nodes have no disk."""
+    """Build a world with two diskless nodes and a directory restarted without its records."""
     world = World(node_forget_ms=60_000)
     world.cluster = "c1"
     world.restart()
@@ -230,11 +229,11 @@ def test_limits() -> None:
     world = World(purges_max=1)
     assert world.refused(c.Purge(""), "BadRequest").check == "tenant"
     purge(world)
-    purge(world)  # once more is no other one
+    purge(world)  # a repeated purge needs no second record
     assert world.refused(c.Purge("another"), "TooManyRecords").check == "purges_max"
     world.advance(3_000)
     purged = world.do(c.Purge("another"))
-    assert list(world.state.purges) == [purged.purge], "one that is over makes room"
+    assert list(world.state.purges) == [purged.purge], "a new purge replaces a completed one"
 
 
 def test_many_purges_look_at_no_more_groups_in_a_tick_than_one(
@@ -287,7 +286,7 @@ def test_a_purge_of_a_revision_closes_and_evicts_only_that_revision():
 def test_a_purge_waits_for_a_stopped_node_unless_it_was_drained_empty(is_empty):
     world = World()
     if not is_empty:
-        world.do(c.Unpin(world.create("A", N2).hold))  # its record is dropped with the node's lease
+        world.do(c.Unpin(world.create("A", N2).hold))  # lease expiry drops this unsealed copy
     world.do(c.Drain(N2))
     world.lapse(N2)
     name = purge(world)

@@ -1,6 +1,4 @@
-"""What may be asked: Locate, pages, Describe, Status, Explain, Await. Nothing is changed by
-asking.
-"""
+"""The read-only queries `Locate`, `ListGroups`, `Describe`, `Status`, `Explain` and `Await`."""
 
 from __future__ import annotations
 
@@ -44,9 +42,6 @@ def locate(world: World, names: str, **more: object) -> Located:
     answer = world.query(c.Locate(CLIENT, "l", tuple(id_of(name) for name in names), **more))  # type: ignore[arg-type]
     assert isinstance(answer, Located)
     return answer
-
-
-# ---- Locate
 
 
 def test_locate_gives_the_longest_readable_run_and_says_where_and_why_it_stops(
@@ -130,9 +125,6 @@ def test_answers_carry_the_term_and_revision_at_which_they_were_true(world: Worl
     assert (reply.message.term, reply.message.revision) == (2, world.state.meta.revision)
 
 
-# ---- Describe and pages
-
-
 def test_describe_shows_the_whole_record_and_who_holds_it(world: World) -> None:
     copy = world.put("A", priority=3)
     job = world.open("job")
@@ -171,9 +163,7 @@ def test_pages_follow_the_order_of_ids_and_meet_every_group_once(world: World) -
 
 
 def test_a_block_that_groups_share_leads_to_all_of_them_that_there_are(world: World) -> None:
-    """The index of blocks has a list for each: whoever comes adds itself, whoever is forgotten
-    leaves the others there.
-    """
+    """The block index keeps several groups per block, and deleting one leaves the others."""
 
     def sharing() -> list[GroupId]:
         return [line.group for line in world.query(c.ListGroups(CLIENT, "", block="shared")).groups]
@@ -223,9 +213,6 @@ def test_a_re_created_group_is_found_by_its_new_request_and_no_longer_by_the_old
     assert len(world.query(c.ListGroups(CLIENT, "p", request="new")).groups) == 1
 
 
-# ---- Status
-
-
 def test_status_tells_of_nodes_stores_sessions_and_what_was_counted(world: World) -> None:
     world.put("A")
     world.pin("A")
@@ -253,6 +240,7 @@ def test_status_tells_of_nodes_stores_sessions_and_what_was_counted(world: World
 
 
 def test_what_a_node_reports_as_stuck_or_quarantined_is_shown_and_counted() -> None:
+    """Quarantined slots also reduce the node's usable capacity."""
     world = World(N1, capacity=10)
     world.step(
         Heartbeat(N1, world.incarnation(N1), 1, 0, (TierFill(Tier.DRAM, 10, 0, 6),), ("check 3",))
@@ -261,9 +249,6 @@ def test_what_a_node_reports_as_stuck_or_quarantined_is_shown_and_counted() -> N
     assert (line.stuck, line.quarantined) == (("check 3",), 6)
     world.refused(c.Create(spec_of("A", 5), N1), "NoSpace")
     world.create("B", N1, 4)
-
-
-# ---- Explain
 
 
 def explain(world: World, body: object) -> Explained:
@@ -323,9 +308,7 @@ SCENES = (
 
 @pytest.mark.parametrize("scene", SCENES)
 def test_explain_agrees_with_what_the_command_then_answers(scene: str) -> None:
-    """For each command: refused or not alike; and the first check that says no is the one that
-    refuses.
-    """
+    """`Explain` predicts each command's refusal, and its first failed check is the refusing one."""
     world = World(N1, N2, N3, stores=50)
     if scene == "full":
         world = World(N1, N2, N3, capacity=1, stores=50)
@@ -372,7 +355,7 @@ def test_explain_agrees_with_what_the_command_then_answers(scene: str) -> None:
 
 
 OUTSIDE = ("is_target", "listed", "reaches_store", "usable")
-"""Checks that are asked before any row is."""
+"""Checks that run before the transition table is consulted."""
 
 
 def test_explain_says_when_there_is_no_record_or_no_row(world: World) -> None:
@@ -383,9 +366,6 @@ def test_explain_says_when_there_is_no_record_or_no_row(world: World) -> None:
         == "no row for EVICT in WRITING: refused as NotSealed"
     )
     assert explain(world, c.ReleaseRequest("r")) == Explained(None, ())
-
-
-# ---- Await
 
 
 def told(world: World) -> list[Awaited]:

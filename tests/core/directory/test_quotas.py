@@ -1,4 +1,4 @@
-"""Quotas: a tenant makes room among its own groups, and nobody else loses any for it."""
+"""Tenant quotas: only a tenant's own groups are evicted to keep it within its quota."""
 
 import pytest
 
@@ -31,6 +31,7 @@ def of(tenant: str, name: str, blocks: int = 1) -> c.Spec:
 
 
 def there(world: World, names: str) -> str:
+    """Return those of the one-letter group `names` that are still LOCAL."""
     return "".join(name for name in names if world.is_in(name, State.LOCAL))
 
 
@@ -42,8 +43,10 @@ def test_a_tenant_at_its_quota_loses_its_own_longest_unused_groups_and_nobody_el
     for name in "ABCDEFGHI":
         world.put(name)
         world.tick()
-    assert there(world, "ABCDEFGHI") == "ABCDEFGHI", "at the mark is not above it"
-    for name in "ABCD":  # as many as one Tick looks at
+    assert there(world, "ABCDEFGHI") == "ABCDEFGHI", (
+        "usage equal to the high watermark must not trigger eviction"
+    )
+    for name in "ABCD":  # as many groups as one Tick examines
         world.do(c.Unpin(world.pin(name)))
     world.put("J")
     assert world.ready.alarm == world.now
@@ -63,13 +66,13 @@ def test_what_is_held_stays_and_the_put_is_refused_until_it_is_let_go() -> None:
     world.tick()
     assert there(world, "AB") == "AB"
     assert world.state.counters["room_in_vain"] == 1
-    assert world.ready.alarm != world.now, "nobody looks again and again"
+    assert world.ready.alarm != world.now, "blocked eviction must not poll"
     assert isinstance(world.do(c.Create(of("x", "C"), N1)), Created)
     world.do(c.Unpin(holds[1]))
     world.refused(c.Create(spec_of("C"), N1), "NoSpace")
     world.tick()
     assert there(world, "AB") == "A"
-    assert world.state.counters["room_in_vain"] == 1, "who tries again finds some"
+    assert world.state.counters["room_in_vain"] == 1, "the retry must find enough to evict"
     world.create("C")
 
 
@@ -103,6 +106,7 @@ def test_a_group_above_the_quota_will_never_have_room() -> None:
 
 
 def test_a_group_that_is_taken_does_not_have_to_go_for_itself() -> None:
+    """If such a group were accepted, its own size would trigger its eviction."""
     world = World(N1, quotas=(("t", 10),), high=900)
     assert world.refused(c.Create(spec_of("A", 10), N1), "TooLarge").check == "quota"
     world.put("B", blocks=9)
@@ -118,7 +122,7 @@ def test_replicas_count_and_what_goes_counts_no_more() -> None:
     assert world.state.tenant_slots == {"t": 3}
     world.do(c.Evict(id_of("B")))
     assert world.state.tenant_slots == {"t": 2}, (
-        "before its bytes are gone: they have room of their own"
+        "an evicted group stops counting before its copies are freed"
     )
     world.lost(copy, Reason.LOST)
     assert world.state.tenant_slots == {"t": 1}
@@ -266,5 +270,5 @@ def test_who_puts_too_much_loses_only_his_own_and_status_tells() -> None:
         assert len(cache.locate([key("modest", number) for number in range(8)]).routes) == 8
         until(
             lambda: dict(cache.status().counters)["process.tenant_room.greedy"] == 65_536,
-            "status tells",
+            "the status to report the quota",
         )

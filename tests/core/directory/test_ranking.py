@@ -1,4 +1,4 @@
-"""The order of value and the reuse model behind the default policy."""
+"""The directory's eviction ranking, and the reuse model behind the default policy."""
 
 from random import Random
 
@@ -15,6 +15,7 @@ from tests.support.directory_harness import N1, World, id_of, spec_of
 
 
 def victim(world, names):
+    """Trigger eviction with a refused `Create`, and return those of `names` that were evicted."""
     world.refused(c.Create(spec_of("new"), N1), "NoSpace")
     world.tick()
     return "".join(name for name in names if not world.is_in(name, State.LOCAL))

@@ -1,5 +1,6 @@
-"""Level-triggered repair (rules 7 and 8): what inventories and scans may change, and what they may
-not (INV-1).
+"""Level-triggered reconciliation: what inventories and reports may change (INV-1).
+
+See Fencing and Reconciliation in protocol.md.
 """
 
 from __future__ import annotations
@@ -27,22 +28,15 @@ def test_a_heartbeat_repeats_what_was_lost_and_its_answer_confirms_it(world: Wor
         ready = world.step(beat)
         assert ready.send[-1].message.heard == facts
         assert world.is_in("A", State.LOCAL)
-    assert world.counter("stale_facts") == 0, (
-        "a repetition is no news, and nothing is wrong with it"
-    )
+    assert world.counter("stale_facts") == 0, "a repeated fact must not count as stale"
     stale = evolve(beat, incarnation=0, facts=(reports.Freed(copy),))
     world.step(stale)
     assert world.is_in("A", State.LOCAL)
 
 
-# ---- presence
-
-
 @pytest.mark.parametrize("stale", ["number", "term"])
 def test_presence_always_counts(world: World, stale: str) -> None:
-    """CopyDone was lost; an inventory says the same, however old it is: what is verified stays
-    verified.
-    """
+    """Even an old inventory replaces a lost `CopyDone`, since verified copies stay verified."""
     world.put("A")
     move = world.move("A")
     created = world.create("B", N2)
@@ -90,12 +84,10 @@ def test_a_tier_in_an_inventory_is_a_hint_that_is_not_persisted(world: World) ->
     assert world.do(c.Pin(id_of("A"))).route.tier is Tier.DRAM
 
 
-# ---- absence
-
-
 def test_absence_before_the_last_order_about_a_copy_says_nothing(world: World) -> None:
-    """The inventory was taken before the Fetch, CopyDone overtook it: the group must not be
-    declared lost (why 3).
+    """`CopyDone` overtakes an inventory taken before the `Fetch`, and the group must not be lost.
+
+    See "Delayed inventory" in why.md.
     """
     world.put("A")
     taken = world.state.numbers.get(N2, 0)
@@ -127,7 +119,9 @@ def test_a_free_that_was_not_taken_is_sent_again(world: World) -> None:
     world.inventory(N1, [entry(copy)])
     assert world.orders(orders.Free, N1) == [orders.Free(copy)] * 3
     world.inventory(N1, [entry(copy, Condition.FREEING)])
-    assert len(world.orders(orders.Free, N1)) == 3, "it is being freed: a check is waited for"
+    assert len(world.orders(orders.Free, N1)) == 3, (
+        "the node is already freeing the copy and waits for a guard"
+    )
     assert world.role(copy) is Role.FREEING
 
 
@@ -171,16 +165,14 @@ def test_absence_that_counts_ends_what_was_coming(world: World) -> None:
 def test_a_readable_copy_that_its_node_is_freeing_is_lost(world: World) -> None:
     copy = world.put("A")
     world.inventory(N1, [entry(copy, Condition.FREEING)], number=0)
-    assert world.role(copy) is Role.AUTHORITATIVE, "taken before the order that made it"
+    assert world.role(copy) is Role.AUTHORITATIVE, "the inventory predates the copy's Reserve order"
     world.inventory(N1, [entry(copy, Condition.FREEING)])
     assert world.role(copy) is None
     assert world.orders(orders.Free, N1) == []
 
 
 def test_an_inventory_from_before_the_verification_loses_nothing(world: World) -> None:
-    """The report of the verification has overtaken it: no order has come in between, so no number
-    tells.
-    """
+    """`Sealed` overtook the inventory. No order came between, so order numbers cannot show that."""
     copy = world.put("A")
     world.inventory(N1, [entry(copy, Condition.RESERVED)])
     assert world.role(copy) is Role.AUTHORITATIVE
@@ -202,9 +194,6 @@ def test_an_incoming_copy_that_its_node_is_freeing_will_not_come(world: World) -
     assert world.is_in("A", State.LOCAL)
 
 
-# ---- parts
-
-
 def part(
     world: World,
     number: int,
@@ -223,6 +212,7 @@ def part(
 def test_an_inventory_in_parts_counts_when_it_is_whole_in_any_order_and_with_duplicates(
     world: World,
 ) -> None:
+    """The parts may arrive in any order and more than once."""
     copies = [world.put(name) for name in "ABC"]
     part(world, 2, 3, entry(copies[2]))
     part(world, 2, 3, entry(copies[2]))
@@ -250,9 +240,11 @@ def test_a_late_part_of_an_earlier_snapshot_does_not_take_the_place_of_a_later_o
     part(world, 0, 2, snapshot=50)
     part(world, 1, 2, entry(copies[1]), snapshot=51)
     assert all(world.role(copy) is Role.AUTHORITATIVE for copy in copies)
-    assert N1 not in world.state.partial_inventories, "what is whole is not kept"
+    assert N1 not in world.state.partial_inventories, (
+        "the parts of a complete inventory are discarded"
+    )
     part(world, 0, 2, snapshot=50)
-    assert N1 in world.state.partial_inventories, "and what comes after it begins anew"
+    assert N1 in world.state.partial_inventories, "a later part starts a new inventory"
 
 
 def test_parts_of_an_earlier_registration_are_forgotten(world: World) -> None:
@@ -272,9 +264,6 @@ def test_an_impossible_part_is_dropped(world: World, number: int, of: int) -> No
     assert world.role(copy) is Role.AUTHORITATIVE
     assert world.counter("bad_inventories") == 1
     assert not world.state.partial_inventories
-
-
-# ---- unknown copies
 
 
 def test_an_unknown_copy_is_freed_if_it_is_not_newer_than_the_directory(world: World) -> None:
@@ -301,8 +290,9 @@ def test_copies_of_other_shards_are_none_of_this_directory_s_business(world: Wor
 
 
 def test_what_an_inventory_decides_does_not_make_a_newer_copy_look_old() -> None:
-    """The loss of one copy raises the revision to that of another, of which the old store knows
-    nothing: it is not freed.
+    """Losing one copy raises the revision to that of a newer, unknown copy.
+
+    The newer copy must not be mistaken for an old one and freed.
     """
     world = World()
     world.put("A")
@@ -323,7 +313,10 @@ def test_what_a_report_decides_does_not_make_a_newer_copy_look_old(world: World)
 
 @pytest.mark.parametrize("by", ["inventory", "seal", "copy done"])
 def test_a_copy_newer_than_the_store_stops_the_directory(world: World, by: str) -> None:
-    """An old backup would free everything as orphans (why 10)."""
+    """A directory on an old backup would free all newer copies as orphans.
+
+    See "Superseded directory" in why.md.
+    """
     newer = CopyId(0, world.state.meta.revision + 1, 0)
     if by == "inventory":
         world.inventory(N1, [entry(newer)])
@@ -347,9 +340,6 @@ def test_a_stored_backup_of_before_meets_a_copy_of_after_and_frees_nothing() -> 
     world.inventory(N1, [entry(copy)])
     assert world.state.halted
     assert world.orders(orders.Free) == []
-
-
-# ---- reports
 
 
 def test_a_stale_fact_is_counted_and_those_after_it_in_the_same_report_are_taken(

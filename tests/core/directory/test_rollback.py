@@ -1,4 +1,4 @@
-"""A directory recognizes the IDs of a history that its metadata store has lost."""
+"""The directory detects IDs from a history that its metadata store has lost."""
 
 import pytest
 

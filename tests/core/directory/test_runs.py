@@ -1,5 +1,6 @@
-"""One hold for a run: taken and given back in one record, while each part can end, move or be lost
-alone (rule 2, HOLD-1).
+"""Multi-part holds: `PinPrefix` pins a run of groups with one record (HOLD-1).
+
+Each part can be released, moved or lost separately (see Holds in protocol.md).
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def pinned(
 
 
 def held(world: World) -> str:
-    """The groups with a pin, as many times as they have one."""
+    """Return the names of the pinned groups, each repeated once per pin."""
     names = {id_of(name): name for name in "ABCDEF"}
     return "".join(
         sorted(
@@ -69,7 +70,9 @@ def test_each_part_can_be_given_back_alone_in_any_order_and_over_restarts(world:
         assert held(world) == left
         world.refused(c.Unpin(run.holds[at]), "AlreadyDone")
         world.restart()
-    assert isinstance(world.do(c.Unpin(run.holds[0], 5)), Released), "what is left of it"
+    assert isinstance(world.do(c.Unpin(run.holds[0], 5)), Released), (
+        "the remaining parts are released"
+    )
     assert world.state.holds == {}
 
 
@@ -91,7 +94,7 @@ def test_a_part_that_is_lost_is_told_and_the_others_are_held_on(world: World) ->
 
 
 def test_a_run_can_be_given_back_without_knowing_what_was_lost(world: World) -> None:
-    """The first part, some, and at last all of them."""
+    """Lose the first part, then two middle parts, then all parts."""
     for lost in ("A", "CD", NAMES):
         run = pinned(world)
         for name in lost:

@@ -1,4 +1,7 @@
-"""Sessions of one name (rules 1 and 2): who resumes it, who joins it, and whose the holds are."""
+"""Named sessions: resuming a name, joining it, and sharing its holds.
+
+See "Exactly-once, ordered commands" and Holds in protocol.md.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ def world() -> World:
 
 
 def opened(world: World, client: str, **how: Any) -> SessionOpened:
-    """A process opens a session under the name `job`, and its own numbers begin."""
+    """Open a session named `job` for `client`, with its own sequence numbers."""
     answer = world.ask(c.OpenSession(Peer(client), client, "job", **how))
     assert isinstance(answer, SessionOpened), answer
     return answer
@@ -50,7 +53,7 @@ def test_an_engine_that_comes_back_ends_its_former_life_and_is_told_what_it_hold
         line.hold: (line.kind, line.group) for line in second.holds if line.copy != writing.copy
     }
     assert lines == {pin: (HoldKind.PIN, id_of("A")), ref: (HoldKind.REF, id_of("A"))}
-    assert world.is_in("B", State.EVICTING), "nobody is there to write it"
+    assert world.is_in("B", State.EVICTING), "the writer's session has ended"
     refused = world.changes_nothing(late).reply[0].message.answer
     assert refused.refusal.reason == "SessionEnded"
     assert not world.state.nodes[N1].draining
@@ -62,7 +65,7 @@ def test_an_engine_that_comes_back_ends_its_former_life_and_is_told_what_it_hold
 
 
 def test_each_session_of_a_name_hears_of_a_loss(world: World) -> None:
-    """Two lives of one engine may both count a hold as theirs."""
+    """An engine's old and new processes may both rely on the same hold."""
     copy = world.put("A")
     clients = {
         name: opened(world, name, join=True).session for name in (CLIENT, "client/2", "client/3")
@@ -70,7 +73,9 @@ def test_each_session_of_a_name_hears_of_a_loss(world: World) -> None:
     pin = world.pin("A", clients[CLIENT])
     world.lost(copy)
     late = opened(world, "client/4", join=True).session
-    assert world.ask(c.KeepAlive(Peer("client/4"), "k", late)).lost == (), "it never knew of it"
+    assert world.ask(c.KeepAlive(Peer("client/4"), "k", late)).lost == (), (
+        "the session was opened after the loss"
+    )
     for name, number in ((CLIENT, 2), ("client/2", 1)):
         assert world.ask(c.KeepAlive(Peer(name), "k", clients[name])).lost == (pin,)
         for sequence, reason in ((number, "HoldLost"), (number + 1, "AlreadyDone")):
@@ -96,7 +101,7 @@ def test_ten_shells_join_an_engine_and_each_has_a_hold_of_its_own(world: World) 
     assert isinstance(world.ask(c.KeepAlive(CLIENT, "k", engine)), KeptAlive)
     world.advance(2_000, alive=False)
     assert engine not in world.state.sessions
-    assert len(world.state.holds) == 11, "they belong to the name, which has other sessions"
+    assert len(world.state.holds) == 11, "holds belong to the name, which has other sessions"
     client, session = shells[0]
     assert isinstance(world.send(c.Command(client, session, 2, 2, c.Unpin(mine))).answer, Released)
     assert world.ask(c.CloseSession(client, "own", session)) == SessionClosed(session, 1)
@@ -132,7 +137,7 @@ def test_holds_go_with_the_last_session_of_their_name(world: World) -> None:
 
 
 def test_nobody_speaks_in_a_session_of_somebody_else(world: World) -> None:
-    """A store that has lost its last commit gives a number of a session away a second time."""
+    """A metadata store that has lost its last commit issues a session ID a second time."""
     world.put("A")
     stranger, mine = Peer("client/stranger"), world.session
     command = c.Command(stranger, mine, world.sequences[mine] + 1, 1, c.ReleaseRequest("r"))

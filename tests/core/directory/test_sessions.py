@@ -1,4 +1,7 @@
-"""Exactly once, in order, per session (rule 1): numbers, windows, Cancel, leases, names."""
+"""Sessions: sequence numbers, windows, `Cancel`, batches, leases and names.
+
+See "Exactly-once, ordered commands" in protocol.md.
+"""
 
 from __future__ import annotations
 
@@ -26,14 +29,12 @@ def world() -> World:
 
 
 def only_answer(world: World, command: c.Command) -> Answered:
+    """Send a command that must change nothing, and return its only response."""
     replies = world.changes_nothing(command).reply
     assert len(replies) == 1
     answered = replies[0].message
     assert isinstance(answered, Answered)
     return answered
-
-
-# ---- repetition
 
 
 def test_a_repeated_command_has_the_same_answer_and_no_second_effect(world: World) -> None:
@@ -67,8 +68,9 @@ def test_a_refusal_that_used_its_number_is_replayed_too_though_it_would_succeed_
 
 
 def test_late_duplicates_of_any_age_never_run_twice(world: World) -> None:
-    """Window 2 was once enough to run one twice: the answer that was dropped came back as a new
-    command (why 14).
+    """A duplicate whose response was discarded must not pass as new, even with a window of 2.
+
+    See "Repeated command" in why.md.
     """
     world = World(window=2)
     world.put("A")
@@ -80,7 +82,7 @@ def test_late_duplicates_of_any_age_never_run_twice(world: World) -> None:
     live = len(world.state.holds)
     for command in sent[:-1]:
         assert world.changes_nothing(command).reply == (), (
-            "acknowledged: nobody waits for this answer any more"
+            "an acknowledged command gets no response"
         )
     only_answer(world, sent[-1])
     world.restart()
@@ -99,12 +101,10 @@ def test_answers_below_low_are_dropped_and_the_newest_is_always_kept(world: Worl
     assert world.state.progress[world.session] == (6, 5)
 
 
-# ---- order
-
-
 def test_a_number_too_early_is_refused_and_stays_unused(world: World) -> None:
-    """ReleaseRequest overtakes the Pin it is to release: a hold that nobody would ever release (why
-    13).
+    """A `ReleaseRequest` that overtook its `Pin` would leak the hold.
+
+    See "Overtaking release" in why.md.
     """
     world.put("A")
     pin = world.command(c.Pin(id_of("A"), request="r"))
@@ -154,9 +154,6 @@ def test_sessions_have_their_own_numbers(world: World) -> None:
     assert two.hold == HoldId(other, 1, 0)
 
 
-# ---- Cancel
-
-
 def test_cancel_of_an_unused_number_makes_sure_that_nothing_ever_happens_under_it(
     world: World,
 ) -> None:
@@ -183,9 +180,6 @@ def test_cancel_waits_for_its_turn_like_any_command(world: World) -> None:
     refused = world.send(world.command(c.Cancel(), sequence=sequence)).answer
     assert isinstance(refused, Refused)
     assert refused.refusal.reason == "Early"
-
-
-# ---- batches
 
 
 def test_a_batch_is_one_number_one_commit_and_one_answer_per_item(world: World) -> None:
@@ -224,11 +218,8 @@ def test_hold_ordinals_of_a_batch_rise_over_the_whole_batch(world: World) -> Non
     assert world.state.holding == {world.session: 5}
 
 
-# ---- leases
-
-
 def test_an_expired_session_lets_go_of_everything_and_answers_session_ended(world: World) -> None:
-    """HOLD-2: its holds are gone with the commit of its end."""
+    """The commit that ends the session also releases its holds (HOLD-2)."""
     world.put("A")
     other = world.open(lease_ms=1_000)
     world.pin("A", other)
@@ -262,8 +253,9 @@ def test_a_session_id_is_never_used_again(world: World) -> None:
 
 @pytest.mark.parametrize("by", ["command", "keepalive", "door refusal"])
 def test_whatever_a_session_says_in_time_renews_its_lease(world: World, by: str) -> None:
-    """A command that arrives before the Tick renews, even when its own lease has run out meanwhile
-    (rule 10).
+    """A message that arrives before the `Tick` renews the lease, even if it is overdue.
+
+    See "Directory restart and restore" in protocol.md.
     """
     session = world.open(lease_ms=1_000)
     world.advance(800, alive=False)
@@ -285,9 +277,6 @@ def test_input_that_came_before_the_tick_saves_a_session_whose_time_was_over(wor
     world.ask(c.KeepAlive(CLIENT, "k", session))
     world.tick()
     assert session in world.state.sessions
-
-
-# ---- opening and resuming
 
 
 def test_the_same_token_opens_the_same_session(world: World) -> None:
@@ -333,7 +322,7 @@ def test_a_command_of_a_session_that_never_was_is_refused(world: World) -> None:
 def test_the_directory_wakes_for_the_end_of_a_new_session_and_of_a_resumed_one(
     world: World,
 ) -> None:
-    """With nothing else due nobody would end it: HOLD-2 hangs on this alarm."""
+    """HOLD-2 depends on this alarm: with no other timer pending, the session would never expire."""
     world.tick()
     due = world.config.session_lease_ms_min
     for token in ("first", "again"):

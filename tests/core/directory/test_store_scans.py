@@ -1,5 +1,6 @@
-"""Remote stores (rule 8): a steward frees their objects and scans them; what counts, and what is
-garbage.
+"""Shared stores: the steward's scans, garbage collection and lost objects.
+
+See Reconciliation in protocol.md.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from tests.support.directory_harness import N1, N2, STORE, World, id_of, spec_of
 
 @pytest.fixture
 def remote() -> World:
-    """Group A lies in the store, and a scan has been ordered of its steward, n1."""
+    """A world with group A in the shared store, whose steward n1 has been ordered to scan it."""
     world = World(N1, N2, stores=10, scan_ms=5_000, repair_ms=1_000)
     copy = world.put("A")
     world.moved("A", STORE)
@@ -45,7 +46,7 @@ def test_a_scan_is_ordered_of_one_steward_from_time_to_time(remote: World) -> No
     assert len(remote.orders(orders.Scan, N1)) == scans
     scan(remote, stored(remote))
     remote.advance(4_000)
-    assert len(remote.orders(orders.Scan)) == scans, "the interval, not the answer, decides"
+    assert len(remote.orders(orders.Scan)) == scans, "the next scan waits for the interval"
     remote.advance(2_000)
     assert len(remote.orders(orders.Scan)) == scans + 1
 
@@ -89,6 +90,7 @@ def test_a_list_of_as_many_objects_as_a_scan_may_have_counts_and_a_longer_one_do
 def test_a_freed_object_that_is_missing_has_gone_also_if_nothing_was_ordered_since_the_start(
     remote: World,
 ) -> None:
+    """This holds even if no order about the object has been sent since the restart."""
     copy = stored(remote)
     remote.do(c.Evict(id_of("A")))
     assert remote.role(copy) is Role.FREEING
@@ -104,9 +106,7 @@ def test_a_freed_object_that_is_missing_has_gone_also_if_nothing_was_ordered_sin
 
 
 def test_an_object_that_is_younger_than_the_scan_is_not_touched(remote: World) -> None:
-    """A write that began after the scan: its record may not be in our hands yet, or already
-    gone.
-    """
+    """The object's write began after the scan, so its record may be missing or already deleted."""
     number, revision = remote.state.scans[STORE].number, remote.state.scans[STORE].revision
     remote.put("B")
     young = CopyId(0, revision + 1, 0)
@@ -121,7 +121,7 @@ def test_an_object_newer_than_the_directory_stops_it(remote: World) -> None:
 
 
 def test_an_object_that_is_missing_is_looked_for_by_name_before_it_is_lost(remote: World) -> None:
-    """The list of a network file system may be some seconds old."""
+    """A network file system's listing may be several seconds old."""
     copy = stored(remote)
     due = remote.state.scans[STORE].due
     scan(remote)
@@ -152,7 +152,7 @@ def test_a_freed_object_that_is_missing_from_a_scan_has_gone(remote: World) -> N
     copy = stored(remote)
     remote.do(c.Evict(id_of("A")))
     scan(remote)
-    assert remote.role(copy) is Role.FREEING, "its Free is younger than the scan"
+    assert remote.role(copy) is Role.FREEING, "the free was ordered after the scan"
     scans = len(remote.orders(orders.Scan))
     while len(remote.orders(orders.Scan)) == scans:
         remote.advance(500)
@@ -164,9 +164,7 @@ def test_a_freed_object_that_is_missing_from_a_scan_has_gone(remote: World) -> N
 def test_a_scan_that_is_not_the_one_ordered_last_counts_for_nothing(
     remote: World, late: str
 ) -> None:
-    """The same number means another order in another term or at another steward: a listing of
-    before must not be read as one of after.
-    """
+    """Order numbers repeat across terms and stewards, so an old listing could pass as a new one."""
     copy = stored(remote)
     if late == "number":
         scan(remote, number=remote.state.scans[STORE].number - 1)
@@ -228,7 +226,7 @@ def test_what_a_store_has_not_given_for_long_is_lost_when_it_is_wanted_and_not_h
 
     bring("A")
     world.advance(1_500)
-    bring("B", fails=False)  # it was one group, or one node
+    bring("B", fails=False)  # a successful read shows that the store itself works
     bring("A")
     world.advance(1_500)
     bring("A")
@@ -236,7 +234,7 @@ def test_what_a_store_has_not_given_for_long_is_lost_when_it_is_wanted_and_not_h
     world.advance(500)
     bring("A")
     assert world.is_in("A", State.REMOTE) is held
-    assert world.is_in("C", State.REMOTE), "nobody has asked for it"
+    assert world.is_in("C", State.REMOTE), "a group that was not requested is kept"
     if not held:
         assert isinstance(world.do(c.Create(spec_of("A"))), Created)
 
@@ -260,7 +258,7 @@ def test_what_lies_in_a_store_that_no_node_reaches_any_more_is_lost_when_it_is_w
     world.refused(c.Replicate(id_of("A"), N1), "UnknownNode")
     world.advance(1_000)
     assert isinstance(world.do(c.Create(spec_of("A"), N1)), Created)
-    assert world.is_in("B", State.REMOTE), "nobody has asked for it"
+    assert world.is_in("B", State.REMOTE), "a group that was not requested is kept"
 
 
 def test_a_store_that_takes_something_gives_something() -> None:

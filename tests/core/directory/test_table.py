@@ -1,6 +1,4 @@
-"""The one table: every cell is a row or a refusal, and the ledger does what a second machine made
-from it says.
-"""
+"""The transition table is complete, and the ledger agrees with an oracle derived from it."""
 
 from __future__ import annotations
 
@@ -48,9 +46,7 @@ from tests.support.oracle import ELSE, HERE, NOW, REVISION, SETTERS, SPARE, Case
 
 
 def state_of(case: Case) -> DirectoryState:
-    """A directory that has the case's record: the copy concerned and, where the numbers say so,
-    others.
-    """
+    """Build a directory state with the case's group and all copies that the case names."""
     group = case.g()
     copies = [case.c()]
     wanted = (case.known.get("authority"), case.known.get("promote"), case.group["target"])
@@ -68,8 +64,9 @@ def state_of(case: Case) -> DirectoryState:
 
 
 def happens(case: Case, on: On) -> tuple[str, State]:
-    """What the real ledger does: `(refusal, state after)`. A refusal leaves everything as it
-    was.
+    """Apply `on` through the real ledger, and return the refusal reason and the resulting state.
+
+    The reason is "" on success. A refusal must change nothing.
     """
     state = state_of(case)
     before = state.copy()
@@ -98,12 +95,11 @@ def test_a_body_that_ends_where_the_table_does_not_say_so_is_a_violation() -> No
         row.state, row.event, row.role, row.next_states, row.checks, strays, row.others, row.effects
     )
     turn = StepContext(state_of(case), DirectoryConfig(), NOW, revision=REVISION - 1)
-    with pytest.raises(InvariantViolation, match=r"row LOCAL/PIN ended in EVICTED") as broken:
+    with pytest.raises(
+        InvariantViolation, match=r"transition LOCAL/PIN ended in EVICTED"
+    ) as broken:
         ledger.apply_transition(turn, case.g(), wrong, case.c(), case.k())
     assert broken.value.invariant == "EPOCH-1"
-
-
-# ---- the table itself
 
 
 @pytest.mark.parametrize("state", State, ids=lambda state: state.name)
@@ -111,7 +107,7 @@ def test_a_body_that_ends_where_the_table_does_not_say_so_is_a_violation() -> No
 def test_every_cell_is_a_row_or_a_refusal_with_a_known_word(state: State, on: On) -> None:
     if on in REFUSAL_REASONS[state]:
         assert [role for role in Role if (state, on, role) in TABLE] == [], (
-            "a word for what is legal"
+            "a legal transition has a refusal reason"
         )
     assert refusal_reason_for(state, on) in {**REFUSALS, **CREATE_RESPONSES}
 
@@ -158,16 +154,15 @@ def test_row_functions_have_a_fixed_shape_and_see_no_list() -> None:
         ast.GeneratorExp,
         ast.Subscript,
     )
-    functions = {row.body for row in TRANSITIONS} | {
-        row.others for row in TRANSITIONS if row.others
-    }
+    for_other_copies = {row.others for row in TRANSITIONS if row.others}
+    functions = {row.body for row in TRANSITIONS} | for_other_copies
     functions |= {check.predicate for row in TRANSITIONS for check in row.checks}
     for function in functions:
         assert function.__module__ == transitions.__name__
         wanted = (
-            ["g", "c", "o", "held", "k"]
-            if function.__name__.endswith(("_others", "_retires"))
-            else ["g", "c", "k"]
+            ["group", "copy", "other", "held", "facts"]
+            if function in for_other_copies
+            else ["group", "copy", "facts"]
         )
         assert list(inspect.signature(function).parameters) == wanted
         body = ast.parse(textwrap.dedent(inspect.getsource(function))).body[0]
@@ -194,14 +189,11 @@ def test_a_body_that_ends_where_the_table_does_not_say_is_a_bug_and_not_a_refusa
         happens(oracle.blank(row, Role.INCOMING), On.SEALED)
 
 
-# ---- the full product
-
-
 def test_the_ledger_agrees_with_the_second_machine_on_every_row_check_and_end() -> None:
-    """State x event x what each check says x what decides the end.
+    """Try every combination of state, event, precondition results and next state.
 
-    Afterwards every check has said both, in every row that asks it, and every state that a row may
-    end in has been reached: the table promises nothing that can't happen.
+    Each precondition must both pass and fail in every transition that has it, and every declared
+    next state must be reached, so that the table lists nothing impossible.
     """
     second = Oracle()
     tried = 0
@@ -242,9 +234,11 @@ ONE_SIDED = {
     ),
     ("WRITING/ENDED/INCOMING", "is_target"),
 }
-"""What `find_transition` has answered already by looking the row up: of the two rows for an
-INCOMING copy, one is for the target. The checks say it all the same, so that each row is true by
-itself. The tests below come as another role, or as another target.
+"""Preconditions that never fail, because `find_transition` has already decided them.
+
+Of the two transitions for an INCOMING copy, one is for the move's target. The preconditions repeat
+that distinction so that each transition is correct by itself. The next two tests use another role
+or another target.
 """
 
 
@@ -261,7 +255,7 @@ def test_the_target_of_another_move_never_ends_or_commits_this_one() -> None:
         for on in (On.COPY_DONE, On.ENDED):
             case = oracle.blank(TABLE[(state, on, Role.INCOMING)], Role.INCOMING)
             case.group["target"] = ELSE
-            assert happens(case, on) == ("", state), "it is a replica in the making"
+            assert happens(case, on) == ("", state), "the copy counts as an incoming replica"
             row = TABLE[(state, on, Role.INCOMING)]
             assert not row.checks[0].predicate(case.g(), case.c(), case.k())
 
@@ -275,8 +269,8 @@ def test_what_has_no_row_is_refused_by_both_machines() -> None:
                 if (state, on, role) in TABLE:
                     continue
                 assert second.verdict(state, on, role, {}, state) == ("no row", state)
-                # INCOMING that is the target, so that COPY_DONE and ENDED are looked up under that
-                # role
+                # An INCOMING copy is made the target, so that COPY_DONE and ENDED are looked up
+                # under that role.
                 row = Transition(state, on, role, (state,), (), transitions.keep_record_unchanged)
                 case = oracle.blank(row, role)
                 case.copy["role"] = role
@@ -316,9 +310,6 @@ def test_the_product_catches_a_check_that_was_left_out(monkeypatch: pytest.Monke
         test_the_ledger_agrees_with_the_second_machine_on_every_row_check_and_end()
 
 
-# ---- the document
-
-
 def test_the_lifecycle_document_is_what_the_table_says() -> None:
     said = (Path(__file__).parents[3] / "specs" / "lifecycle.md").read_text(encoding="utf-8")
     assert said == lifecycle.format_page(), "run python -m pinfold.lifecycle > specs/lifecycle.md"
@@ -352,4 +343,4 @@ def test_the_diagram_has_each_change_of_state_and_no_other() -> None:
 def test_a_check_is_shown_by_the_expression_that_it_is() -> None:
     check = next(check for check in lifecycle.list_preconditions() if check.name == "backed_off")
     assert isinstance(check, Precondition)
-    assert lifecycle.format_condition(check.predicate) == "k.now >= g.move_after"
+    assert lifecycle.format_condition(check.predicate) == "facts.now >= group.move_after"

@@ -1,6 +1,4 @@
-"""A caller that may know of one tenant's groups: others are not there for it, however it asks, and
-its sessions are its own.
-"""
+"""Tenant isolation: other tenants' groups appear not to exist, and sessions are per tenant."""
 
 import re
 from collections.abc import Callable
@@ -17,14 +15,11 @@ from tests.support.directory_harness import CLIENT, N1, N2, World, id_of, spec_o
 
 STRANGER = Peer("client/stranger")
 MINE = "t"
-"""The tenant of all groups of a world."""
+"""The tenant of all groups that `World` creates."""
 
 
 class TwoTenants(World):
-    """A has been put by tenant `t`.
-
-    `said` is what a caller of another tenant, or of the same, is answered.
-    """
+    """A world in which tenant `t` has put group A, and tenant `x` has a session."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -35,7 +30,7 @@ class TwoTenants(World):
         self.number = 0
 
     def said(self, tenant: str, event: Any) -> Any:
-        """None: there is no answer yet."""
+        """Send `event` on behalf of `tenant`. Return the response, or None if there is none yet."""
         replies = self.step(ForTenant(tenant, event)).reply
         return replies[0].message.answer if replies else None
 
@@ -50,7 +45,7 @@ def world() -> TwoTenants:
 
 
 def same_words(answer: Any, named: GroupId) -> str:
-    """What is said of a group, whatever its id and whenever it is asked."""
+    """Format a response without the group ID, revision and sequence number, for comparison."""
     return re.sub(r"(revision|sequence)=\d+", "", repr(answer).replace(repr(named), "IT"))
 
 
@@ -123,7 +118,7 @@ def test_a_session_s_name_is_its_tenant_s_own(world: TwoTenants) -> None:
     assert isinstance(world.said("x", same), SessionTaken)
     opened = world.said("y", same)
     assert isinstance(opened, SessionOpened)
-    assert world.theirs in world.state.sessions, "and the other tenant's goes on"
+    assert world.theirs in world.state.sessions, "the other tenant's session must survive"
 
 
 def test_whoever_has_one_tenant_s_key_drains_no_node_and_asks_for_nobody_else_s_session(
@@ -146,9 +141,10 @@ def test_a_status_names_nobody_else_s_guards(world: TwoTenants) -> None:
 def test_a_dry_run_uses_no_write_bandwidth_and_an_older_client_gets_a_reason_that_it_retries() -> (
     None
 ):
+    """An older client, whose `Create` has no `wait`, gets `NoSpace`, which it knows to retry."""
     world = World(N1)
     world.do(c.SetLimits("t", write_bytes_per_s=4_096))
-    world.tick(100)  # the burst
+    world.tick(100)  # accumulate the burst allowance
     assert (
         world.query(c.Explain(CLIENT, "x", world.session, c.Create(spec_of("X")))).refusal is None
     )

@@ -1,4 +1,7 @@
-"""What time decides (rules 10, 11, 14): the directory's clock, and alarms."""
+"""The directory's clock, alarms and timed housekeeping.
+
+See "Directory restart and restore", Capacity and "Bounded work" in protocol.md.
+"""
 
 from __future__ import annotations
 
@@ -13,8 +16,6 @@ from pinfold.core.events import Tick
 from pinfold.core.ids import Role, State
 from tests.support.directory_harness import CLIENT, N1, N2, N3, World, id_of, spec_of
 
-# ---- the clock
-
 
 @pytest.fixture
 def world() -> World:
@@ -26,7 +27,7 @@ def clock(world: World) -> int:
 
 
 def test_a_jump_of_the_callers_clock_counts_as_one_step_at_most(world: World) -> None:
-    """A directory that was paused for an hour must not expire everybody (why 22)."""
+    """An hour's pause must not expire every lease (see "Paused directory" in why.md)."""
     before = clock(world)
     world.tick(3_600_000)
     assert clock(world) == before + world.config.max_step_ms
@@ -37,7 +38,7 @@ def test_a_jump_of_the_callers_clock_counts_as_one_step_at_most(world: World) ->
 def test_a_pause_is_one_step_in_every_life_of_a_directory_and_what_is_between_them_is_none() -> (
     None
 ):
-    """Nobody's lease is over because a process stood still or was not there (rule 10, why 22)."""
+    """A stalled or stopped directory expires no lease (see "Paused directory" in why.md)."""
     config, store = DirectoryConfig(), MemoryStore(RECORD_TYPES, store_id="bare")
     state, now = Directory.blank("bare"), 0
     began = state.meta.clock_ms
@@ -71,7 +72,7 @@ def test_the_clock_is_persisted_with_each_commit_and_not_for_a_look(world: World
 
 
 def test_a_restart_neither_resets_nor_shortens_a_lease(world: World) -> None:
-    """Directory time stands still while no directory runs; leases of callers begin anew."""
+    """Directory time stops while no directory runs, and clients' leases start again."""
     session = world.open(lease_ms=2_000)
     world.advance(1_500, alive=False)
     world.restart(pause_ms=10**7)
@@ -83,7 +84,7 @@ def test_a_restart_neither_resets_nor_shortens_a_lease(world: World) -> None:
 
 
 def test_a_restart_keeps_what_is_due(world: World) -> None:
-    """Grace and deadlines are facts: they go on where they were, less what was not committed."""
+    """Grace periods and deadlines are persisted, and resume from the last committed clock value."""
     copy = world.put("A")
     world.moved("A")
     due = world.copy(copy).due
@@ -91,9 +92,6 @@ def test_a_restart_keeps_what_is_due(world: World) -> None:
     assert world.copy(copy).due == due
     world.advance(1_000)
     assert world.role(copy) is Role.FREEING
-
-
-# ---- alarms
 
 
 def test_the_alarm_names_the_next_thing_that_is_due_and_a_tick_before_it_does_nothing(
@@ -150,7 +148,7 @@ def test_a_wait_has_its_deadline_and_is_told(world: World) -> None:
 
 
 def test_a_retiring_copy_without_grace_goes_at_the_first_tick_of_a_directory_s_life() -> None:
-    """A due of 0 would mean none: the clock begins at 1."""
+    """The directory's clock starts at 1, because a deadline of 0 means no deadline."""
     world = World(N1, N2, grace_ms=0)
     copy = world.put("A")
     hold = world.pin("A")
@@ -162,9 +160,6 @@ def test_a_retiring_copy_without_grace_goes_at_the_first_tick_of_a_directory_s_l
     assert world.role(copy) is Role.FREEING
 
 
-# ---- bounds
-
-
 def test_each_pass_is_bounded_and_the_rest_is_done_at_once_after() -> None:
     world = World(N1, N2, housekeeping_items=2)
     copies = [world.put(name) for name in "ABCDE"]
@@ -173,10 +168,10 @@ def test_each_pass_is_bounded_and_the_rest_is_done_at_once_after() -> None:
     world.advance(600)
     ticks = 0
     while any(world.role(copy) is Role.RETIRING for copy in copies):
-        assert world.ready.alarm == world.now, "what is left over is due already"
+        assert world.ready.alarm == world.now, "the remaining work must be due immediately"
         world.tick()
         ticks += 1
-    assert ticks == 1  # `advance` made two ticks, of two copies each
+    assert ticks == 1  # `advance` already ran two ticks, which freed two copies each
 
 
 def test_records_of_what_has_gone_are_forgotten_in_bounded_passes() -> None:
@@ -203,7 +198,7 @@ def test_a_node_that_is_away_and_holds_nothing_is_forgotten_in_time() -> None:
     world.advance(7_000)
     assert list(world.state.nodes) == [N1, N2, N3], "the time counts from the restart"
     world.advance(3_000)
-    assert list(world.state.nodes) == [N1, N3], "what n3 holds may come back"
+    assert list(world.state.nodes) == [N1, N3], "n3 still has a copy that may return"
     world.advance(18_000)
     assert (world.role(copy), list(world.state.nodes)) == (None, [N1])
     assert world.register(N2, "b1") > incarnation

@@ -1,8 +1,8 @@
-"""What each row's body leaves in every field of the record: whole records compared, from one in
-which no field is at its default.
+"""The effect of each transition body on every field of a record.
 
-The table test compares states, checks and roles with a second opinion; numbers that only later
-steps ask for (the spacing of moves, deadlines, reasons, who began it) are said here.
+Whole records are compared, starting from one in which no field has its default. test_table.py
+checks states, preconditions and roles against an oracle. This file checks the fields that only
+later steps read: move backoff, deadlines, reasons and causes.
 """
 
 from __future__ import annotations
@@ -60,8 +60,9 @@ def facts(**changes: Any) -> Facts:
 
 
 def decided(before: Group, state: State, **changes: Any) -> Group:
-    """A decision: new epoch, no reason, no move, unless `changes` say so. The cause is who
-    decided.
+    """Return `before` as a decision leaves it: a new epoch and cause, no reason and no move.
+
+    `changes` overrides any of these fields.
     """
     default: dict[str, Any] = {
         "reason": Reason.NONE,
@@ -75,13 +76,12 @@ def decided(before: Group, state: State, **changes: Any) -> Group:
 
 
 def noted(before: Group, **changes: Any) -> Group:
+    """Return `before` with a new version and the same epoch, unless `changes` overrides it."""
     return evolve(before, version=4, **changes)
 
 
 def test_a_create_begins_anew() -> None:
-    """Nothing of the content before is left: no reason, no spacing of its moves, no evict that
-    waited.
-    """
+    """No reason, move backoff or deferred eviction remains from the previous content."""
     new = copy(Role.INCOMING)
     after, kept = transitions.start_write(group(State.EVICTED), new, facts(writer=SessionId(9)))
     assert after == Group(
@@ -210,8 +210,9 @@ def test_a_move_that_fails_counts_and_spaces_the_next(
 
 @pytest.mark.parametrize(("store", "state"), [(False, State.LOCAL), (True, State.REMOTE)])
 def test_a_replica_takes_over_where_the_source_is_lost(store: bool, state: State) -> None:
-    """At the end of a move without its source, and at the loss itself: where the replica lies
-    decides the state.
+    """Promotion occurs at the loss, or when a move without a source aborts.
+
+    The replica's location decides whether the group becomes LOCAL or REMOTE.
     """
     before, known = group(State.MIGRATING_OUT), facts(promote=OTHER, promote_store=store)
     after, _ = transitions.abort_move(before, copy(Role.INCOMING), known)
@@ -353,8 +354,9 @@ def test_an_absent_copy_keeps_the_instant_at_which_it_is_dropped(absent: bool) -
 def test_the_last_copy_of_the_present_content_stays(
     role: Role, absent: bool, revision: int, readable: int
 ) -> None:
-    """A copy may inherit if it is a replica or retiring, there, and not older than the last
-    `Create` (revision 7).
+    """A promotable copy is a REPLICA or RETIRING, present, and not older than the last `Create`.
+
+    The last `Create` has revision 7 here.
     """
     it = copy(role, id=CopyId(0, revision, 1), absent=absent)
     heir = role in (Role.REPLICA, Role.RETIRING) and not absent and revision == 7

@@ -1,6 +1,4 @@
-"""Every row of the table is reached through the directory's door, from a story that leads to its
-state (not by construction).
-"""
+"""Every transition is reached through `step()` by real events, without constructing its state."""
 
 from __future__ import annotations
 
@@ -32,8 +30,10 @@ N4, N5, N6 = NodeName("n4"), NodeName("n5"), NodeName("n6")
 
 
 class Scene:
-    """Group A in a wished state, with other copies beside it: a replica at n3, a pinned retiring
-    one at n4, a freeing one, and a replica in the making at n5.
+    """A world with group A in a given state, and further copies in each role that the state allows.
+
+    These are a replica at n3, a pinned RETIRING copy at n4, a FREEING copy, and an incoming replica
+    at n5.
     """
 
     def __init__(self, state: State) -> None:
@@ -52,7 +52,7 @@ class Scene:
         assert world.group("A").state is state
 
     def _retire(self, pinned: bool) -> tuple[CopyId, HoldId]:
-        """A replica at n4 that was dropped; what is not pinned is freeing after its grace."""
+        """Add and drop a replica, leaving it RETIRING at n4 if pinned, else FREEING at n3."""
         world = self.world
         copy = world.replica("A", N4 if pinned else N3)
         hold = world.do(c.Pin(id_of("A"), copy)).hold
@@ -89,8 +89,6 @@ class Scene:
         self._evicting()
         self.move = self.world.create("A", N2).copy
 
-    # ---- what happens
-
     def of(self, role: Role | None) -> CopyId:
         return {
             Role.REPLICA: self.replica,
@@ -99,7 +97,7 @@ class Scene:
         }.get(role, self.first)
 
     def incoming(self, role: Role | None) -> CopyId:
-        """For COPY_DONE and ENDED a row of REPLICA is about a replica in the making."""
+        """Return the subject of COPY_DONE or ENDED: the incoming replica, or else the target."""
         return self.making if role is Role.REPLICA else self.move
 
     def lapse(self, row: Transition) -> None:
@@ -131,7 +129,10 @@ class Scene:
         self.world.report(node, fact)
 
     def found(self, row: Transition) -> None:
-        """After a restore n2 has a copy that is in no record. In most states n1 had one, too."""
+        """Restore the directory, and let n2 report an unrecorded copy.
+
+        In some states n1 first reports an older copy, which rebuilds the group's record.
+        """
         world = self.world
         world.restore()
         newest = world.state.restored[SELF_KEY].revision
@@ -177,7 +178,7 @@ HAPPEN: dict[On, Callable[[Scene, Transition], object]] = {
     On.DROP_REPLICA: lambda scene, row: scene.world.do(c.DropReplica(id_of("A"), scene.replica)),
     On.DELETE: Scene.forget,
 }
-"""How each event comes about in the world, from commands, reports and time."""
+"""For each event, the commands, reports or passage of time that trigger it."""
 
 
 @pytest.mark.parametrize("row", TRANSITIONS, ids=lambda row: row.name)

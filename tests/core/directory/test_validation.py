@@ -1,4 +1,4 @@
-"""Every text that the directory would keep has a length limit."""
+"""Every string that the directory would store has a length limit."""
 
 import pytest
 from attrs import evolve
