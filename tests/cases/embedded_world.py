@@ -1,6 +1,4 @@
-"""A cluster of the shipped machines in one process, with bytes, for cases that need all three kinds
-of machine.
-"""
+"""An in-process cluster with real data, for cases that need a directory, nodes and clients."""
 
 from __future__ import annotations
 
@@ -43,8 +41,10 @@ def put_of(name: str, blocks: int = 2, **more: Any) -> PutGroup:
 
 
 class Cluster(EmbeddedCluster):
-    """Nodes with one DRAM tier of `slots` each (or `tiers`), a store of `stores` slots, and a
-    client `client/a`.
+    """A cluster with the given nodes and one client, `client/a`.
+
+    Each node has one DRAM tier of `slots` slots, unless `tiers` is given. `stores` is the capacity
+    of a shared store in slots; 0 means no store.
     """
 
     def __init__(self, *nodes: str, slots: int = 16, stores: int = 0, **more: Any) -> None:
@@ -67,10 +67,8 @@ class Cluster(EmbeddedCluster):
         )
         return peer
 
-    # ---- asking
-
     def do(self, body: Any, client: str = "client/a", timeout_ms: int = 5_000) -> Any:
-        """One command: the directory's answer, or the refusal's reason."""
+        """Run one command, and return the directory's response or the refusal's reason."""
         reply = self.call(client, Do(body), timeout_ms)
         return reply.value if isinstance(reply, Done) else reply.refusal.reason
 
@@ -81,10 +79,11 @@ class Cluster(EmbeddedCluster):
         return reply.value
 
     def get(self, name: str, client: str = "client/a", timeout_ms: int = 5_000, **more: Any) -> str:
-        """ "" and every byte is right, or the reason of the failure."""
+        """Read a group and verify its data. Return "" on success, else the failure's reason."""
         return self.judge(name, self.call(client, GetGroup(id_of(name), **more), timeout_ms))
 
     def judge(self, name: str, reply: Done | Failed) -> str:
+        """Return a failed read's reason, or verify a successful read's data and return ""."""
         if isinstance(reply, Failed):
             return reply.refusal.reason
         got = reply.value
@@ -95,20 +94,19 @@ class Cluster(EmbeddedCluster):
         return ""
 
     def begin(self, client: str, call: Any, op: Any, timeout_ms: int = 5_000) -> None:
-        """Start a call and let nothing else happen yet."""
+        """Start a call without delivering any messages."""
         self.tell(client, Call(call, op, timeout_ms))
 
     def reply(self, client: str, call: Any) -> Done | Failed | None:
-        """The answer to a call that was begun, if it has come."""
+        """Return the reply to a started call, or None if the call is still pending."""
         found = [message for target, message in self.members[client].replies if target == call]
         assert len(found) <= 1, f"call {call} was answered {len(found)} times"
         return found[0] if found else None
 
-    # ---- looking
-
     def used(self, place: str = "n1") -> int:
-        """Slots that the directory counts; a node's own count must be the same (call it at
-        rest).
+        """Return the slots that the directory counts as used on a node or store.
+
+        Assert that a node's own count agrees, which is guaranteed only at quiescence.
         """
         if f"node/{place}" in self.members:
             own = sum(slots.used for slots in self.node(place).state.slots.values())
@@ -128,8 +126,9 @@ class Cluster(EmbeddedCluster):
         return machine
 
     def rest(self, ms: int = 3_000) -> None:
-        """Time passes; then directory, nodes and clients agree, nothing is held, nothing is on its
-        way.
+        """Advance time, then assert that directory, nodes and clients agree.
+
+        No holds and no operations in flight may remain.
         """
         self.advance(ms)
         self.check()
@@ -141,7 +140,7 @@ class Cluster(EmbeddedCluster):
 
 
 def readable(cluster: Cluster, name: str, client: str = "client/a") -> bool:
-    """Whether `Locate` shows it: what `exists` means."""
+    """Return whether `Locate` finds a route to the group, which is what `exists` reports."""
     located = cluster.call(client, _locate(name))
     assert isinstance(located, Done)
     assert isinstance(located.value, a.Located)

@@ -1,4 +1,4 @@
-"""What several families do with the hand-played worlds."""
+"""Helpers that the cases share, for the directory and node harnesses."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from tests.support.node_harness import C9, N2, NodeWorld, checksums_of, config_o
 
 
 def end_by_lease(world: World, ends: SessionId, *others: SessionId) -> None:
-    """Session `ends` is heard of no more; nodes and the other sessions are."""
+    """Advance time until the `expiring` session ends, renewing the nodes and the other sessions."""
     until = world.now + 60_000
     while ends in world.state.sessions:
-        assert world.now < until, "its lease is over, and it lives"
+        assert world.now < until, "the session outlived its lease"
         world.now += 500
         for other in others:
             world.ask(c.KeepAlive(CLIENT, "renew", other))
@@ -31,7 +31,7 @@ def beat_all(world: World) -> None:
 
 
 def free_all(world: World) -> int:
-    """Every node frees what it was told to; how many copies went."""
+    """Report every FREEING copy as freed, and return the number of such copies."""
     freed = 0
     for copy_id, group in list(world.state.group_of.items()):
         if any(
@@ -43,7 +43,7 @@ def free_all(world: World) -> int:
 
 
 def settle(world: World, ms: int = 2_000) -> None:
-    """Time passes; nodes free what they are told to."""
+    """Advance time by `ms`, completing the directory's free orders along the way."""
     for _ in range(ms // 500):
         world.advance(500)
         free_all(world)
@@ -55,7 +55,7 @@ def used(world: World, place: NodeName) -> int:
 
 
 def pin_and_unpin(world: World, name: str) -> None:
-    """It can be pinned, so it can be read."""
+    """Pin and unpin a group to show that the group is readable."""
     world.do(c.Unpin(world.pin(name)))
 
 
@@ -68,13 +68,14 @@ def known_of(world: NodeWorld, kind: type) -> list[Any]:
 
 
 def freed_of(world: NodeWorld, copy: CopyId) -> int:
-    """How often a node has told that a copy is gone."""
+    """Return how often the node has reported the copy as freed."""
     return world.facts().count(reports.Freed(copy))
 
 
 def fetched(world: NodeWorld, name: str, *blocks: int) -> requests.Blocks:
-    """What the source answers to the node's last `Read`: all that was asked for, or these blocks of
-    it.
+    """Build the source's response to the node's last `Read`.
+
+    The response has the given blocks, or all requested blocks if none are given.
     """
     ask = world.messages(requests.Read)[-1]
     numbers = blocks or ask.blocks
@@ -87,7 +88,7 @@ def fetched(world: NodeWorld, name: str, *blocks: int) -> requests.Blocks:
 
 
 def slots_of(world: NodeWorld, copy: CopyId) -> set[tuple[Tier, int]]:
-    """The slots that a copy has now."""
+    """Return the `(tier, slot)` pairs that a copy occupies."""
     return {
         (place.instance.tier, slot)
         for place in world.node.state.copies[copy].places
@@ -96,7 +97,7 @@ def slots_of(world: NodeWorld, copy: CopyId) -> set[tuple[Tier, int]]:
 
 
 def small_node(slots: int = 4, **more: Any) -> NodeWorld:
-    """A registered node with one slab of `slots`, which never moves anything by itself."""
+    """Return a registered node with one slab of `slots` slots, and so no moves between tiers."""
     world = NodeWorld(config_of(**{"tiers": (TierRoom(Tier.DRAM, slots),), **more}))
     world.register()
     return world

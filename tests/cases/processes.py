@@ -1,10 +1,12 @@
-"""What the cases run in other processes: `python processes.py WORD [FOLDER [NUMBER]]`, one line on
-stdout per fact.
+"""Subprocesses of the LMDB cases: `python processes.py COMMAND [FOLDER [NUMBER]]`.
+
+Each command prints one line per result.
 """
 
 import os
 import resource
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
@@ -22,12 +24,12 @@ def say(*words: object) -> None:
 
 
 def rows(number: int) -> list[tuple[str, Any, Any]]:
-    """One commit, to be seen whole or not at all."""
+    """Return the records of one commit, which must become visible atomically."""
     return [("small", (number, part), Small(number, "x" * 2_000)) for part in range(BATCH)]
 
 
 def grow(folder: str, commits: int) -> None:
-    """Commit into a map that is far too small; say each number that is durable."""
+    """Commit into an LMDB map that is far too small, and print each commit's outcome."""
     with LmdbStore(folder, KIT_SCHEMA, map_bytes=65_536) as store:
         for number in range(commits):
             say(number, store.commit(rows(number)).name)
@@ -35,9 +37,7 @@ def grow(folder: str, commits: int) -> None:
 
 
 def fork(folder: str) -> None:
-    """A child inherits the handle: it may not use it, and its end changes nothing for its
-    parent.
-    """
+    """Fork with an open store: the child's calls must fail, and must not affect the parent."""
     store = LmdbStore(folder, KIT_SCHEMA)
     store.commit(rows(1))
     idle = os.fork()
@@ -60,7 +60,7 @@ def fork(folder: str) -> None:
 
 
 def hold(folder: str) -> None:
-    """Try to open for writing what another process has open."""
+    """Try to open a store for writing while another process has the store open."""
     try:
         LmdbStore(folder, KIT_SCHEMA).close()
         say("opened")
@@ -69,10 +69,10 @@ def hold(folder: str) -> None:
 
 
 def fill(folder: str, limit: int) -> None:
-    """Commit until the file may not grow, then with room again; say what is there after each.
+    """Commit until the disk is full, then again with free space, and print each result.
 
-    A file that may not grow is met as on a full disk, but for what the file system says of its
-    room: that is said here.
+    A file size limit simulates the full disk. The limit does not change the free space that the
+    file system reports, so `free_bytes` is patched too.
     """
     store = LmdbStore(folder, KIT_SCHEMA)
     room, lmdb_database.free_bytes = lmdb_database.free_bytes, lambda folder: 0
@@ -92,12 +92,14 @@ def fill(folder: str, limit: int) -> None:
         say(len(again.load()["small"]) == BATCH * (done + 1))
 
 
+COMMANDS: dict[str, Callable[..., None]] = {"grow": grow, "fork": fork, "hold": hold, "fill": fill}
+
 if __name__ == "__main__":
-    word, *given = sys.argv[1:]
+    command, *args = sys.argv[1:]
     with ExitStack() as stack:
         mutant = os.environ.get("PINFOLD_CASE_MUTANT", "")
         if mutant:
             from tests.cases.mutants import inherit
 
             stack.enter_context(inherit(mutant))
-        globals()[word](*given[:1], *map(int, given[1:]))
+        COMMANDS[command](*args[:1], *map(int, args[1:]))

@@ -1,4 +1,4 @@
-"""A decision that somebody else sees half of."""
+"""Atomicity: no observer may see half of a decision."""
 
 import random
 
@@ -22,8 +22,9 @@ def epoch(world: World) -> int:
 
 
 def decided(world: World, seed: int) -> tuple[int, int]:
-    """A hundred words about one group, moves and their ends and cancels among them:
-    `(decisions, changes of the epoch)`.
+    """Apply 100 random moves, move results and cancellations to one group.
+
+    Return the number of accepted decisions and the number of epoch changes.
     """
     chance = random.Random(seed)
     sessions = [world.open() for _ in range(4)]
@@ -47,7 +48,7 @@ def decided(world: World, seed: int) -> tuple[int, int]:
                 if word == "done"
                 else reports.CopyFailed(target, Reason.FAILED)
             )
-            for _ in range(2):  # and told twice
+            for _ in range(2):  # each report is delivered twice
                 world.report(
                     world.copy(target).node if target in world.state.group_of else N1, fact
                 )
@@ -62,13 +63,13 @@ def decided(world: World, seed: int) -> tuple[int, int]:
 def test_c105_atomicity_of_two_decisions_at_once_one_is_taken_and_none_is_half_taken() -> None:
     """transitions #640, #639.
 
-    Several tasks could pass one transition together, because callbacks were awaited between the
-    check and the change of state; and cancelling the running one left its queue shut, so that later
-    triggers were only stored.
+    Several tasks could take one transition together, because callbacks were awaited between the
+    check and the state change. Cancelling the running task left its queue blocked, so later
+    triggers were stored but never run.
 
-    Here a step has no middle: guards, change and answer are one. Of two moves one is accepted,
-    whether they come in one batch or from two sessions; a cancel is before it or after it; and each
-    accepted decision is one step of the epoch, no more, no less.
+    In pinfold, the preconditions, the change and the response are one step. One of two moves is
+    accepted, whether they come in one batch or from two sessions. A cancellation takes effect
+    entirely before or after its command. Each accepted decision changes the epoch exactly once.
     """
     world = World(N1, N2, N3, backoff_ms=0)
     world.put("G")
@@ -86,8 +87,8 @@ def test_c105_atomicity_of_two_decisions_at_once_one_is_taken_and_none_is_half_t
     kinds = [type(item) for item in batch.items]
     assert kinds == [MoveAccepted, Refused, Refused]
 
-    # A cancel under the number of a command: before it, nothing will happen; after it, what has
-    # happened is told.
+    # A `Cancel` uses its command's sequence number. If the `Cancel` arrives first, the command has
+    # no effect. Otherwise the `Cancel` gets the command's response.
     before = epoch(world)
     early = world.command(c.Cancel(), other)
     assert isinstance(world.send(early).answer, CommandCancelled)

@@ -1,4 +1,4 @@
-"""Who leaves in the middle of something."""
+"""Cancellation and aborts in the middle of an operation."""
 
 from typing import Any
 
@@ -21,8 +21,10 @@ STAGES = ("asked", "queued", "landed", "checking", "done")
 
 
 def fetching(stage: str) -> tuple[NodeWorld, Any]:
-    """A node that fetches G into half of its slots, as far as `stage`; what has landed and was not
-    told yet.
+    """Return a node that has fetched G into half of its slots, up to `stage`.
+
+    The second result is the completion of a finished write that the node has not received yet, or
+    None.
     """
     node = small_node(4)
     node.order(fetch_of("G", C1))
@@ -43,12 +45,13 @@ def fetching(stage: str) -> tuple[NodeWorld, Any]:
 def test_c21_cancel_abort_room_that_is_being_written_is_not_given_away_and_does_not_leak() -> None:
     """vLLM #32255 (and sglang #24527, #32564).
 
-    An abort freed blocks into which a transfer was still writing, and their next owner was
-    overwritten. The repair waited for the transfer's end, and leaked when the end had been told
-    just before.
+    An abort freed blocks that a transfer was still writing, which overwrote their next owner's
+    data. The fix waited for the transfer's completion, and leaked the blocks if the completion had
+    arrived just before.
 
-    In every order of {abort, last write, its end told, its end heard}: nobody gets the room before
-    the last write, and it comes back once, without waiting for a signal that has been.
+    In pinfold, the abort may come before the last write, or before or after the node receives the
+    write's completion. The slots are never reused before the last write. They are released exactly
+    once, without waiting for a completion that has already arrived.
     """
     for stage in STAGES:
         node, landed = fetching(stage)
@@ -73,12 +76,12 @@ def test_c21_cancel_abort_room_that_is_being_written_is_not_given_away_and_does_
 def test_c22_cancel_abort_a_transfer_whose_end_is_never_told_is_ended_by_its_deadline() -> None:
     """vLLM #46283 (#46289).
 
-    The safe, delayed free waits for one message. When the sender has given up as well it never
-    comes, and the watchdog only forgot that it was waiting.
+    A safe, deferred free waited for one message, which never arrived if the sender had aborted too.
+    The watchdog only stopped waiting.
 
-    Here the job's deadline says that the copy has failed; it keeps its room until the directory
-    frees it, so that what still comes lands nowhere. Where a late writer can't be ruled out, the
-    room is quarantined first. Nothing is lost in 100 rounds.
+    In pinfold, the copy job fails at its deadline. The copy keeps its slots until the directory
+    frees it, so late data overwrites nothing. If a late writer cannot be ruled out, the slots are
+    quarantined first. No slot leaks in 100 rounds.
     """
     node = small_node(4)
     for number in range(1, 101):
@@ -106,7 +109,7 @@ def test_c22_cancel_abort_a_transfer_whose_end_is_never_told_is_ended_by_its_dea
         move = world.move("A", deadline_ms=1_000)
         world.advance(1_500)
         assert world.is_in("A", State.LOCAL)
-        world.done(move)  # the late word of a worker that is finished after all
+        world.done(move)  # the worker reports success after the deadline
         assert world.state.groups[name_of("A")].target != move
         settle(world, 3_000)
         assert (used(world, N1), used(world, N2)) == (1, 0)
@@ -117,12 +120,12 @@ def test_c22_cancel_abort_a_transfer_whose_end_is_never_told_is_ended_by_its_dea
 def test_c41_cancel_abort_an_end_that_is_no_success_is_never_told_as_one() -> None:
     """sglang #30233 (#34208).
 
-    A producer rejected a request late, and its record went through the transfer queue all the same
-    with a length of one: the consumer was told "done", never got the data, and answered with
-    somebody else's.
+    A producer rejected a request late, but its record still went through the transfer queue with a
+    length of one. The consumer received "done" but no data, and responded with another request's
+    data.
 
-    Here every end of a fetch but a whole, verified one is `CopyFailed`: the source's no, too few
-    bytes, other bytes, silence.
+    In pinfold, a fetch reports `CopyFailed` unless its data is complete and verified. This covers a
+    refusal by the source, truncated data, wrong data and no response.
     """
     ends = {
         "refused": (Reason.FAILED, lambda node: node.step(refusal(node, "StaleCopy"))),
@@ -174,16 +177,13 @@ def refusal(node: NodeWorld, reason: str) -> requests.NodeRefused:
 
 
 def shorter(node: NodeWorld) -> requests.Blocks:
-    """An answer with fewer checksums and bytes than blocks."""
+    """Build a response with fewer checksums and data buffers than blocks."""
     whole = fetched(node, "G")
     return evolve(whole, checksums=whole.checksums[:1], data=whole.data[:1])
 
 
-# ---- C108
-
-
 def deliver_one(cluster: Cluster) -> bool:
-    """The next message or completion, alone."""
+    """Deliver the next message or storage completion. Return False if there is none."""
     delivery = cluster.wire.deliver_next(cluster.now)
     if delivery is not None:
         if delivery.target in cluster.members:
@@ -197,11 +197,11 @@ def deliver_one(cluster: Cluster) -> bool:
 
 
 PHASES = 30
-"""More steps than any of the calls has."""
+"""An upper bound on the number of steps in each tested call."""
 
 
 def left_at(phase: int, op: Any, how: str) -> None:
-    """A call whose caller leaves after `phase` steps: by a word, or by dying."""
+    """Start a call, then cancel it or kill its client after `phase` steps, and check for leaks."""
     cluster = Cluster("n1")
     cluster.put("old")
     cluster.client("b", lease_ms=1_000)
@@ -218,7 +218,8 @@ def left_at(phase: int, op: Any, how: str) -> None:
         hold = reply.value.hold if isinstance(reply, Done) else None
         if hold is not None:
             assert isinstance(hold, HoldId)
-            assert hold in cluster.state.holds  # promised, and kept until it is given back
+            # A pin returned to the caller lasts until its release.
+            assert hold in cluster.state.holds
             cluster.advance(500)
             assert hold in cluster.state.holds
             cluster.do(c.Unpin(hold), "client/b")
@@ -232,13 +233,12 @@ def left_at(phase: int, op: Any, how: str) -> None:
 def test_c108_cancel_abort_whoever_leaves_in_whatever_phase_gives_back_what_he_had() -> None:
     """vLLM #19223, #25067 and #41269.
 
-    Whether a producer's held blocks were released depended on the phase in which the client left;
-    one phase sent no release at all, in another an abort freed what was promised to a consumer
-    already.
+    Whether a producer released its held blocks depended on the phase in which the client left. One
+    phase sent no release at all. In another, an abort freed blocks already promised to a consumer.
 
-    Every step of a put and of a get is a phase here: after a cancel nothing is held as soon as the
-    messages have arrived, after a death when the session's lease is over, and what had been handed
-    over stays until it is given back, once.
+    This test leaves at every step of a put and of a get. After a cancellation, the holds end as
+    soon as the messages are delivered. After a client's crash, they end with the session's lease. A
+    pin already returned to the caller lasts until it is released, exactly once.
     """
     for op in (
         put_of("new", keep_pin=True),

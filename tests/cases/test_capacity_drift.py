@@ -1,4 +1,4 @@
-"""Counts of room that drift away from what is there."""
+"""Capacity counters that drift from the actual usage."""
 
 from collections.abc import Callable
 
@@ -18,8 +18,6 @@ from tests.support.client_harness import Script, blocks_of, pinned
 from tests.support.client_harness import put_of as client_put
 from tests.support.directory_harness import N1, N2, World, entry, id_of, spec_of
 from tests.support.node_harness import NodeWorld, copy_id, fetch_of
-
-# ---- C62: every way in which a group can leave a node
 
 N1_, N2_ = NodeName("n1"), NodeName("n2")
 
@@ -116,11 +114,12 @@ WAYS: tuple[Callable[[Cluster], None], ...] = (
 def test_c62_capacity_whatever_way_a_group_leaves_by_its_room_comes_back() -> None:
     """LMCache #4546 (#4547).
 
-    Only the tier's own eviction lowered its counter; deleting, moving, clearing and removing after
-    a read left it raised, and in the end an empty disk refused everything, without an error.
+    Only the tier's own eviction lowered its usage counter. Deleting, moving, clearing and removing
+    after a read did not, so an empty disk eventually refused every write without an error.
 
-    Here room follows from the list of copies, in the directory, and from the allocator, in the
-    node: both are recounted after each of ten ways of leaving, in fifty rounds, and are zero.
+    In pinfold, the directory derives usage from its list of copies, and a node from its allocator.
+    The test removes a group in ten ways over fifty rounds, and both counts are zero after each
+    round.
     """
     cluster = Cluster(
         "n1", "n2", slots=4, directory={"absent_limit_ms": 1_000, "backoff_ms": 0, "high": 1_000}
@@ -138,11 +137,12 @@ def test_c62_capacity_whatever_way_a_group_leaves_by_its_room_comes_back() -> No
 def test_c63_capacity_a_group_that_is_there_reserves_nothing_when_it_is_put_again() -> None:
     """LMCache #4655.
 
-    Duplicates were suppressed only while the first write was pending; a later put of a resident key
-    reserved room again for the one file there was, and other keys were refused.
+    Duplicates were suppressed only while the first write was pending. A later put of a resident key
+    reserved space again for the same file, so other keys were refused.
 
-    Here a create looks first: who finds it being written joins, who finds it gets a pin, and
-    neither counts anything. The same id with other sizes is another thing, and refused.
+    In pinfold, a create first looks the group up. It joins a write in progress or pins an existing
+    group, and reserves nothing in either case. A create with the same ID but other block sizes is
+    refused.
     """
     world = World(N1, capacity=2)
     other = world.open()
@@ -170,8 +170,6 @@ def test_c63_capacity_a_group_that_is_there_reserves_nothing_when_it_is_put_agai
     assert (used(two, N1), used(two, N2)) == (1, 1)
 
 
-# ---- C65
-
 STAGES = ("asked", "queued", "half", "checking", "done")
 
 
@@ -192,11 +190,11 @@ def fetch_as_far_as(node: NodeWorld, copy: CopyId, stage: str) -> None:
 def test_c65_capacity_each_stage_of_an_abort_lowers_the_count_of_what_is_under_way() -> None:
     """sglang #30053.
 
-    Prefetch raised a counter when a request came in, and one of several abort paths forgot to lower
-    it; at its cap the counter switched prefetch off for the life of the process.
+    Prefetch raised a counter for each request, and one of several abort paths did not lower it. At
+    its limit, the counter disabled prefetch until the process restarted.
 
-    Here what is under way is counted by what is there. Jobs of a node and calls of a client are
-    aborted in every stage, and as many are admitted after as before.
+    In pinfold, operations in flight are counted from their records. The test aborts a node's copy
+    jobs and a client's calls in every stage, and as many are admitted afterward as before.
     """
     node = small_node(40, jobs_max=len(STAGES))
     for first in (1, 11, 21):
@@ -238,12 +236,12 @@ def test_c66_capacity_what_has_two_places_is_counted_twice_and_what_is_shared_by
 ):
     """sglang #35270.
 
-    Entries that share physical pages were summed entry by entry, so that free plus evictable was
-    more than the pool; the self-check at idle then ended a healthy server.
+    Entries that shared physical pages were summed one by one, so free plus evictable pages exceeded
+    the pool. The idle self-check then terminated a healthy server.
 
-    Here a slot has one user at any time. A copy on its way between tiers has two places, and says
-    so; two copies of a group are two, each at its own node. An audit that finds a difference
-    reports it, and the service repairs it and goes on.
+    In pinfold, a slot has one user at a time. A copy that is moving between tiers occupies and
+    reports slots in both. Two copies of a group count separately, each on its own node. An audit
+    reports a discrepancy, and the service repairs it and keeps running.
     """
     node = NodeWorld()
     node.register()

@@ -1,4 +1,4 @@
-"""Bytes that are not those that were written."""
+"""Data that is read back differently from how it was written."""
 
 from pathlib import Path
 
@@ -21,7 +21,7 @@ def kept(tier: SsdTier, one: Sample) -> None:
 
 
 def same_group_other_bytes(one: Sample, number: int) -> Sample:
-    """Another copy of the same group, made after the first had gone, with other bytes."""
+    """Return a later copy of the same group, with different data."""
     import zlib
 
     data = tuple(bytes(len(block)) for block in one.data)
@@ -73,13 +73,13 @@ FAULTS = (flipped, cut_short, zeroed, emptied, of_another_version, swapped)
 def test_c74_corruption_what_is_on_disk_is_read_as_what_it_is_or_not_at_all(tmp_path: Path) -> None:
     """LMCache #4558.
 
-    Added a checksum per chunk, a fingerprint of the key and a format version to what is stored, and
-    takes any difference for a miss.
+    The change added a checksum per chunk, a key fingerprint and a format version to stored data,
+    and treats any mismatch as a miss.
 
-    Here every bit of a file is under a checksum, and its header says whose it is, by copy id: the
-    files of two copies of one group, changed about, are both refused, although each is whole.
-    Whatever the fault, the read is an error, in a running tier and after a restart; what was not
-    touched is read; and what is bad gives its room back.
+    In pinfold, checksums cover every bit of a file, and the header has the copy ID. If the files of
+    two copies of one group are swapped, both are rejected although each is intact. Every fault
+    makes the read fail, in a running tier and after a restart. Undamaged files stay readable, and
+    the space of damaged files is reclaimed.
     """
     for number, fault in enumerate(FAULTS):
         folder = tmp_path / f"{number}"

@@ -1,4 +1,4 @@
-"""Bytes of one shape taken for bytes of another."""
+"""Data of one layout that is mistaken for data of another."""
 
 import os
 import subprocess
@@ -29,13 +29,13 @@ GOLDEN = {
     "group": "79a1b2934fd2e8c84451abc4e9943cec",
     "manifest": "0c0956e83d506de58bbfa23e0c0422d5",
 }
-"""Of `KEY`, and of four blocks with checksums 1 to 4. Change them only together with the format
-versions that rest on them.
+"""The group ID of `KEY`, and the manifest hash of four blocks with checksums 1 to 4. Change them
+only together with the format versions that depend on them.
 """
 
 
 def others(key: Key) -> dict[str, Key]:
-    """The same key with one field changed, for each field of it and of its layout."""
+    """Return one variant of `key` for each of its fields and its layout's fields, by field name."""
     layouts = {
         "dtype": attrs.evolve(key.layout, dtype="bfloat16"),
         "shape": attrs.evolve(key.layout, shape=(2, 32, 8, 64)),
@@ -64,13 +64,14 @@ def others(key: Key) -> dict[str, Key]:
 def test_c100_mismatch_every_field_of_a_layout_is_part_of_what_a_group_is() -> None:
     """vLLM #42895 (also #49230).
 
-    The compatibility fingerprint left out things that matter: servers that could not understand
-    each other reported healthy, and then each request failed or the long ones crashed.
+    The compatibility fingerprint omitted relevant fields. Incompatible servers reported healthy,
+    and then every request failed or long requests crashed.
 
-    Here layout is identity: with any one field changed it is another group, which no move, route or
-    manifest of the first one reaches. Where the id is the same and the key is not, or a slab's
-    slots are too small, the refusal comes before a byte does. A node tells at the join what its
-    slots hold: nothing is placed where it does not fit, and where it fits nowhere that is said.
+    In pinfold, the layout is part of a group's identity. Changing any field gives another group,
+    which no move, route or manifest of the first one reaches. An ID that does not match its key, or
+    data that does not fit a slab's slots, is refused before any data is written. A node reports its
+    capacity when it registers, so a group is placed only where it fits, and is refused if it fits
+    nowhere.
     """
     keys = others(KEY)
     ids = {name: group_id(key) for name, key in keys.items()}
@@ -95,7 +96,7 @@ def test_c100_mismatch_every_field_of_a_layout_is_part_of_what_a_group_is() -> N
 
     large = c.Spec(group_id(KEY), KEY, (5_000,) * KEY.blocks)
     assert world.copy(world.do(c.Create(large)).copy).slots == 2 * KEY.blocks, (
-        "what is larger takes more room"
+        "larger blocks must occupy more slots"
     )
 
     slab = DramTier(4)
@@ -140,12 +141,12 @@ def ids_of_another_process(seed: str) -> list[str]:
 def test_c102_mismatch_keys_are_the_same_in_every_process_and_for_all_time() -> None:
     """LMCache #1139, #2979 (also vLLM #12621, #51875).
 
-    Keys rested on a random seed of the process, or on Python's own hash: other processes never hit,
-    nor did the same one after a restart. The seed was random so that nobody could plan collisions.
+    Keys depended on a per-process random seed or on Python's `hash`, so other processes and
+    restarted ones never got a hit. The seed was random to prevent planned collisions.
 
-    Here an id is a strong hash of every field, the tenant among them: equal in processes with other
-    seeds, and equal to what is written down in this file. Two contents under one key are told apart
-    by their manifest, and the second one is never served.
+    In pinfold, a group ID is a strong hash of every field, including the tenant. It is the same in
+    processes with other seeds, and equals the value in `GOLDEN`. The manifest distinguishes two
+    contents under one key, and the second content is never served.
     """
     ours = [group_id(KEY).hex(), manifest_hash("crc32", (8,) * 4, (1, 2, 3, 4)).hex()]
     assert ours == [GOLDEN["group"], GOLDEN["manifest"]]

@@ -1,4 +1,4 @@
-"""The same thing given back twice."""
+"""Holds and slots that are released twice."""
 
 from itertools import permutations
 
@@ -22,10 +22,12 @@ C1, C2 = copy_id(1), copy_id(2)
 def test_c05_double_free_a_hold_ends_once_and_a_second_release_steals_nobody_s_pin() -> None:
     """LMCache #5090 (also #3381).
 
-    Reading a chunk dropped its pin and closing the look-up dropped it again; the count of minus one
-    was set to zero with a warning. With another holder about, that second drop is his pin.
+    Reading a chunk dropped its pin, and closing the lookup dropped the pin again. The count of -1
+    was clamped to zero with a warning. With a second holder, the extra release removed that
+    holder's pin.
 
-    Here each release names its hold: the second one is `AlreadyDone`, and no count is ever clamped.
+    In pinfold, each release names its hold. A second release is refused with `AlreadyDone`, and no
+    count is ever clamped.
     """
     world = World()
     copy = world.put("G")
@@ -45,8 +47,7 @@ def test_c05_double_free_a_hold_ends_once_and_a_second_release_steals_nobody_s_p
     world.refused(c.Unref(ref), "AlreadyDone")
     assert world.state.referred == {}
 
-    # The reader that gives back by itself does so once, also when it is cancelled at the same
-    # instant.
+    # A get that releases its own pin does so once, even if it is cancelled at the same instant.
     script, put = Script(), put_of("g")
     script.call(1, GetGroup(put.spec.group, MovePolicy.WAIT))
     script.open()
@@ -64,11 +65,13 @@ def test_c05_double_free_a_hold_ends_once_and_a_second_release_steals_nobody_s_p
 def test_c12_double_free_a_list_that_names_a_group_twice_frees_it_once() -> None:
     """vLLM #42571.
 
-    A sliding window let one physical block appear twice in a request's list; giving the list back
-    lowered its count twice and put it on the free list twice, and two later owners shared it.
+    With a sliding window, one physical block could appear twice in a request's list. Releasing the
+    list lowered the block's count twice and put it on the free list twice, so two later owners
+    shared it.
 
-    Here a list is a batch of releases by hold: the second one is `AlreadyDone`. At the node a copy
-    that is told to go again, while it goes or after, gives its slots back once.
+    In pinfold, such a list is a batch of releases by hold ID, and the duplicate is refused with
+    `AlreadyDone`. A node releases a copy's slots once, even if `Free` is repeated during or after
+    the release.
     """
     world = World()
     world.put("G")
@@ -96,11 +99,11 @@ def test_c12_double_free_a_list_that_names_a_group_twice_frees_it_once() -> None
     for _ in range(2):
         node.order(orders.Free(C1))
     node.complete(node.work(LoadBlocks))
-    node.order(orders.Free(C1))  # while its bytes are being released
+    node.order(orders.Free(C1))  # while the copy's data is being released
     release = node.work(ReleaseInstance)
     node.complete_all()
     node.changes_nothing(InstanceReleased(release.job, C1))
-    node.order(orders.Free(C1))  # after it has gone: the truth again, and no slots
+    node.order(orders.Free(C1))  # after the release: reports `Freed` again, but frees no slots
     node.complete_all()
     assert node.node.state.slots[Tier.DRAM].free_slots == free_before + 2
     assert freed_of(node, C1) == 2
@@ -116,12 +119,13 @@ def test_c13_double_free_an_aborted_request_with_a_move_under_way_is_freed_once_
 ):
     """vLLM #33377.
 
-    An aborted request whose transfer was still ending went through the finish path twice, for the
-    guard asked whether its record was missing, and the record was kept on purpose. Its blocks were
-    freed twice.
+    An aborted request whose transfer was still finishing went through the finish path twice, and
+    its blocks were freed twice. The check relied on the request's record being gone, but the record
+    was kept on purpose.
 
-    Here, in all 24 orders of {abort, a late second abort, completion, completion again}, each of
-    the two copies is ordered to go exactly once, leaves exactly once, and nothing is counted after.
+    The test runs all 24 orders of an abort, a late second abort, a completion and a duplicate
+    completion. Each of the two copies gets exactly one `Free` order and is freed once, and no usage
+    remains.
     """
     for order in permutations(("abort", "late", "done", "done again")):
         world = World(grace_ms=0)

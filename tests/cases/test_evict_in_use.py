@@ -1,4 +1,4 @@
-"""Eviction of what somebody is using."""
+"""Eviction of data that is in use."""
 
 from pinfold.core import commands as c
 from pinfold.core import orders, requests
@@ -15,24 +15,26 @@ C1, C2, C3, C4 = (copy_id(number) for number in range(1, 5))
 
 
 def three(world: World) -> None:
+    """Put the groups F, G and H, and pin G."""
     for name in (F, G, H):
         world.put(name)
     world.pin(G)
 
 
 def outcome(answer: object) -> str:
+    """Return a refusal's reason, or the type name of any other response."""
     return answer.refusal.reason if isinstance(answer, Refused) else type(answer).__name__
 
 
 def test_c16_evict_in_use_a_batch_of_evictions_spares_what_one_eviction_would_spare() -> None:
     """LMCache #3130.
 
-    One eviction respected the counts, the batched form gave bytes straight back to the allocator,
-    and a reader who still held a chunk saw it recycled.
+    A single eviction respected reference counts, but the batched form returned memory straight to
+    the allocator. A reader that still held a chunk saw it reused.
 
-    Here a batch is its items, one by one, through the same door: same answers, same final record.
-    And where a copy has to go under a reader all the same (its node is told to free it), the bytes
-    stay until the read has ended.
+    In pinfold, a batch runs its items one by one through the code for single commands, with the
+    same responses and the same final records. If a node is ordered to free a copy during a read,
+    the data stays until the read ends.
     """
     batched, single = World(), World()
     three(batched)
@@ -71,13 +73,13 @@ def test_c16_evict_in_use_a_batch_of_evictions_spares_what_one_eviction_would_sp
 def test_c17_evict_in_use_a_queued_promotion_keeps_its_source_until_it_has_run() -> None:
     """sglang #27444.
 
-    A promotion only queued its copy. The destination was locked and the source was not: host
-    pressure could recycle the source pages before the queued copy read them, and what arrived was
-    somebody else's.
+    A promotion only queued its copy, and locked the destination but not the source. Host memory
+    pressure could reuse the source pages before the queued copy read them, so another request's
+    data arrived.
 
-    The device here runs a queued copy when the test says so. Until then the source's slots belong
-    to nobody else, whoever asks for the copy to go; they come back with the completion, whether it
-    went well or not.
+    This test decides when the device runs a queued copy. Until then, the source's slots are not
+    reused, even after a `Free` order. They are released after the completion, whether the copy
+    succeeded or failed.
     """
     for end in ("done", "failed"):
         for told_to_go in (False, True):
@@ -113,11 +115,11 @@ def test_c17_evict_in_use_a_queued_promotion_keeps_its_source_until_it_has_run()
 def test_c19_evict_in_use_there_is_no_gap_between_making_a_group_and_pinning_it() -> None:
     """Ray #7235.
 
-    Between creating an object and the separate call that pins it, eviction could take it; the fix
+    An object could be evicted between its creation and the separate call that pinned it. The fix
     kept the creator's own hold until the pin was confirmed.
 
-    Here `Create`, and the answer that it exists already, come with a pin. A lost answer to a later
-    pin costs nothing: the same number gives the same hold.
+    In pinfold, the responses `Created` and `Exists` both carry a pin. Losing the response to a
+    later pin is harmless: a retry with the same sequence number returns the same hold.
     """
     world = World(capacity=2)
     created = world.create(G)
@@ -126,14 +128,14 @@ def test_c19_evict_in_use_there_is_no_gap_between_making_a_group_and_pinning_it(
     world.refused(c.Evict(id_of(G)), "Pinned")
     world.refused(c.Create(spec_of(H, 5)), "TooLarge")
     for name in (F, H, "I"):
-        world.do(c.Create(spec_of(name)))  # there is room for three more, and then pressure
+        world.do(c.Create(spec_of(name)))  # three more groups fit, and then the nodes are full
     world.refused(c.Create(spec_of("J")), "NoSpace")
     world.advance(1_000)
     assert world.role(created.copy) is not None
 
     command = world.command(c.Pin(id_of(G)))
     once = world.send(command)
-    again = world.send(command)  # the answer was lost: the same number again
+    again = world.send(command)  # a retry with the same sequence number, as after a lost response
     assert once == again
     world.sequences[world.session] = command.sequence
     assert world.state.pinned[created.copy] == 2

@@ -1,4 +1,4 @@
-"""Owners and writers whose time is over, and who do not know it."""
+"""Fencing of owners and writers that have been superseded without knowing it."""
 
 import random
 
@@ -31,9 +31,7 @@ C7, C8, C9 = copy_id(7), copy_id(8), copy_id(9)
 
 
 def scheduled(seed: int) -> None:
-    """Sessions come and go, writers begin and end, words arrive late: no two writers are accepted
-    in one epoch.
-    """
+    """Run random sessions, writes and late reports, and assert at most one writer per epoch."""
     chance = random.Random(seed)
     world = World(N1, N2)
     sessions: list[SessionId] = [world.open() for _ in range(3)]
@@ -89,12 +87,11 @@ def test_c49_fencing_a_grant_is_checked_when_it_is_used_and_a_late_one_is_refuse
 ):
     """etcd #11456 (the Jepsen report on 3.4.3).
 
-    A client waited for a lock, its lease ran out while it waited, and the lock was given to it all
-    the same; and a reply that is late enough can't be saved by any check at the grant.
+    A client's lease expired while it waited for a lock, and the lock was still granted. No check at
+    the time of the grant can protect against a sufficiently delayed reply.
 
-    Here whoever waits gets nothing by waiting: it asks again, and a session that is over is told
-    so. What was granted is a copy id; the node refuses to write the one that was replaced, whatever
-    its writer believes.
+    In pinfold, waiting grants nothing: the client sends its command again, and an expired session
+    is refused. A grant is a copy ID, and the node refuses writes to a copy that has been replaced.
     """
     world = World(N1, N2)
     first, second = world.session, world.open(lease_ms=1_000)
@@ -102,7 +99,7 @@ def test_c49_fencing_a_grant_is_checked_when_it_is_used_and_a_late_one_is_refuse
     assert isinstance(world.do(c.Create(spec_of("G")), second), Joined)
     world.step(c.Await(CLIENT, "wait", "readable", id_of("G"), timeout_ms=20_000))
     end_by_lease(world, second, first)
-    world.ask(c.CloseSession(CLIENT, "bye", first))  # N1 releases
+    world.ask(c.CloseSession(CLIENT, "bye", first))  # the first writer gives up the group
     world.refused(c.Create(spec_of("G")), "SessionEnded", second)
     third = world.open()
     granted = world.do(c.Create(spec_of("G")), third)
@@ -116,7 +113,7 @@ def test_c49_fencing_a_grant_is_checked_when_it_is_used_and_a_late_one_is_refuse
 
     node = small_node(8)
     node.reserve(C8, "G")
-    node.order(orders.Free(C8))  # the grant of 8 is still on its way to its writer
+    node.order(orders.Free(C8))  # the grant of C8 has not reached its writer yet
     node.reserve(C9, "G")
     node.complete_all()
     node.refused(write_of(C8, "G"), "StaleCopy")
@@ -131,13 +128,13 @@ def test_c50_fencing_what_is_older_is_refused_what_is_newer_is_taken_and_a_resta
 ):
     """etcd #10811 and #11788.
 
-    A holder that was paused goes on writing when its lease is over, and only the resource can stop
-    it. The shipped example compared with the first writer it ever saw, and so refused every lawful
-    later one too.
+    A paused holder keeps writing after its lease expires, and only the resource can stop it. The
+    shipped example compared tokens with the first writer that it ever saw, and so refused every
+    valid later writer too.
 
-    Here a node takes an order only under a higher (term, number) in its present incarnation; the
-    store takes a commit only of the newest term. Both survive a restart: the one by a new
-    incarnation, the other in the store itself.
+    In pinfold, a node accepts an order only with a higher (term, number) and its current
+    incarnation. The metadata store accepts commits only from the newest term. Both checks survive a
+    restart: the node gets a new incarnation, and the store persists its term.
     """
     node = small_node(8)
     node.reserve(C7, "G")
@@ -147,7 +144,7 @@ def test_c50_fencing_what_is_older_is_refused_what_is_newer_is_taken_and_a_resta
     node.reserve(C8, "G")
     node.do(write_of(C8, "G"))
     node.do(requests.EndWrite(WRITER, "end", C8, manifest_of("G")))
-    node.complete(paused)  # the old writer wakes
+    node.complete(paused)  # the old writer resumes
     node.complete_all()
     node.refused(write_of(C7, "G"), "StaleCopy")
     assert node.read(C8).data == (content("G", 0), content("G", 1))
@@ -164,7 +161,7 @@ def test_c50_fencing_what_is_older_is_refused_what_is_newer_is_taken_and_a_resta
         assert len(node.facts()) == before + 1
     node.changes_nothing(order(4, 1_000))
 
-    # The node restarts: the orders of its earlier life count for nothing.
+    # After a restart, the node ignores orders for its previous incarnation.
     again = NodeWorld(boot="b2")
     again.incarnation, again.term = 2, 5
     again.register()
@@ -187,7 +184,7 @@ def test_c50_fencing_what_is_older_is_refused_what_is_newer_is_taken_and_a_resta
 
 
 class Wire:
-    """Notes what left."""
+    """A fake transport that records the messages sent."""
 
     def __init__(self, left: list[object]) -> None:
         self.left = left
@@ -199,13 +196,13 @@ class Wire:
 def test_c60_fencing_a_writer_that_is_taken_for_dead_loses_its_group_and_not_yet_its_room() -> None:
     """Mooncake #974 and RFC #975 (fixed by #993).
 
-    A writer died between start and end, and its key stayed in process: not readable, not removable,
-    not writable. A new writer may take over after a while; the old one's end is refused; and its
-    room is not given to others while it may still write there.
+    A writer died in the middle of a write, and its key could not be read, removed or written. With
+    the fix, a new writer may take over after a timeout, and the old writer's commit is refused. The
+    old writer's space is not reused while it may still write there.
 
-    Here: `Joined` until the writer's session or deadline is over, then a new copy for whoever
-    comes. The old copy's room counts until its node says that nobody writes there any more; where
-    that can't be said, it is in quarantine.
+    In pinfold, other writers get `Joined` until the writer's session or deadline expires, and the
+    next one then gets a new copy. The old copy counts as used until its node reports that no writer
+    remains. If the node cannot be sure, it quarantines the slots.
     """
     for how in ("session", "deadline"):
         world = World(N1, N2, write_ms=4_000)

@@ -1,4 +1,4 @@
-"""Leases that are over: for whom, by whose clock, and what that means for bytes."""
+"""Lease expiry: which holders it affects, whose clock decides, and what happens to the data."""
 
 from collections.abc import Callable
 from typing import Any
@@ -35,7 +35,7 @@ NODES = (N1, N2)
 
 
 def left_ms(world: World, session: SessionId) -> int:
-    """What is left of a session's lease, in directory time."""
+    """Return the remaining time of a session's lease, on the directory's clock."""
     assert session in world.state.session_due
     return world.state.session_due[session] - world.state.meta.clock_ms
 
@@ -45,13 +45,14 @@ def test_c52_lease_expiry_over_failovers_a_lease_is_never_cut_short_nor_ever_beg
 ):
     """etcd #13294, #17132 (fixed by #13491).
 
-    Every failover gave leases their full time again, so that a dead owner lived as long as
-    coordinators kept changing; the checkpoint that should stop this was lost at the third change.
+    Every failover reset leases to their full duration, so a dead owner's lease lasted as long as
+    the leader kept changing. The checkpoint that should have prevented this was lost at the third
+    failover.
 
-    Time counts here while a directory runs and at no other. The first failover after a holder's
-    last word gives it one full lease, since nobody knows how old that word is, and writes down when
-    that ends; no later one gives more, however many there are and however short their terms. Who is
-    heard has its full lease from then.
+    In pinfold, time counts only while a directory runs. The first failover after a holder's last
+    renewal grants one full lease, because the renewal's age is unknown, and persists the deadline.
+    Later failovers grant no more time, however many and short the terms are. A renewal restarts the
+    full lease.
     """
     world = World(*NODES)
     world.put("G", N1)
@@ -66,7 +67,7 @@ def test_c52_lease_expiry_over_failovers_a_lease_is_never_cut_short_nor_ever_beg
             world.ask(c.KeepAlive(CLIENT, "k", living))
             world.beat(N2)
             world.tick()
-        world.restart(pause_ms=3_600_000)  # no directory runs: this hour counts for nobody
+        world.restart(pause_ms=3_600_000)  # no directory runs, so this hour counts against no lease
         assert left_ms(world, living) == LEASE_MS
         assert world.state.node_due[N2] - world.state.meta.clock_ms == world.config.node_lease_ms
         for holder, due in (
@@ -88,8 +89,10 @@ def test_c52_lease_expiry_over_failovers_a_lease_is_never_cut_short_nor_ever_beg
 def test_c52_lease_expiry_a_directory_that_lives_shortly_and_decides_nothing_gets_on_with_a_dead_holders_lease() -> (
     None
 ):
-    """etcd #17132: the remaining time was lost with each leader that died before the next
-    checkpoint. Here each term is shorter than the lease, and its ticks change nothing but the time.
+    """etcd #17132.
+
+    A lease's progress was lost whenever a leader died before the next checkpoint. In this test,
+    each term is shorter than the lease, and its ticks change only the time.
     """
     world = World(*NODES)
     world.put("G", N1)
@@ -102,7 +105,7 @@ def test_c52_lease_expiry_a_directory_that_lives_shortly_and_decides_nothing_get
             world.tick(500)
         terms += 1
         assert terms <= 1 + LEASE_MS // world.config.lease_save_ms
-    # Each term of 1,500 ms has kept 1,000 of them.
+    # Each term of 1,500 ms has persisted 1,000 ms of elapsed time.
     assert terms == LEASE_MS // world.config.lease_save_ms
     assert world.state.holds == {}
 
@@ -112,29 +115,29 @@ def test_c54_lease_expiry_a_read_that_outlives_its_lease_gives_the_right_bytes_o
 ):
     """Mooncake #850 (fixed by #778).
 
-    Readers were protected by a short lease. A slow transfer outlived it, the object was evicted and
-    its memory reused, and the reader returned somebody else's bytes as a success. A check after the
-    copy narrows that.
+    A short lease protected readers. A slow transfer outlived the lease, the object was evicted and
+    its memory reused, and the reader returned another object's data as a success. A check after the
+    copy narrows the window.
 
-    Here the running read is a guard, whatever has become of lease, hold or record: its bytes stay
-    until it has ended. What was read is compared before it is given away; and a route to an earlier
-    copy is a route to nothing.
+    In pinfold, a running read is a guard: its data stays until the read ends, regardless of lease,
+    hold or record. Checksums are verified before data is returned, and a route to an earlier copy
+    finds nothing.
     """
     node = small_node(4)
     node.put(C1, "G")
     node.step(read_of(C1))
     load, mine = node.work(LoadBlocks), slots_of(node, C1)
-    node.tick(3_600_000)  # every lease of anybody is over
+    node.tick(3_600_000)  # long enough for every lease to expire
     node.order(orders.Free(C1))
     node.put(C2, "H")
     assert not slots_of(node, C2) & mine
     node.reserve(C3, "I")
-    assert slots_of(node, C3) == set()  # no room: it is not reused under the read
+    assert slots_of(node, C3) == set()  # no space: the slots being read are not reused
     assert not node.running(ReleaseInstance)
     node.complete(load)
     assert node.answers(requests.Blocks)[-1].data == (content("G", 0), content("G", 1))
 
-    # Were the bytes overwritten under the read all the same: an error, and never those.
+    # Even if the data is overwritten during the read, the reader gets an error instead.
     node = small_node(4)
     node.put(C1, "G")
     node.step(read_of(C1))
@@ -150,18 +153,15 @@ def test_c54_lease_expiry_a_read_that_outlives_its_lease_gives_the_right_bytes_o
     assert cluster.get("G", "client/b") == ""
     cluster.do(c.Evict(key_of("G")))
     cluster.advance(1_000)
-    # Put again elsewhere; the reader's route is the old one.
+    # Put the group again on another node. The reader still has the old route.
     second = cluster.put("G", node="n2").copy
     assert cluster.get("G", "client/b") == ""
     assert second > first
     assert cluster.machine("client/b").state.counters["stale_routes"] == 1
 
 
-# ---- C55
-
-
 def unknown(node: NodeWorld) -> None:
-    """There is no such copy."""
+    """Do nothing, so that the node does not know the copy."""
 
 
 def reserved(node: NodeWorld) -> None:
@@ -198,12 +198,12 @@ PATHS: dict[str, Any] = {
 def test_c55_lease_expiry_every_way_of_reading_is_refused_alike() -> None:
     """Mooncake #4239.
 
-    The single read and one batch read checked the lease after the copy; the fast path for the same
-    node did not, and returned success for data that had been reclaimed.
+    The single read and one batch read checked the lease after the copy. The same-node fast path did
+    not, and returned success for data that had been reclaimed.
 
-    Here every way of reading goes through one table of conditions and gets one verdict: by a
-    client, in part, by another node, through mapped memory, one-sided; and a spill to a store of
-    such a copy fails.
+    In pinfold, all read paths check the same conditions and give the same refusal: a client's read,
+    a partial read, a node's fetch, a mapped read and a one-sided read. A spill of such a copy to a
+    shared store fails too.
     """
     for condition, verdict in CONDITIONS.items():
         verdicts = {}
@@ -216,7 +216,8 @@ def test_c55_lease_expiry_every_way_of_reading_is_refused_alike() -> None:
             assert node.facts()[-1].reason in (Reason.LOST, Reason.CORRUPT)
         assert set(verdicts.values()) == {verdict}
 
-    # The client's ways: with a pin, by a cached route without one, and by a route of its own.
+    # The client's read paths: with a pin, by a cached route without a pin, and by the caller's
+    # route.
     put = put_of("g")
     for way in ("pinned", "known route", "own route"):
         script = Script(route_attempts=1)
@@ -232,17 +233,15 @@ def test_c55_lease_expiry_every_way_of_reading_is_refused_alike() -> None:
         assert isinstance(script.replies[1 if way == "pinned" else 2], Failed)
 
 
-# ---- C57
-
-
 def test_c57_lease_expiry_a_reader_that_comes_too_late_is_told_and_computes_again() -> None:
-    """vLLM #21570 (seen in the field: aws-do-eks #84, 8 of 42 requests served from released
-    blocks). A producer freed held blocks after a timeout, a queued consumer read the freed memory
-    and was told nothing; the client got a success.
+    """vLLM #21570 (in production: aws-do-eks #84, 8 of 42 requests served from released blocks).
 
-    Here the reader names a copy, and a node without it says so. The call fails, and says that
-    computing again is the way out. Who renews in time keeps what he holds; who reads memory himself
-    does so under a guard, which time does not end.
+    A producer freed held blocks after a timeout. A queued consumer read the freed memory without an
+    error, and the client got a success.
+
+    In pinfold, a read names a copy ID, and a node without that copy refuses the read. The call
+    fails with the action "recompute". A client that renews its lease keeps its holds. A client that
+    reads memory directly has a guard, which never times out.
     """
     cluster = Cluster("n1", slots=4)
     cluster.client("b", lease_ms=1_000, degradation=Degradation.RECOMPUTE, timeout_ms=500)
@@ -254,14 +253,14 @@ def test_c57_lease_expiry_a_reader_that_comes_too_late_is_told_and_computes_agai
     assert isinstance(kept, Done)
     cluster.wire.cut("client/b", "directory/0")
     cluster.advance(3_000)
-    # He has renewed.
+    # Only client/c has renewed its lease.
     assert [hold.session for hold in cluster.state.holds] == [kept.value.hold.session]
     assert cluster.do(c.Evict(key_of("G"))) == "Pinned"
     cluster.do(c.Unpin(kept.value.hold), "client/c")
     cluster.do(c.Evict(key_of("G")))
     cluster.advance(1_000)
     cluster.put("H")
-    cluster.put("I")  # the slots of G are in use again
+    cluster.put("I")  # reuses the slots of G
     late = cluster.call("client/b", ReadRoute(held.value.route))
     assert isinstance(late, Failed)
     assert (late.refusal.reason, late.action) == ("StaleCopy", "recompute")
@@ -285,8 +284,6 @@ def test_c57_lease_expiry_a_reader_that_comes_too_late_is_told_and_computes_agai
     )
     assert NodeName("n1") == held.value.route.node
 
-
-# ---- C59
 
 Told = tuple[Any, int, Ready]
 
@@ -354,13 +351,13 @@ def client_story() -> tuple[Callable[[], Any], list[Told], int]:
 def test_c59_lease_expiry_no_machine_reads_another_one_s_clock() -> None:
     """vLLM #47021.
 
-    A peer's fixed expiry was an instant of its own clock; the reader did not know it, and its
-    second turn read recycled blocks. The repair sends the expiry and converts it with a measured
-    offset and a margin.
+    A peer's expiry time was an instant on its own clock and unknown to the reader, whose second
+    conversation round read reused blocks. The fix sends the expiry time, and converts it with a
+    measured offset and a margin.
 
-    Here no instant travels, only durations, so there is nothing to convert: moved by a minute
-    either way, each machine does and says exactly the same. A clock that jumps ahead counts as one
-    step, one that jumps back as none.
+    In pinfold, messages carry only durations, so there is nothing to convert. With its clock
+    shifted by a minute either way, each state machine produces the same outputs. A forward jump of
+    the clock counts as `max_step_ms`, and a backward jump as zero.
     """
     for story in (directory_story, node_story, client_story):
         make, log, _ = story()
@@ -386,7 +383,7 @@ def test_c59_lease_expiry_no_machine_reads_another_one_s_clock() -> None:
     session = world.open(lease_ms=3_000)
     world.put("G")
     before = world.state.meta.clock_ms
-    world.now += 3_600_000  # the clock jumps, or the process was stopped for an hour
+    world.now += 3_600_000  # the clock jumps, or the process was paused for an hour
     world.tick()
     assert world.state.meta.clock_ms - before == world.config.max_step_ms
     world.now -= 7_200_000

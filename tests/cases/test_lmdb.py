@@ -1,4 +1,4 @@
-"""LMDB's own ways of ending badly, against the real thing."""
+"""LMDB's failure modes, tested with the real library."""
 
 import os
 import subprocess
@@ -21,7 +21,7 @@ ROOT = PROCESSES.parent.parent.parent
 
 
 def started(*words: object) -> subprocess.Popen[str]:
-    """A process of `processes.py`, under the mutant of this one, if any."""
+    """Start `processes.py` with the given arguments and this process's mutant, if any."""
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     command = [sys.executable, str(PROCESSES), *(str(word) for word in words)]
     return subprocess.Popen(
@@ -30,6 +30,7 @@ def started(*words: object) -> subprocess.Popen[str]:
 
 
 def said(*words: object) -> list[str]:
+    """Run `processes.py` to completion, and return its output lines."""
     with started(*words) as process:
         out, err = process.communicate(timeout=60)
         assert process.returncode == 0, (process.returncode, err)
@@ -37,7 +38,7 @@ def said(*words: object) -> list[str]:
 
 
 def whole(store: LmdbStore) -> int:
-    """How many commits are there; each must be there with all of its rows."""
+    """Return the number of stored commits, and assert that each has all of its records."""
     keys = sorted(store.load()["small"])
     assert len(keys) % BATCH == 0
     assert {key[0] for key in keys} == set(range(len(keys) // BATCH))
@@ -49,12 +50,12 @@ def test_c88_lmdb_the_map_grows_with_no_transaction_open_and_no_commit_is_half_d
 ) -> None:
     """py-lmdb #269 (#478; also #379, #97).
 
-    Growing the map while anything of the process was using it, or while another process was growing
-    it too, led to odd assertions, wrong pages and corruption.
+    Growing the map while the process was using it, or while another process was growing it too,
+    caused assertion failures, wrong pages and corruption.
 
-    Here a write that meets a full map is undone as a whole before the map grows, snapshots are
-    ended first and told so, and the same writes are made again. A reader in another process
-    follows; a second writer is refused before it can grow anything.
+    In pinfold, a commit that fills the map is rolled back and open scans are interrupted with an
+    error. Then the map grows and the commit is retried. A reader in another process follows the
+    growth. A second writer is refused before it can grow the map.
     """
     folder = tmp_path / "grows"
     with LmdbStore(folder, KIT_SCHEMA, map_bytes=65_536, map_bytes_max=1 << 20) as store:
@@ -112,11 +113,12 @@ def test_c89_lmdb_a_handle_that_was_carried_over_a_fork_is_refused_and_harms_nob
 ) -> None:
     """py-lmdb #346.
 
-    A read transaction that was kept open was carried over a fork; the child's exit, without using
-    LMDB, broke the parent's next read.
+    A child process inherited an open read transaction through a fork. The child's exit broke the
+    parent's next read, although the child never used LMDB.
 
-    Here a handle knows the process that opened it: a child is refused, in a sentence, and its end,
-    idle or after a try, leaves the parent's handle as it was.
+    In pinfold, a handle records the process that opened it, and a child's calls fail with a clear
+    error. The child's exit leaves the parent's handle intact, whether or not the child tried to use
+    it.
     """
     assert said("fork", tmp_path / "s") == [
         f"parent {BATCH}",
@@ -128,11 +130,13 @@ def test_c89_lmdb_a_handle_that_was_carried_over_a_fork_is_refused_and_harms_nob
 def test_c90_lmdb_a_second_handle_on_a_path_is_refused_whatever_the_path_is_called(
     tmp_path: Path,
 ) -> None:
-    """py-lmdb #129. Two handles on one path in one process: closing the second breaks the locks and
-    reader slots of the first.
+    """py-lmdb #129.
 
-    Here a store has one writing handle, by a lock that does not care what the path looks like; the
-    second is told who has it, and the first has not noticed.
+    With two handles on one path in one process, closing the second broke the locks and reader slots
+    of the first.
+
+    In pinfold, a lock allows one writing handle per store, however the path is spelled. The second
+    handle's error names the holder, and the first handle is unaffected.
     """
     folder = tmp_path / "s"
     link = tmp_path / "link"
@@ -150,12 +154,14 @@ def test_c90_lmdb_a_second_handle_on_a_path_is_refused_whatever_the_path_is_call
 
 
 def test_c92_lmdb_a_full_disk_is_an_answer_and_not_the_end_of_the_process(tmp_path: Path) -> None:
-    """py-lmdb #161. With a writable map a full file system gives no error: the process is killed by
-    a bus error.
+    """py-lmdb #161.
 
-    Here the map is never writable. A commit that finds no room has not happened, says so, and may
-    be said again; with room it happens, once. The room is taken away in a process of its own, by
-    the limit on what a file may grow to.
+    With a writable map, a full file system kills the process with a bus error instead of returning
+    an error.
+
+    In pinfold, the map is never writable. A commit without space has no effect, reports the failure
+    and may be retried. With space, the retry takes effect once. A subprocess simulates the full
+    disk with a file size limit.
     """
     assert said("fill", tmp_path / "s", 400_000) == [
         "NOT_DONE StoreFull True",

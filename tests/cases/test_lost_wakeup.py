@@ -1,4 +1,4 @@
-"""What waits for something that never comes, or that came before anybody looked."""
+"""Lost wakeups: waiting for an event that never comes, or that came before the wait began."""
 
 import time
 from collections.abc import Callable
@@ -27,7 +27,6 @@ from tests.support.zmq_harness import PATIENT, let_go, say, stat
 
 C1, C5 = copy_id(1), copy_id(5)
 
-# ---- C67
 
 Duty = tuple[Callable[[World], Any], Callable[[World, Any], bool]]
 
@@ -61,6 +60,7 @@ def waiting(world: World) -> None:
 
 
 def is_not(role: Role) -> Callable[[World, Any], bool]:
+    """Return a predicate that is true once a copy no longer has `role`."""
     return lambda world, copy: world.role(copy) is not role
 
 
@@ -74,9 +74,9 @@ DUTIES: dict[str, Duty] = {
         is_not(Role.INCOMING),
     ),
     "a move's deadline": (lambda world: moving(world, deadline_ms=1_000), is_not(Role.INCOMING)),
-    "a source's grace": (moved, is_not(Role.RETIRING)),
-    "an eviction that waited": (leaving, lambda world, _: not world.is_in("G", State.LOCAL)),
-    "a tier above its mark": (full, lambda world, _: bool(world.orders(orders.Free, N1))),
+    "a source's grace period": (moved, is_not(Role.RETIRING)),
+    "a deferred eviction": (leaving, lambda world, _: not world.is_in("G", State.LOCAL)),
+    "a tier above its high watermark": (full, lambda world, _: bool(world.orders(orders.Free, N1))),
     "a waiter's deadline": (waiting, lambda world, _: not world.state.waiters),
 }
 
@@ -91,12 +91,13 @@ KINDS: dict[str, Callable[[World], Any]] = {
 def test_c67_lost_wakeup_no_duty_of_the_house_depends_on_new_work() -> None:
     """sglang #20049.
 
-    Locks of write-through were dropped when acknowledgements were read, and those were read only
-    while new requests were admitted: a server that only decoded ran out of memory with room enough.
+    Write-through locks were dropped when acknowledgments were read, which happened only while new
+    requests were admitted. A server that only decoded ran out of memory, although enough was
+    reclaimable.
 
-    Here each duty is done by the clock alone, with each kind of step that admits nothing, and by no
-    more than the ticks that the machine itself asks for. At a node a completion is heard in its own
-    step, and so is what follows from it.
+    In pinfold, time alone drives each maintenance task. The test sends only traffic that admits
+    nothing, and only the ticks that the directory requests. A node handles a completion, and starts
+    any follow-up I/O, in the completion's own step.
     """
     for duty, (begin, ended) in DUTIES.items():
         for kind, step in KINDS.items():
@@ -121,7 +122,7 @@ def test_c67_lost_wakeup_no_duty_of_the_house_depends_on_new_work() -> None:
     assert node.facts()[-1] == TierChanged(C1, Tier.SSD)
     assert C1 not in [copy for copy, _ in node.node.state.guard_counts]
     node.complete(node.work(ReleaseInstance))
-    assert node.running(CloneInstance)  # still above the low mark: the next one goes down
+    assert node.running(CloneInstance)  # still above the low watermark, so the next demotion starts
     node.complete_all()
     assert node.used(Tier.DRAM) == 4
 
@@ -131,12 +132,12 @@ def test_c68_lost_wakeup_what_has_timed_out_is_cleared_away_although_nothing_can
 ):
     """TensorRT-LLM #12313.
 
-    Timed-out transfers were cleaned up by the routine that starts new ones. Cancelled requests
-    filled the pool, nothing could start, so nothing was ever cleaned up; health checks stayed
-    green.
+    The routine that started new transfers also cleaned up expired ones. Once cancelled requests
+    filled the pool, nothing could start, so nothing was ever cleaned up. Health checks kept
+    passing.
 
-    Here the clock alone ends what is over. And a node in which something runs that should have
-    ended long ago says so, by name.
+    In pinfold, time alone ends expired operations. A node also names each stuck operation in its
+    heartbeat.
     """
     world = World(N1, N2, capacity=2)
     for name in ("a", "b"):
@@ -172,12 +173,12 @@ def test_c68_lost_wakeup_what_has_timed_out_is_cleared_away_although_nothing_can
 def test_c69_lost_wakeup_nobody_waits_for_room_that_can_t_come() -> None:
     """LMCache #2942.
 
-    With the cache switched off the same memory was a staging buffer in which nothing can be
-    evicted; the allocator waited in a loop for an eviction all the same, and the engine froze.
+    With the cache disabled, the same memory was a staging buffer with nothing evictable. The
+    allocator still looped waiting for an eviction, and the engine froze.
 
-    Here the answer to no room is `NO_SPACE`, at once, from node and directory alike; the client
-    asks again until its deadline, with growing pauses, and the others are served meanwhile.
-    Whatever the sizes are.
+    In pinfold, both node and directory respond with `NO_SPACE` immediately. The client retries with
+    exponential backoff until its deadline, and other clients are served meanwhile. The test repeats
+    this with several capacities.
     """
     for slots in (2, 3):
         for high in (1_000, 850):
@@ -203,7 +204,7 @@ def test_c69_lost_wakeup_nobody_waits_for_room_that_can_t_come() -> None:
                 cluster.do(c.Unpin(held))
                 cluster.advance(6_000)
                 assert isinstance(cluster.reply("client/b", "again"), Done), (slots, high, spare)
-                if high == 1_000:  # else it is above the mark, and has been evicted since
+                if high == 1_000:  # a lower watermark would have evicted the group
                     assert cluster.get("H", near="n1") == ""
                 cluster.rest()
 
@@ -214,7 +215,9 @@ def test_c69_lost_wakeup_nobody_waits_for_room_that_can_t_come() -> None:
 
 
 def spilling() -> tuple[NodeWorld, list[CopyId]]:
-    """Three groups of one request, each on its way to the store."""
+    """Return a node that is spilling three groups to the shared store, and the targets' copy
+    IDs.
+    """
     node = small_node(8, stores=(NODE_STORE,))
     targets = []
     for number in (1, 2, 3):
@@ -237,13 +240,13 @@ def spilling() -> tuple[NodeWorld, list[CopyId]]:
 def test_c73_lost_wakeup_a_record_stays_until_the_last_report_about_it_has_come() -> None:
     """Dynamo #4171 (and #3730).
 
-    When a request finished its record was deleted at once, although offloads of it were running;
-    their reports found nothing and were skipped, so the operations never ended and their blocks
-    stayed taken.
+    A finished request's record was deleted immediately, although its offloads were still running.
+    Their reports found no record and were skipped, so the operations never ended and their blocks
+    leaked.
 
-    Here what is told to go is kept until its work has ended, in whatever way; the record until its
-    last copy has gone. A report about nothing is counted, and a worker that dies ends its work by
-    dying.
+    In pinfold, a node keeps a freed copy until its I/O has succeeded or failed, and the directory
+    keeps a record until its last copy is gone. A report about an unknown copy is counted, and a
+    worker's death ends its moves.
     """
     node, _ = spilling()
     for number in (1, 2, 3):
@@ -293,13 +296,13 @@ def test_c73_lost_wakeup_a_record_stays_until_the_last_report_about_it_has_come(
 def test_c71_lost_wakeup_a_message_that_comes_while_we_send_is_read_without_another_word() -> None:
     """pyzmq #199 (fixed by #1107, #1208).
 
-    The readiness descriptor of a socket is edge-triggered, and any send, receive or option read
-    consumes the edge: a send that swallows it while a message waits leaves the loop asleep over an
-    unread message.
+    A socket's readiness descriptor is edge-triggered, and any send, receive or option read consumes
+    the edge. If a send consumes the edge while a message is waiting, the loop sleeps with the
+    message unread.
 
-    Here the loop asks the library itself, before it sleeps and after, and reads until nothing is
-    left. Messages that arrive in the middle of our own sends, or while somebody reads the socket's
-    state, are handled although nothing else ever comes.
+    In pinfold, the loop queries ZeroMQ itself before and after sleeping, and reads until the socket
+    is empty. Messages that arrive during a send or an option read are handled without any further
+    traffic.
     """
     with ExitStack() as stack:
         server = stack.enter_context(ServerWire(limits=PATIENT))
@@ -311,7 +314,7 @@ def test_c71_lost_wakeup_a_message_that_comes_while_we_send_is_read_without_anot
             say(server, "client/a", let_go(number))
         time.sleep(0.1)
         for _ in range(5):
-            server._router.socket.getsockopt(zmq.EVENTS)  # consumes the edge, too
+            server._router.socket.getsockopt(zmq.EVENTS)  # also consumes the edge
         assert len(zmq_world.run(server, until=lambda got: len(got) == 50)) == 50
         assert len(zmq_world.run(client, until=lambda got: len(got) == 50)) == 50
         many = attrs.evolve(PATIENT, poll_batch=3)
@@ -321,5 +324,5 @@ def test_c71_lost_wakeup_a_message_that_comes_while_we_send_is_read_without_anot
         for number in range(20):
             say(client, slow.address, stat(number))
         client.poll(50)
-        # In pieces, with no other sign.
+        # The messages are read in several batches, without another wakeup.
         assert len(zmq_world.run(slow, until=lambda got: len(got) == 20)) == 20

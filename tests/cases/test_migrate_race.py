@@ -1,4 +1,4 @@
-"""Moves that meet a write, another move, or a neighbour."""
+"""Moves that race with a write, another move or a neighboring group."""
 
 import random
 from pathlib import Path
@@ -42,13 +42,12 @@ C1, C5 = copy_id(1), copy_id(5)
 def test_c29_migrate_race_a_group_is_not_copied_before_its_last_write_has_ended() -> None:
     """vLLM #46278 (#45704).
 
-    The books said that a block was complete because its tokens were confirmed, and the copy out
-    began while the device was still writing it: garbage was saved, and nothing failed until
-    somebody read it.
+    A block counted as complete once its tokens were confirmed, so its offload began while the
+    device was still writing it. Garbage was saved, and nothing failed until the block was read.
 
-    Here what counts is the end of the write, told by the byte work, and a reading back after it.
-    Until then there is no seal, so there is no move; and a copy worker that runs before the writer
-    has nothing to run.
+    In pinfold, a group is sealed only after storage I/O reports the write complete and the data is
+    verified. An unsealed group cannot be moved, and a copy job that arrives before the write
+    finishes copies nothing.
     """
     world = World()
     created = world.create("G")
@@ -61,7 +60,7 @@ def test_c29_migrate_race_a_group_is_not_copied_before_its_last_write_has_ended(
     node.reserve(C1, "G")
     node.step(write_of(C1, "G"))
     write = node.work(StoreBlocks)
-    # The books say that all is there.
+    # The writer declares the write complete while its I/O is still pending.
     node.step(requests.EndWrite(WRITER, "end", C1, manifest_of("G")))
     assert node.running(VerifyInstance) == node.facts() == []
     node.refused(read_of(C1), "NotVerified")
@@ -76,18 +75,15 @@ def test_c29_migrate_race_a_group_is_not_copied_before_its_last_write_has_ended(
     assert node.facts()[-1] == reports.CopyDone(copy_id(6), manifest_of("G"))
     assert node.read(C1).data == (content("G", 0), content("G", 1))
 
-    # A writer in another process: while it may still write, nothing that it says ends the write.
+    # `EndWrite` is refused while a writer in another process still has write access.
     mapped = small_node(8)
     mapped.reserve(C1, "G")
     mapped.step(requests.Acquire(WRITER, "w", "process:7/1", C1, write=True))
     mapped.refused(requests.EndWrite(WRITER, "end", C1, manifest_of("G")), "Incomplete")
 
 
-# ---- C31
-
-
 def touched(work: Transfer) -> tuple[set[tuple[Tier, int]], set[tuple[Tier, int]]]:
-    """`(slots read, slots written or given up)` of byte work."""
+    """Return `(slots read, slots written or released)` for a storage operation."""
     if isinstance(work, CloneInstance):
         source, target = work.source, work.target
         return {(source.tier, slot) for slot in source.slots}, {
@@ -99,9 +95,7 @@ def touched(work: Transfer) -> tuple[set[tuple[Tier, int]], set[tuple[Tier, int]
 
 
 def no_two_meet(node: NodeWorld) -> None:
-    """Of the works that may run now, in whatever order, none writes a slot that another one reads
-    or writes.
-    """
+    """Assert that no pending storage operation writes a slot that another one reads or writes."""
     works = [touched(work) for work in node.works.values()]
     for number, (_, writes) in enumerate(works):
         for other, (reads, also_writes) in enumerate(works):
@@ -111,12 +105,12 @@ def no_two_meet(node: NodeWorld) -> None:
 def test_c31_migrate_race_copies_between_tiers_wait_for_slots_and_not_for_names() -> None:
     """TensorRT-LLM #9056.
 
-    Demotions, promotions and partial copies went through the same host slots; waits between them
-    were missing, or were kept under logical ids that swap between slots.
+    Demotions, promotions and partial copies shared host slots. Waits between them were missing, or
+    were tracked by logical IDs that move between slots.
 
-    Copies of four groups chase each other through four slots above and four below, promoted and
-    demoted by what is read, and the device runs what is queued in any order. No two works that
-    could run meet on a slot, and every read is right.
+    In this test, reads promote and demote groups between small HBM and DRAM tiers, and the device
+    runs queued operations in random order. No two pending operations conflict on a slot, and every
+    read returns the right data.
     """
     moved = 0
     for seed in range(12):
@@ -169,13 +163,10 @@ def test_c31_migrate_race_copies_between_tiers_wait_for_slots_and_not_for_names(
     two.put(C1, "G")
     for token in ("one", "two"):
         two.step(read_of(C1, token=token))
-    assert len(two.running(LoadBlocks)) == 2  # two readers of one slot run together
+    assert len(two.running(LoadBlocks)) == 2  # two reads of one slot run concurrently
     two.order(orders.Free(C1))
     two.complete_all()
     assert freed_of(two, C1) == 1
-
-
-# ---- C36
 
 
 def written(tier: SsdTier, sample: Sample) -> None:
@@ -185,13 +176,13 @@ def written(tier: SsdTier, sample: Sample) -> None:
 def test_c36_migrate_race_what_one_group_has_on_disk_ends_with_no_other(tmp_path: Path) -> None:
     """Ray #16153.
 
-    Several objects were spilled into one file, whose count was raised after each location was
-    announced: the first was announced, counted and evicted before the others were counted, and the
-    file went with all of them.
+    Several objects were spilled into one file, whose reference count rose after each location was
+    announced. The first object was announced, counted and evicted before the others were counted,
+    so the file was deleted with all of them.
 
-    Here a copy has a file of its own, published whole, and its room is taken when its first block
-    comes, before anybody is told of it. What a crash leaves behind is either published or gone, and
-    is counted anew from what is there.
+    In pinfold, each copy has its own file, which is published atomically. Its space is reserved at
+    the first block, before the copy is announced. After a crash, a file is either published or
+    removed, and usage is recounted from the remaining files.
     """
     folder = tmp_path / "ssd"
     a, b, d = (make_sample(number) for number in (1, 2, 3))
@@ -211,7 +202,7 @@ def test_c36_migrate_race_what_one_group_has_on_disk_ends_with_no_other(tmp_path
     assert tier.used_bytes == room - compute_file_layout(a.copy, a.spec).file_bytes
     tier.verify(b.instance, b.spec, b.manifest)
     assert tuple(bytes(block) for block in tier.load(b.instance, b.spec, b.blocks)[1]) == b.data
-    tier.close()  # a crash: the third was written and never published
+    tier.close()  # simulates a crash: the third file is written but not published
 
     again = SsdTier(folder, capacity_bytes=room)
     report = again.scan()

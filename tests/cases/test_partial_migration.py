@@ -1,4 +1,4 @@
-"""Moves and loads that stop half-way."""
+"""Moves and loads that stop halfway."""
 
 from pinfold.core import commands as c
 from pinfold.core import orders, reports, requests
@@ -29,12 +29,12 @@ FIVE = ("g1", "g2", "g3", "g4", "g5")
 def test_c32_partial_migration_a_load_without_room_gives_nothing_that_was_not_read() -> None:
     """LMCache #3022.
 
-    A batch load ran out of staging room after the first buffers and gave them back without ever
-    having started the read: the caller took old memory from the pool for a hit.
+    A batch load ran out of staging space after its first buffers, and returned them without having
+    started the read. The caller took stale pool memory for a hit.
 
-    Here a fetch that meets a full tier has failed, whole, and can't be read. Of five groups for
-    which there is room for three, three come, verified, and two do not; nothing is reserved in
-    vain, and with room all five come.
+    In pinfold, a fetch into a full tier fails entirely, and its copy is unreadable. With space for
+    three of five groups, three arrive verified and two fail. No reservation leaks, and all five can
+    be read once there is space.
     """
     for fits in range(3):
         node = small_node(4, fetch_chunk=1, fetches_bytes_max=1)
@@ -86,7 +86,7 @@ def test_c32_partial_migration_a_load_without_room_gives_nothing_that_was_not_re
 
 
 def agree(world: World, name: str) -> bool:
-    """Whether `Locate` shows the group; a pin must say the same."""
+    """Return whether `Locate` finds the group, and assert that a pin succeeds exactly then."""
     located = world.query(c.Locate(CLIENT, "l", (id_of(name),), touch=False))
     explained = world.query(c.Explain(CLIENT, "x", world.session, c.Pin(id_of(name))))
     assert isinstance(located, Located)
@@ -98,12 +98,12 @@ def agree(world: World, name: str) -> bool:
 def test_c35_partial_migration_of_two_writers_one_is_accepted_and_what_exists_can_be_read() -> None:
     """Mooncake #1374 (and #727).
 
-    Two processes wrote one key at once, one or both failed at the commit, and then the directory
-    said that the key existed while reading it gave nothing.
+    Two processes wrote one key concurrently, and one or both failed at the commit. The directory
+    then reported that the key existed, but reads returned nothing.
 
-    Here the second writer joins the first. When that one fails the second may write, under a copy
-    id of its own; a late end of the first is about another copy. At every step what is located is
-    what can be pinned.
+    In pinfold, the second writer joins the first. If the first fails, the second may write under a
+    new copy ID, so a late report from the first concerns another copy. At every step, a group can
+    be located exactly if it can be pinned.
     """
     world = World()
     other = world.open()
@@ -122,12 +122,13 @@ def test_c35_partial_migration_of_two_writers_one_is_accepted_and_what_exists_ca
     second = world.do(c.Create(spec_of("G"), N1), other)
     assert isinstance(second, Created)
     assert not agree(world, "G")
-    world.report(first.node, reports.Sealed(first.copy, MANIFEST))  # late
+    # A late report about the failed write.
+    world.report(first.node, reports.Sealed(first.copy, MANIFEST))
     assert not agree(world, "G")
     world.sealed(second.copy)
     epoch = world.group("G").epoch
     assert agree(world, "G")
-    world.sealed(second.copy)  # again
+    world.sealed(second.copy)  # a duplicate report
     world.report(first.node, reports.CopyFailed(first.copy, Reason.FAILED))
     assert world.group("G").epoch == epoch
     assert agree(world, "G")
@@ -139,12 +140,13 @@ def test_c35_partial_migration_of_two_writers_one_is_accepted_and_what_exists_ca
 def test_c37_partial_migration_a_pull_that_can_t_end_makes_way_for_another() -> None:
     """Ray #31390 (fixed by #31464).
 
-    A pull had made its destination when its only sources went. Restoring from the spilled copy was
-    refused, because the object was being created already; that never ended, so the waiter hung.
+    A pull had created its destination when its only sources were lost. Restoring the spilled copy
+    was refused because the object was already being created. The creation never ended, so the
+    waiter hung.
 
-    Here the loss of the source promotes the replica there is and ends the first move; the next one
-    begins although the first one's target is still being freed. Without a replica the wait ends in
-    the loss being said.
+    In pinfold, losing the source promotes a replica and ends the first move. The next move starts
+    while the first one's target is still being freed. Without a replica, the wait ends by reporting
+    the loss.
     """
     world = World(N1, N2, N3, backoff_ms=0)
     copy = world.put("G")
@@ -201,13 +203,13 @@ def owners(world: World, name: str) -> list[str]:
 def test_c38_partial_migration_a_commit_is_durable_before_the_source_lets_go() -> None:
     """Redis #6339 (#10517).
 
-    Migration flags lived on the nodes. The new owner crashed right after it had finalised and
-    before anybody else had learnt it; the old one had let go, and nobody owned the slot.
+    Migration flags were stored on the nodes. The new owner crashed right after finalizing, before
+    any other node knew. The old owner had released the slot, so the slot had no owner.
 
-    Here the directory's commit is the fact, and the source goes only after it, its grace and a
-    second commit. A new owner that dies leaves one owner all the same, or the truth that there is
-    none; what it says when it is back under another life is fenced. A replica serves meanwhile; and
-    what the old owner still has is not let go then, and becomes the group's again.
+    In pinfold, the directory's commit decides ownership, and the source is freed only after that
+    commit, a grace period and a second commit. If the new owner dies, the group has one owner or is
+    known to have none, and reports from the previous incarnation are fenced. A replica serves reads
+    meanwhile. A source copy that still exists is kept, and becomes authoritative again.
     """
     for grace_ms, with_replica in ((2_000, False), (2_000, True), (20_000, False)):
         world = World(N1, N2, N3, grace_ms=grace_ms)

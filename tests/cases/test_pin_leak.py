@@ -1,4 +1,4 @@
-"""Pins that nobody gives back."""
+"""Pins that are never released."""
 
 from pinfold.core import commands as c
 from pinfold.core.answers import EvictAccepted, PrefixPinned, Released, RequestReleased
@@ -11,7 +11,7 @@ RUN = ("G1", "G2", "G3", "G4")
 
 
 def looked_up() -> tuple[World, PrefixPinned]:
-    """Four groups, pinned by one look-up for request L1; only the last two are used after it."""
+    """Pin four groups with one prefix lookup for request L1, then use only the last two."""
     world = World()
     for name in RUN:
         world.put(name)
@@ -26,12 +26,12 @@ def looked_up() -> tuple[World, PrefixPinned]:
 def test_c01_pin_leak_a_look_up_gives_back_all_its_pins_and_not_only_those_it_used() -> None:
     """LMCache #1034.
 
-    A prefix look-up pins every group that matches, and only the groups that were then loaded were
-    unpinned: what was local already, or was looked up in vain, stayed pinned until the tier was
-    full of what nobody could evict.
+    A prefix lookup pinned every matching group, but only the groups that were then loaded were
+    unpinned. Groups that were already local or went unused stayed pinned, until the tier was full
+    of unevictable data.
 
-    Here the pins are records filed under the request: one word ends them all, and if it is never
-    said, the session's end does.
+    In pinfold, pins are recorded under their request. One `ReleaseRequest` ends them all, and
+    otherwise they end with the session.
     """
     world, pinned = looked_up()
     released = world.do(c.ReleaseRequest("L1"))
@@ -41,21 +41,21 @@ def test_c01_pin_leak_a_look_up_gives_back_all_its_pins_and_not_only_those_it_us
     for name in RUN:
         assert isinstance(world.do(c.Evict(id_of(name))), EvictAccepted)
 
-    # The two that were used were given back one by one: the others are still found.
+    # After the two used pins are released individually, `ReleaseRequest` finds the other two.
     world, pinned = looked_up()
     for hold in pinned.holds[2:]:
         assert isinstance(world.do(c.Unpin(hold)), Released)
     assert world.do(c.ReleaseRequest("L1")).released == 2
     assert world.state.pinned == {}
 
-    # Nobody ends it: the lease of its session does, of this session alone, and it is counted.
+    # Without a release, the pins end with their session's lease. Other sessions keep their pins.
     world, pinned = looked_up()
     other = world.open()
     kept = world.pin("G1", other)
     end_by_lease(world, world.session, other)
     assert list(world.state.holds) == [kept]
     assert world.counter("sessions_ended") == 1
-    assert world.counter("holds_expired") == 4  # a leak is said, and how large it was
+    assert world.counter("holds_expired") == 4  # a counter shows the size of the leak
     world.refused(c.Evict(id_of("G1")), "Pinned", other)
     assert isinstance(world.do(c.Evict(id_of("G2")), other), EvictAccepted)
 
@@ -63,11 +63,11 @@ def test_c01_pin_leak_a_look_up_gives_back_all_its_pins_and_not_only_those_it_us
 def test_c03_pin_leak_an_unpin_that_names_nothing_is_refused_loudly() -> None:
     """LMCache #3770 (fixed by #3771).
 
-    The lock's key was built with the tenant's salt and the unlock's without: the unlock named
-    nothing, did nothing, said nothing, and the real entry stayed locked until a timeout.
+    The lock's key included the tenant's salt and the unlock's key did not. The unlock silently
+    matched nothing, and the real entry stayed locked until a timeout.
 
-    Here a release names a hold, not a key. One that never was is refused and changes nothing, in
-    whatever way it is wrong.
+    In pinfold, a release names a hold instead of a key. A release with any kind of invalid hold ID
+    is refused and changes nothing.
     """
     world = World()
     ours, theirs = (spec_of_tenant(tenant) for tenant in ("A", "B"))

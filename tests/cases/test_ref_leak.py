@@ -1,4 +1,4 @@
-"""References that an unhappy path forgets to give back."""
+"""References that an error path fails to release."""
 
 import sys
 from collections.abc import Callable
@@ -19,8 +19,9 @@ C1, C5 = copy_id(1), copy_id(5)
 
 
 def pressed(copies: int = 4) -> NodeWorld:
-    """Four copies of two blocks in eight DRAM slots: the first is about to go down to SSD, and its
-    clone waits.
+    """Return a node with `copies` copies of two blocks each in eight DRAM slots.
+
+    Four copies fill DRAM, so the first copy's demotion to SSD is pending.
     """
     world = NodeWorld(config_of(local_moves_max=1, promote=False))
     world.register()
@@ -30,6 +31,7 @@ def pressed(copies: int = 4) -> NodeWorld:
 
 
 def guards(world: NodeWorld, copy: CopyId) -> list[int]:
+    """Return the number of guards on each of a copy's instances."""
     state = world.node.state
     return [
         state.guard_counts.get((copy, place.instance.tier), 0)
@@ -42,11 +44,11 @@ def test_c07_ref_leak_a_copy_between_tiers_holds_its_source_once_and_lets_go_how
 ):
     """LMCache #1756.
 
-    A codec that changed nothing gave back the caller's buffer with one more reference, which nobody
-    lowered. Once memory was full nothing counted as evictable any more.
+    A no-op codec returned the caller's buffer with an extra reference that was never released. Once
+    memory was full, nothing counted as evictable.
 
-    Here the one reference is the running work: it guards source and target once each, and ends with
-    its completion, whatever that is. Nothing that a tier is given is kept by it.
+    In pinfold, the running storage operation is the only reference. It guards source and target
+    once each, until it succeeds or fails. A tier keeps no reference to the buffers passed to it.
     """
     ends: list[Callable[[NodeWorld, CloneInstance], object]] = [
         NodeWorld.complete,
@@ -86,13 +88,13 @@ def test_c07_ref_leak_a_copy_between_tiers_holds_its_source_once_and_lets_go_how
 def test_c08_ref_leak_a_write_to_the_slow_tier_that_fails_gives_everything_back() -> None:
     """LMCache #3554.
 
-    The background writer gave back its reference, its pending mark and its room after a write that
-    succeeded, and only then: after an I/O error the memory leaked, the key could never be stored
-    again and the disk looked fuller.
+    The background writer released its reference, its pending flag and its space only after a
+    successful write. After an I/O error, the memory leaked, the key could never be stored again,
+    and the disk looked fuller than it was.
 
-    Here: a demotion that fails leaves the copy where it was, and no slot taken below; it is tried
-    again later. A spill to a store that fails leaves the store's count as it was, once the
-    half-made object has gone, and may be asked for again.
+    In pinfold, a failed demotion leaves the copy in place, occupies no slots in the lower tier, and
+    is retried later. A failed spill restores the shared store's usage once the partial object is
+    deleted, and may be requested again.
     """
     for reason in (Reason.FAILED, Reason.NO_SPACE):
         world = pressed()
@@ -148,13 +150,12 @@ def takes_too_long(world: World, move: CopyId) -> None:
 def test_c09_ref_leak_a_move_whose_target_vanishes_leaves_no_hold_on_its_source() -> None:
     """Mooncake #3402 (fixed by #3443).
 
-    Beginning a move took a hold on the source. When the target had gone before the end, the error
-    branch erased the task and gave back the quota, not the hold: nobody could ever drop it, and the
-    copy stayed busy.
+    Starting a move took a hold on the source. If the target disappeared, the error path erased the
+    task and released the quota but not the hold, so the copy stayed busy forever.
 
-    Here what a move keeps of its source is in the one record: every way of ending it gives back
-    source and room in that commit, a late word about it is refused, and nothing is left for time to
-    do.
+    In pinfold, a move's claim on its source is part of the group's record. However the move ends,
+    the same commit releases the source and starts freeing the target. Late messages about the move
+    are refused, and no cleanup is left to a timer.
     """
     for vanish in (lapses, comes_back_empty, fails, is_cancelled, takes_too_long):
         world = World()

@@ -1,4 +1,4 @@
-"""What a restart may forget, and what it may not."""
+"""State that must survive a restart, and state that must not."""
 
 from pinfold.core import commands as c
 from pinfold.core import orders, reports, requests
@@ -18,12 +18,11 @@ MANY = 300
 def test_c56_restart_all_sealed_groups_are_there_again_whatever_time_has_passed() -> None:
     """Mooncake #3761 (#3771).
 
-    A snapshot was read back correctly and then every object was erased, because its stored read
-    lease, an instant of the wall clock, was over after the restart. The tests had a switch that
-    left out just this step.
+    A snapshot was restored correctly, and then every object was erased because its stored read
+    lease, a wall-clock time, had expired. The tests had a switch that skipped exactly this step.
 
-    Here an expired lease ends holds, not groups. 300 sealed groups are all there an hour later,
-    through the one way of starting there is; what was being written by somebody who is gone is not.
+    In pinfold, lease expiry ends holds but not groups. All 300 sealed groups survive a restart an
+    hour later, through the only startup path. The unfinished write of a departed client is removed.
     """
     cluster = Cluster("n1", slots=1_024, cluster={"checks": False})
     for number in range(MANY):
@@ -56,19 +55,20 @@ def test_c56_restart_all_sealed_groups_are_there_again_whatever_time_has_passed(
 def test_c61_restart_a_node_that_comes_back_under_its_name_is_not_taken_for_what_it_was() -> None:
     """Mooncake #501.
 
-    A node that was declared dead, or was restarted under its old name, came back before its old
-    entries had gone. Taking its memory for new data while old entries still pointed into it mixed
-    the two.
+    A node that was declared dead, or restarted under its old name, rejoined before its old entries
+    were removed. Its memory was used for new data while old entries still pointed into it, which
+    mixed old and new data.
 
-    Here coming back is a new incarnation. Nothing is placed there before its first whole inventory;
-    what its earlier life still says has no effect; and a copy id of before is never given to
-    anything else.
+    In pinfold, a rejoining node gets a new incarnation, and receives no placements before its first
+    complete inventory. Messages from its previous incarnation have no effect, and copy IDs are
+    never reused.
     """
     world = World(N1, N2)
     copy = world.put("G", N1)
     old = world.incarnation(N1)
     world.lapse(N1)
-    world.step(Register(N1, "b1", Peer("node/n1"), 100))  # the same memory, back again
+    # The same process rejoins with its memory intact.
+    world.step(Register(N1, "b1", Peer("node/n1"), 100))
     assert world.incarnation(N1) > old
     world.put("F", N2)
     world.refused(c.Move(id_of("F"), N1), "NodeNotReady")
@@ -82,8 +82,7 @@ def test_c61_restart_a_node_that_comes_back_under_its_name_is_not_taken_for_what
     hold = world.pin("G")
     world.do(c.Unpin(hold))
 
-    # The process is another one: the earlier registration is closed first, and its copies are not
-    # there.
+    # A new process registers: the previous registration is closed first, and its copies are absent.
     second = world.incarnation(N1)
     move = world.move("F", N1)
     world.register(N1, boot="b2", ready=False)
@@ -101,13 +100,13 @@ def test_c61_restart_a_node_that_comes_back_under_its_name_is_not_taken_for_what
     beat_all(world)
     assert used(world, N1) == 1
 
-    # What the first process has still said comes late: it is not taken for a third one, and the
-    # second goes on.
+    # A delayed registration from the first process is not mistaken for a third process, so the
+    # second process stays registered.
     world.changes_nothing(Register(N1, "b1", Peer("node/n1"), 100))
     assert isinstance(world.beat(N1), orders.HeartbeatSeen)
 
     node = NodeWorld(boot="b2")
     node.incarnation = 2
     node.register()
-    node.refused(read_of(copy_id(1)), "StaleCopy")  # by a route of before
+    node.refused(read_of(copy_id(1)), "StaleCopy")  # a route from before the restart
     assert isinstance(node.replies[-1][1], requests.NodeRefused)

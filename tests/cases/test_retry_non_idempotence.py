@@ -1,4 +1,4 @@
-"""The same thing said again."""
+"""Retried commands and duplicate reports."""
 
 from pinfold.core import commands as c
 from pinfold.core import events, orders, reports
@@ -15,12 +15,13 @@ C1, C2 = copy_id(1), copy_id(2)
 def test_c40_retry_a_move_that_is_said_again_has_no_second_effect_and_overwrites_nothing() -> None:
     """Redis #5708.
 
-    A retried migration of a key meets its own earlier success at the target, or somebody else's
-    newer value. The tool now compares: equal ends the move, different stops it.
+    A retried key migration found its own earlier result at the target, or another writer's newer
+    value. The tool now compares the values: it finishes the move if they are equal, and stops
+    otherwise.
 
-    Here the retry is the same number and gets the same answer; the worker's copy has an id of its
-    own, so that a job ordered again finds what it made before; and what another writer has put
-    there has another id, epoch and manifest.
+    In pinfold, a retry has the same sequence number and gets the same response. The target copy has
+    its own ID, so a repeated order finds its earlier result. Another writer's data has a different
+    copy ID, epoch and manifest.
     """
     world = World(N1, N2, N3)
     world.put("G")
@@ -28,7 +29,7 @@ def test_c40_retry_a_move_that_is_said_again_has_no_second_effect_and_overwrites
     command = world.command(c.Move(id_of("G"), N2))
     once = world.send(command)
     revision = world.state.meta.revision
-    assert world.send(command) == once  # the answer was lost
+    assert world.send(command) == once  # a retry, as after a lost response
     assert world.state.meta.revision == revision
     world.sequences[world.session] = command.sequence
     assert isinstance(once.answer, MoveAccepted)
@@ -44,7 +45,7 @@ def test_c40_retry_a_move_that_is_said_again_has_no_second_effect_and_overwrites
     world.refused(c.Move(id_of("G"), N1, expected_epoch=first_epoch), "StaleEpoch")
     world.do(c.Evict(id_of("G")))
     settle(world)
-    newer = world.put("G", N2)  # somebody else's
+    newer = world.put("G", N2)  # a later write of the same group
     world.report(N2, reports.CopyDone(move, b"m" * 16))
     assert world.role(newer) is Role.AUTHORITATIVE
     assert world.role(move) is None
@@ -54,7 +55,7 @@ def test_c40_retry_a_move_that_is_said_again_has_no_second_effect_and_overwrites
     assert world.is_in("G", State.LOCAL)
 
     node = small_node(4)
-    for stage in range(4):  # asked, bytes queued, verifying, done
+    for stage in range(4):  # requested, write queued, verifying, done
         node.order(fetch_of("G", C1))
         assert node.used() == 2
         if stage == 0:
@@ -67,19 +68,19 @@ def test_c40_retry_a_move_that_is_said_again_has_no_second_effect_and_overwrites
     assert node.read(C1).data == (content("G", 0), content("G", 1))
     node.order(fetch_of("H", C2, deadline_ms=1))
     node.tick(1)
-    node.order(fetch_of("H", C2))  # failed is failed, under this id
+    node.order(fetch_of("H", C2))  # a failed copy ID stays failed
     assert node.facts()[-2:] == [reports.CopyFailed(C2, Reason.DEADLINE)] * 2
 
 
 def test_c77_retry_a_completion_that_is_told_twice_is_counted_and_changes_nothing() -> None:
     """vLLM #51786 (also #53079).
 
-    Two backends told the end of one load in different steps, and the second one met an assertion
-    that took the engine down; a maintainer holds that a duplicate is somebody's bug and should not
-    be hidden.
+    Two backends reported the completion of one load in different steps, and the second report hit
+    an assertion that crashed the engine. A maintainer argued that a duplicate is a bug and should
+    not be hidden.
 
-    Here it is neither a crash nor hidden: refused as stale, counted, and in a run without faults
-    the counter stays zero.
+    In pinfold, a duplicate is discarded as stale and counted. The counter stays zero in a run
+    without faults.
     """
     world = World(N1, N2)
     copy = world.put("G")
@@ -88,12 +89,12 @@ def test_c77_retry_a_completion_that_is_told_twice_is_counted_and_changes_nothin
     assert world.counter("stale_facts") == 0
     before = world.state.copies[id_of("G")]
     world.done(move)
-    world.report(N1, reports.CopyDone(move, b"m" * 16))  # by somebody else, too
+    world.report(N1, reports.CopyDone(move, b"m" * 16))  # a duplicate from another node
     world.report(N2, reports.CopyFailed(move, Reason.FAILED))
     assert world.counter("stale_facts") == 3
     assert world.state.copies[id_of("G")] == before
     assert not world.orders(orders.Free, N2)
-    world.report(N1, reports.Sealed(copy, b"m" * 16))  # of an earlier copy, which has gone
+    world.report(N1, reports.Sealed(copy, b"m" * 16))  # about an earlier copy, which has been freed
     assert world.counter("stale_facts") == 4
     assert world.state.copies[id_of("G")] == before
 
@@ -104,9 +105,9 @@ def test_c77_retry_a_completion_that_is_told_twice_is_counted_and_changes_nothin
     node.complete(store)
     node.changes_nothing(events.BlocksStored(store.job, C1))
     verify = node.work(VerifyInstance)
-    # Of another kind than the work that runs.
+    # The completion's type does not match the running operation.
     node.changes_nothing(events.BlocksStored(verify.job, C1))
-    node.changes_nothing(events.InstanceVerified(verify.job, C2, b""))  # of another copy
+    node.changes_nothing(events.InstanceVerified(verify.job, C2, b""))  # names the wrong copy
     node.complete(verify)
     node.changes_nothing(events.InstanceVerified(verify.job, C1, manifest_of("G")))
     node.changes_nothing(events.WorkFailed(verify.job, C1, Reason.FAILED))

@@ -1,4 +1,4 @@
-"""Bytes from strangers."""
+"""Untrusted data from the network."""
 
 import ast
 import pickle
@@ -55,7 +55,7 @@ EXECUTES = {
 
 
 class Marker:
-    """Whoever unpickles it makes a file."""
+    """An object that creates a file when it is unpickled."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -65,7 +65,7 @@ class Marker:
 
 
 def hostile(marker: Path) -> list[list[bytes]]:
-    """Messages that nobody should be able to make anything of."""
+    """Return malformed and malicious messages, all of which must be rejected."""
     write = encode_message(
         requests.Write(Peer("x"), "t", CopyId(0, 1, 0), (0,), (0,), (b"abc",)), "client/x"
     )
@@ -89,13 +89,12 @@ def hostile(marker: Path) -> list[list[bytes]]:
 def test_c103_security_bytes_from_the_network_are_data(tmp_path: Path) -> None:
     """vLLM #17192.
 
-    A transfer socket listened on every interface and unpickled what it got: whoever could reach the
-    port could run code. The same was found later in several other serving projects.
+    A transfer socket listened on every interface and unpickled its input, so any host that reached
+    the port could run code. Several other serving projects had the same flaw.
 
-    Here a closed schema decides what bytes mean, and what does not fit is counted and dropped;
-    frames above a limit cost their sender the connection. Nothing listens beyond the loopback
-    unless it is told to, strangers leave no state behind, and nothing on any path of ours can
-    execute what it reads.
+    In pinfold, a closed schema decodes messages, and invalid ones are counted and dropped. An
+    oversized frame closes its connection. Servers listen only on loopback by default, unidentified
+    peers leave no state behind, and no code path can execute its input.
     """
     marker = tmp_path / "marker"
     limits = attrs.evolve(PATIENT, frame_bytes_max=2 * MIB, head_bytes_max=MIB)
@@ -135,7 +134,7 @@ def test_c103_security_bytes_from_the_network_are_data(tmp_path: Path) -> None:
 
 
 def names_in(tree: ast.AST) -> list[str]:
-    """What a module imports and calls, as far as it says so by name."""
+    """Return the names that a module imports or calls directly."""
     names: list[str] = []
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -154,8 +153,8 @@ def names_in(tree: ast.AST) -> list[str]:
 
 
 def test_c103_security_nothing_of_ours_can_execute_what_it_reads() -> None:
-    """The static half: no module of the packages that bytes pass through imports or calls what
-    turns bytes into code.
+    """Check statically that no package on the data path imports or calls a code-executing
+    function.
     """
     wrong = []
     for folder in ("core", "backends", "transport", "pinfold"):
@@ -163,7 +162,7 @@ def test_c103_security_nothing_of_ours_can_execute_what_it_reads() -> None:
             text = path.read_text()
             if any(word in text for word in WORDS):
                 found = EXECUTES & {*names_in(ast.parse(text))}
-                wrong += [f"{folder}/{path.name}: {name}" for name in found]
+                wrong += [f"{path.relative_to(ROOT)}: {name}" for name in found]
     assert wrong == ["pinfold/packing/packer.py: exec"], (
-        "which compiles the names of our own fields, and nothing that it reads"
+        "only the packer may call exec: it compiles pinfold's own field names, never input"
     )

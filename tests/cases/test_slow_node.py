@@ -1,4 +1,4 @@
-"""One slow party, and all the others."""
+"""The effect of one slow client or transfer on all others."""
 
 from pinfold.core import commands as c
 from pinfold.core import orders, reports, requests
@@ -16,12 +16,12 @@ C1, C2, C3 = copy_id(1), copy_id(2), copy_id(3)
 def test_c86_slow_node_a_holder_that_has_stopped_reading_costs_others_little_and_is_named() -> None:
     """memcached #1239.
 
-    A client that had stopped reading kept its reference to a large item, and the page mover tried
-    the busy item again and again and burned a core.
+    A client that had stopped reading kept its reference to a large item. The page mover retried the
+    busy item continuously, which saturated a core.
 
-    Here the refusal names the hold; who makes room takes others, looks again at a bounded rate, and
-    at once when the hold ends; the holder's lease ends it. Tries of a move that fail are spaced by
-    a back-off that grows.
+    In pinfold, the refusal names the hold. Eviction picks other groups, and retries at a bounded
+    rate or as soon as the hold ends. The hold ends with its holder's lease. A failed move is
+    retried with exponential backoff.
     """
     world = World(N1, capacity=10, backoff_ms=100, high=850, low=800)
     for number in range(10):
@@ -41,9 +41,9 @@ def test_c86_slow_node_a_holder_that_has_stopped_reading_costs_others_little_and
         due = world.ready.alarm
         assert due is not None
         world.now = max(world.now, min(due, until))
-    assert ticks <= 60, "a busy loop"
+    assert ticks <= 60, "the directory is busy polling"
     assert world.role(world.state.copies[id_of("g0")][0].id) is Role.AUTHORITATIVE
-    assert not world.is_in("g9", State.LOCAL)  # others went
+    assert not world.is_in("g9", State.LOCAL)  # an unpinned group was evicted instead
     world.do(c.Drain(N2, on=False))
     world.renew()
     end_by_lease(world, slow, world.session)
@@ -76,12 +76,12 @@ def test_c86_slow_node_a_holder_that_has_stopped_reading_costs_others_little_and
 def test_c87_slow_node_a_large_group_comes_in_pieces_between_which_the_node_answers() -> None:
     """Redis #3396.
 
-    One huge key was moved as one message. Its receiver was busy for so long that it missed its
-    heartbeats and was declared dead in the middle of the move.
+    A huge key was moved as one message. The receiver was busy for so long that it missed its
+    heartbeats and was declared dead during the move.
 
-    Here a group comes in pieces of a named number of blocks, and none is asked for before the last
-    one is stored. In between the node beats, answers and serves; declared dead all the same, it is
-    the move that ends, and what it has of it is freed.
+    In pinfold, a group is fetched in pieces of `fetch_chunk` blocks, each requested after the
+    previous one is stored. In between, the node sends heartbeats and serves requests. If the node
+    is still declared dead, the move ends and its partial copy is freed.
     """
     node = small_node(80, fetch_chunk=4, fetches_bytes_max=1, group_slots=64)
     node.put(C2, "small")

@@ -1,4 +1,4 @@
-"""Places that are believed to have what they no longer have."""
+"""Stale routes: locations that no longer have the data."""
 
 from typing import Any
 
@@ -24,12 +24,12 @@ CROWD = 50
 def test_c43_stale_route_a_copy_that_its_node_has_lost_is_missed_once_and_then_known() -> None:
     """Mooncake #1570 (also sglang #31315).
 
-    A node's own quota removed files and told nobody. Reads were sent to files that did not exist,
-    the entry outlived the last copy, and each request for it paid the full timeout again.
+    A node's local quota removed files without reporting it. Reads went to missing files, the entry
+    outlived its last copy, and each request for it waited for the full timeout.
 
-    Here a node removes nothing by itself, and tells a loss in the step in which it finds it. Fifty
-    readers of one ghost get their answers at once, none of them waits for a timeout, and the next
-    one costs no read at all.
+    In pinfold, a node removes no copy on its own, and reports a loss in the step that discovers it.
+    Fifty readers of a lost copy all fail immediately, without a timeout, and the next reader causes
+    no read at all.
     """
     cluster = Cluster("n1")
     copy = cluster.put("G").copy
@@ -76,13 +76,13 @@ def test_c43_stale_route_a_copy_that_its_node_has_lost_is_missed_once_and_then_k
 def test_c44_stale_route_a_snapshot_carries_its_own_place_in_the_order_of_events() -> None:
     """Dynamo #7072.
 
-    After a gap a router pulled a full dump whose entries had made-up numbers from zero, took these
-    for its own place in the stream, fell behind, and saw the next real event as a gap again, for
-    ever.
+    After a gap, a router pulled a full dump whose entries had synthetic sequence numbers starting
+    at zero. It took them for its position in the stream, so the next real event looked like another
+    gap, forever.
 
-    Here an inventory says which order it was taken after. What was ordered later is not judged by
-    its absence; what was ordered before is. A snapshot that arrives late, or in part, never takes
-    the place back. A client's routes carry a revision.
+    In pinfold, an inventory carries the number of the last order that the node received. A missing
+    copy counts as lost only if it was ordered up to that number. A late or partial inventory never
+    lowers the acknowledged number. A client's routes carry a revision.
     """
     world = World(N1, N2)
     first = world.put("G1")
@@ -94,14 +94,15 @@ def test_c44_stale_route_a_snapshot_carries_its_own_place_in_the_order_of_events
         [entry for entry in world.entries(node) if entry.copy != later.copy],
         number=number - 1,
     )
-    assert world.role(later.copy) is Role.INCOMING  # ordered after that inventory
+    assert world.role(later.copy) is Role.INCOMING  # ordered after the inventory was taken
     sent = len(world.orders(orders.Reserve))
     world.inventory(node, [entry for entry in world.entries(node) if entry.copy != later.copy])
-    assert world.role(later.copy) is None  # not there, although the order was taken
+    assert world.role(later.copy) is None  # missing, although the node had received the order
     assert len(world.orders(orders.Reserve)) == sent
     assert world.role(first) is Role.AUTHORITATIVE
 
-    # In parts, the older one late: it is not mixed in, and what it lacks is not missed.
+    # The last part of an older inventory arrives late. It is not merged into the newer inventory,
+    # and the copies missing from it do not count as lost.
     copy = world.put("G3", N1)
     numbers = world.state.numbers[N1]
     whole = tuple(world.entries(N1))
@@ -113,9 +114,10 @@ def test_c44_stale_route_a_snapshot_carries_its_own_place_in_the_order_of_events
     assert world.state.links[N1].seen == numbers
     world.inventory(N1, whole, number=numbers - 1)
     assert world.state.links[N1].seen == numbers
-    assert world.beat(N1) == orders.HeartbeatSeen(0, term, incarnation, False)  # no new recovery
+    # Requests no further inventory.
+    assert world.beat(N1) == orders.HeartbeatSeen(0, term, incarnation, False)
 
-    # A client: the older of two answers does not replace the newer one's route.
+    # In a client, an older response does not replace the route from a newer one.
     script, put = Script(batch_max=1), put_of("g")
     for call in (1, 2):
         script.call(call, GetGroup(put.spec.group, keep_pin=True))
@@ -133,11 +135,11 @@ def test_c45_stale_route_one_absent_item_does_not_stop_a_batch_and_one_slow_end_
 ):
     """Dynamo #14652.
 
-    One missing block in a batch of deletes ended the rest of it, which left stale locations;
-    removing a worker held a lock through a slow cleanup, so that nobody could register.
+    One missing block in a batch of deletes aborted the remaining deletes, which left stale
+    locations. Removing a worker held a lock during a slow cleanup, which blocked all registrations.
 
-    Here each item of a batch has its own answer, and each fact of a report its own fate. A node
-    that is emptied is emptied in bounded pieces, and another one registers in between.
+    In pinfold, each item of a batch gets its own response, and each fact of a report is handled
+    independently. A node is drained in bounded batches, and another node can register in between.
     """
     world = World(N1, N2, N3)
     copies = {name: world.put(name) for name in ("G1", "G3")}
@@ -163,7 +165,7 @@ def test_c45_stale_route_one_absent_item_does_not_stop_a_batch_and_one_slow_end_
     never = CopyId(0, 1, 7)
     world.report(N1, *(reports.Freed(copy) for copy in (copies["G1"], never, copies["G3"])))
     assert [world.role(copy) for copy in copies.values()] == [None, None]
-    assert world.role(replica) is Role.FREEING  # its own node's to tell
+    assert world.role(replica) is Role.FREEING  # the replica's own node has not reported yet
     free_all(world)
 
     busy = World(N1, N2, drain_moves_max=4)

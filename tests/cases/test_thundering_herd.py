@@ -1,4 +1,4 @@
-"""Many who want one thing at once."""
+"""Thundering herd: many clients that request the same group at once."""
 
 from pinfold.core import commands as c
 from pinfold.core.answers import Awaited, Created, Joined, MoveAccepted, Pinned, Refused, Told
@@ -10,7 +10,7 @@ CROWD = 50
 
 
 def outcomes(world: World) -> list[str]:
-    """What waiters were told in the last step."""
+    """Return the outcomes that waiters received in the last step."""
     answers = [
         reply.message.answer for reply in world.ready.reply if isinstance(reply.message, Told)
     ]
@@ -18,7 +18,7 @@ def outcomes(world: World) -> list[str]:
 
 
 def crowd(world: World, name: str) -> tuple[list[SessionId], list[object]]:
-    """Fifty sessions that all want to make one group; those who may not, wait until it is there."""
+    """Create one group from `CLIENT_COUNT` sessions, and make the joiners wait for the group."""
     sessions = [world.open() for _ in range(CROWD)]
     answers = [world.do(c.Create(spec_of(name), N1), session) for session in sessions]
     for number, answer in enumerate(answers):
@@ -32,12 +32,13 @@ def crowd(world: World, name: str) -> tuple[list[SessionId], list[object]]:
 def test_c83_herd_one_makes_it_the_others_join_and_nobody_waits_for_anything_else() -> None:
     """vLLM #44294 and #50433.
 
-    Without coalescing each of many requests for one cold prefix loaded it again; with a crude one
-    all of them, also those that could go on, waited behind one load, at twelve times the latency.
+    Without coalescing, each of many requests for one cold prefix loaded it again. With crude
+    coalescing, all requests waited behind one load, even those that could have proceeded, at twelve
+    times the latency.
 
-    Here one of fifty is accepted and 49 join. All are told in the step in which it is there, each
-    takes a hold of its own; what else somebody needs is not delayed; when the one gives up they are
-    told, and one of them is next.
+    In pinfold, one of fifty writers is accepted and 49 join. All are notified in the step that
+    seals the group, and each takes its own hold. Other groups are not delayed. If the writer gives
+    up, the waiters are notified and one of them becomes the writer.
     """
     world = World(N1, capacity=200, client_sessions_max=1_000)
     sessions, answers = crowd(world, "G")
@@ -56,9 +57,9 @@ def test_c83_herd_one_makes_it_the_others_join_and_nobody_waits_for_anything_els
     assert outcomes(world) == ["readable"] * (CROWD - 1)
     pins = [world.do(c.Pin(id_of("G")), session) for session in sessions[1:]]
     assert all(isinstance(pin, Pinned) for pin in pins)
-    assert world.state.pinned[created[0].copy] == CROWD  # the maker's own among them
+    assert world.state.pinned[created[0].copy] == CROWD  # including the writer's own pin
 
-    # The one who was accepted dies: the others are told at once, and one is accepted next.
+    # The writer dies: the waiters are notified immediately, and one becomes the next writer.
     sessions, answers = crowd(world, "K")
     leader = next(
         session
@@ -71,7 +72,7 @@ def test_c83_herd_one_makes_it_the_others_join_and_nobody_waits_for_anything_els
     again = [world.do(c.Create(spec_of("K"), N1), session) for session in sessions]
     assert [type(answer) for answer in again] == [Created] + [Joined] * (CROWD - 2)
 
-    # A load from the store: one move, which goes on whoever has asked for it.
+    # A load from the shared store is a single move, which continues after its requester has left.
     cold = World(N1, stores=10)
     cold.put("G")
     cold.moved("G", STORE)

@@ -1,4 +1,4 @@
-"""Disks and stores that fail."""
+"""Failures of disks and shared stores."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -25,12 +25,13 @@ TWO_TIERS = ((Tier.DRAM, 32), (Tier.SSD, 32))
 
 
 def test_c79_tier_failure_a_file_that_vanished_is_a_miss_and_not_the_end(tmp_path: Path) -> None:
-    """LMCache #1313 (#3622). A cache file vanished from the disk, and the error of reading it went
-    up and stopped the engine.
+    """LMCache #1313 (#3622).
 
-    Here it ends as the loss of one copy: told, counted, its room given back. The others are served,
-    also while a whole tier fails, which costs nobody a copy; and what comes back from a disk is
-    what was verified.
+    A cache file vanished from the disk, and the read error propagated and stopped the engine.
+
+    In pinfold, only that copy is lost: the loss is reported and counted, and the space is
+    reclaimed. Other copies are still served, even while a whole tier fails, and a tier's outage
+    loses no copy. A later scan of the disk finds only verified copies.
     """
     folder = tmp_path / "ssd"
     tiers: dict[Tier, Any] = {}
@@ -65,7 +66,7 @@ def test_c79_tier_failure_a_file_that_vanished_is_a_miss_and_not_the_end(tmp_pat
     assert cluster.get("F", timeout_ms=2_000) in ("AttemptsUsed", "DeadlineReached", "TierFailed")
     assert cluster.get("M") == ""
     cluster.tier("n1", Tier.SSD)._faults.clear()
-    assert cluster.get("F") == ""  # no copy was given up for it
+    assert cluster.get("F") == ""  # the outage did not drop the copy
     cluster.rest()
 
     found = SsdTier(folder).scan()
@@ -76,12 +77,12 @@ def test_c79_tier_failure_a_file_that_vanished_is_a_miss_and_not_the_end(tmp_pat
 def test_c81_tier_failure_who_does_not_answer_is_asked_less_and_less() -> None:
     """LMCache #764.
 
-    With the remote store down each request tried it and paid the whole time of all retries. A probe
-    now switches the tier off and on.
+    With the remote store down, every request tried it and waited for all retries. The fix uses a
+    probe to disable and enable the tier.
 
-    Here a peer that fails is let alone for a growing pause: calls to it are answered at once. One
-    probe decides; what it says later is believed by copy id only. A store that fails is asked again
-    under a back-off that grows.
+    In pinfold, a circuit breaker with a growing pause makes calls to a failing peer fail
+    immediately. One probe decides whether the breaker closes, and the peer's later responses are
+    trusted only by copy ID. A failing shared store is retried with exponential backoff.
     """
     limits = BreakerLimits(failures=3, pause_ms=1_000, pause_max_ms=8_000)
     put = client_put("g")
@@ -89,7 +90,7 @@ def test_c81_tier_failure_who_does_not_answer_is_asked_less_and_less() -> None:
     opened = 0
     for number in range(200):
         script.call(number, ReadRoute(route_of(put)), 5_000)
-        if number in script.replies:  # refused at the door, in the same step, with nothing sent
+        if number in script.replies:  # refused in the same step, without sending anything
             assert script.failed(number) == "BreakerOpen"
             assert script.none_sent(requests.Read)
             opened += 1
@@ -103,7 +104,7 @@ def test_c81_tier_failure_who_does_not_answer_is_asked_less_and_less() -> None:
     probe = script.take(requests.Read)
     script.call("behind", ReadRoute(route_of(put)))
     assert script.failed("behind") == "BreakerOpen"
-    script.deny(probe, "StaleCopy")  # it is alive, empty, and says so
+    script.deny(probe, "StaleCopy")  # the node responds, but no longer has the copy
     assert isinstance(script.replies["probe"], Failed)
     assert script.failed("probe") == "StaleCopy"
     script.call("after", GetGroup(put.spec.group, MovePolicy.WAIT))
@@ -141,13 +142,13 @@ def test_c81_tier_failure_who_does_not_answer_is_asked_less_and_less() -> None:
 def test_c82_tier_failure_a_medium_that_is_smaller_than_it_was_said_to_be_gives_one_error() -> None:
     """DingoCache #83.
 
-    Eviction was started by the logical budget. The disk was full before that (others wrote there as
-    well), so every write failed for ever and eviction never began.
+    Eviction was triggered by the logical budget. Other writers filled the disk before the budget
+    was reached, so every write failed and eviction never began.
 
-    Here a write that the medium refuses is one typed refusal, in bounded time; books, holds and
-    other groups are as before. The node tells what is short, which counts against its capacity:
-    eviction begins by itself as soon as something may go, and the next write succeeds. When the
-    medium has room again, the next inventory lifts the shortfall.
+    In pinfold, a write to a full device fails with one typed refusal in bounded time, and leaves
+    usage counts, holds and other groups unchanged. The node reports the shortfall, which lowers its
+    capacity. Eviction begins as soon as a group is evictable, and the next write succeeds. Once the
+    device has space again, the next inventory clears the shortfall.
     """
     tier = MemoryTier(capacity_bytes=5 * 32)
     cluster = Cluster(
@@ -155,8 +156,8 @@ def test_c82_tier_failure_a_medium_that_is_smaller_than_it_was_said_to_be_gives_
     )
     held = [cluster.put(f"g{number}", keep_pin=True).hold for number in range(5)]
     before = cluster.used()
-    # the medium says no; then the directory knows, and the caller waits for room as long as it
-    # likes
+    # The device refuses the first write. After that, the directory knows the shortfall, and the
+    # caller waits for space until its own deadline.
     for at_most in (5_000, 10_000, 10_000):
         began = cluster.now
         reply = cluster.call("client/a", put_of("one more"))
@@ -186,6 +187,8 @@ def test_c82_tier_failure_a_medium_that_is_smaller_than_it_was_said_to_be_gives_
 
 
 def short_of(cluster: Cluster) -> int:
-    """As the directory has been told."""
+    """Wait for a heartbeat, and return the shortfall that the node has reported to the
+    directory.
+    """
     cluster.advance(1_500)
     return sum(fill.short for fill in cluster.state.links[N1].tiers)

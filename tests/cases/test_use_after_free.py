@@ -1,4 +1,4 @@
-"""Memory that somebody still reads or writes when it is somebody else's."""
+"""Memory that is reused while a previous reader or writer still accesses it."""
 
 import gc
 import threading
@@ -37,12 +37,12 @@ def test_c24_use_after_free_bytes_are_in_use_until_the_last_step_that_writes_the
 ):
     """vLLM #45357.
 
-    Two steps ran ahead; the first one's result ended the request and freed its blocks while the
-    second was still writing them, and a block that came over the network was overwritten by a
-    request that was over.
+    Two steps ran ahead. The first one's result ended the request and freed its blocks while the
+    second was still writing them, so a finished request overwrote a block received over the
+    network.
 
-    Each step in flight is a guard here, whether the node's process writes or the engine does
-    through mapped memory.
+    In pinfold, each write in flight is a guard, whether the node's process writes or the engine
+    writes through mapped memory.
     """
     node = small_node(4)
     node.reserve(C1, "G")
@@ -51,7 +51,7 @@ def test_c24_use_after_free_bytes_are_in_use_until_the_last_step_that_writes_the
     first, second = node.running(StoreBlocks)
     mine = slots_of(node, C1)
     node.complete(first)
-    node.order(orders.Free(C1))  # the result of step k says that the request is over
+    node.order(orders.Free(C1))  # the result of step k ends the request
     assert not node.running(ReleaseInstance)
     node.order(fetch_of("H", C2))
     assert not slots_of(node, C2) & mine
@@ -75,7 +75,7 @@ def test_c24_use_after_free_bytes_are_in_use_until_the_last_step_that_writes_the
     mapped.order(orders.Free(C1))
     mapped.step(requests.Let(WRITER, "let", guards[0]))
     assert not mapped.running(ReleaseInstance)
-    mapped.tick(3_600_000)  # time is no proof
+    mapped.tick(3_600_000)  # elapsed time does not prove that the writer has stopped
     assert not mapped.running(ReleaseInstance)
     mapped.step(events.ProcessExited("process:k+1/1"))
     mapped.complete_all()
@@ -85,12 +85,12 @@ def test_c24_use_after_free_bytes_are_in_use_until_the_last_step_that_writes_the
 def test_c25_use_after_free_a_write_that_waits_in_a_queue_keeps_its_slot() -> None:
     """Squid #444.
 
-    A write for entry A waited in a disk queue; A was aborted and its slot returned; B took the slot
-    and was written; then A's old write ran, over B.
+    A write for entry A waited in a disk queue. A was aborted and its slot released, and B was
+    written to that slot. Then A's old write ran and overwrote B.
 
-    Here the queued write is itself the guard: B gets other slots, or none, and its bytes are right
-    in every order of execution. The same for a queued read of a reader who has gone: its source is
-    not reused under it.
+    In pinfold, a queued write is itself a guard. B gets other slots or none, and its data is
+    correct in every execution order. Likewise, the source of a queued read is not reused, even if
+    the reader has left.
     """
     for order in permutations(("A writes", "B writes", "free")):
         node = small_node(4)
@@ -136,12 +136,12 @@ def test_c25_use_after_free_a_write_that_waits_in_a_queue_keeps_its_slot() -> No
 def test_c26_use_after_free_a_handle_is_of_one_registration_and_not_of_a_name() -> None:
     """NIXL #2027 and #2051.
 
-    A prepared transfer remembered its peer by name; the peer went and came back under that name,
-    and posting the old handle used registration data that were freed.
+    A prepared transfer identified its peer by name. The peer left and rejoined under that name, and
+    posting the old handle used freed registration data.
 
-    Here a peer's guard carries the incarnation of its registration. The word that one is over ends
-    its guards and no others; a handle of the earlier one is unknown, and a fetch from it ends with
-    a failure that says so.
+    In pinfold, a peer's guard carries the incarnation of its registration. `PeerGone` ends only
+    that incarnation's guards. A handle of the previous incarnation is unknown, and a fetch from
+    that incarnation reports a failure.
     """
     node = small_node(8)
     node.put(C1, "G")
@@ -151,7 +151,7 @@ def test_c26_use_after_free_a_handle_is_of_one_registration_and_not_of_a_name() 
     old, new = (answer.guard for answer in node.answers(requests.Guarded))
     node.step(orders.PeerGone(0, 1, PEER, 5))
     node.refused(requests.Let(peer, "let", old), "UnknownGuard")
-    # Told twice, or late: the newer registration is untouched.
+    # A duplicate or late `PeerGone` does not affect the newer registration.
     node.changes_nothing(orders.PeerGone(0, 1, PEER, 5))
     node.order(orders.Free(C1))
     assert not node.running(ReleaseInstance)
@@ -160,7 +160,7 @@ def test_c26_use_after_free_a_handle_is_of_one_registration_and_not_of_a_name() 
     node.complete_all()
     assert freed_of(node, C1) == 1
 
-    # A fetch that ran when its source came back as another life: that life has no such copy.
+    # The source restarts during a fetch, and its new incarnation does not have the copy.
     node.order(fetch_of("H", C2))
     ask = node.messages(requests.Read)[-1]
     node.step(requests.NodeRefused(PEER, ask.token, C9, Refusal("StaleCopy")))
@@ -173,8 +173,8 @@ def test_c26_use_after_free_a_handle_is_of_one_registration_and_not_of_a_name() 
     node.complete_all()
     assert node.facts()[-1] == reports.CopyDone(C3, manifest_of("H"))
 
-    # The directory: the same boot announced again is the same registration, and nobody is told that
-    # a peer has gone.
+    # In the directory, registering the same boot ID again keeps the registration, and sends no
+    # `PeerGone`.
     world = World()
     first = world.incarnation(N1)
     world.step(Register(N1, "b1", Peer("node/n1"), 100))
@@ -187,11 +187,11 @@ def test_c26_use_after_free_a_handle_is_of_one_registration_and_not_of_a_name() 
 
 
 class Staging(bytearray):
-    """A buffer that somebody lends out again as soon as nobody refers to it any more."""
+    """A staging buffer, which its pool would reuse as soon as it is unreferenced."""
 
 
 class Device(MemoryTier):
-    """Writes wait until the test lets the device run."""
+    """A tier whose writes block until the test sets `may_write`."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -205,11 +205,13 @@ class Device(MemoryTier):
 def test_c42_use_after_free_a_staging_buffer_is_not_lent_again_before_its_copy_has_run() -> None:
     """TensorRT-LLM #15546 (and PyTorch #130785, #86264).
 
-    An asynchronous copy reads its source when it runs, not when it is queued. One staging buffer
-    served step after step and was overwritten first; or the last reference to a pinned source died.
+    An asynchronous copy reads its source when it runs, not when it is queued. A staging buffer that
+    served successive steps was overwritten first, or the last reference to a pinned source was
+    dropped.
 
-    The device here is a thread that runs when told to. The queued work keeps its buffers alive
-    until then and lets go after; the verification of what it wrote waits behind it.
+    The device in this test is a thread that runs when the test allows it. The queued write keeps
+    its buffers alive until then, and releases them afterward. Verification of the written data
+    waits for the write.
     """
     device, sample = Device(), make_sample(1)
     work = ThreadedExecutor({Tier.SSD: device}, workers=2)
@@ -239,7 +241,7 @@ def test_c42_use_after_free_a_staging_buffer_is_not_lent_again_before_its_copy_h
         assert isinstance(loaded, events.BlocksLoaded)
         work.submit(ReleaseInstance(4, sample.instance))
         settle_work(work, 1)
-        # The reader's own, whatever becomes of the slots.
+        # The loaded data belongs to the reader, and stays valid after the slots are released.
         assert tuple(bytes(block) for block in loaded.data) == sample.data
     finally:
         device.run.set()

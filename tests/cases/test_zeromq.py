@@ -1,4 +1,4 @@
-"""ZeroMQ's own ways of losing things, over real sockets on the loopback."""
+"""ZeroMQ's message loss and hangs, tested with real loopback sockets."""
 
 import random
 import socket
@@ -43,7 +43,10 @@ def opened(directory: Party) -> int:
 def written(
     directory: Party, node: Party, session: int, number: int, *, loses: bool = False
 ) -> CopyId:
-    """One group, made by hand through both machines; the order goes over the wire."""
+    """Write one group by stepping the directory and the node directly, and return its copy ID.
+
+    Only the directory's order uses the transport. With `drop_reports`, the node's reports are lost.
+    """
     put = put_of(f"g{number}")
     command = c.Command(ME, session, number, number, c.Create(put.spec))  # type: ignore[arg-type]
     created = directory.command(command)
@@ -64,13 +67,14 @@ def is_local(directory: Party, copy: CopyId) -> bool:
 
 
 def test_c47_zeromq_what_was_said_before_the_connection_worked_is_noticed_as_missing() -> None:
-    """kuzzle #2773 (also vLLM #18722 and libzmq #2826). A joiner subscribed on one channel and took
-    a snapshot on another. ZeroMQ connects in the background: what was published in between
-    vanished, and the joiner believed that it had everything.
+    """kuzzle #2773 (also vLLM #18722 and libzmq #2826).
 
-    Here nothing leaves before the two ends have greeted, and what does not leave is told. An order
-    that never arrives, with no other after it, is noticed by the number in the next heartbeat, and
-    what it was about is ordered again.
+    A joining node subscribed on one channel and took a snapshot on another. ZeroMQ connects in the
+    background, so messages published in between were lost unnoticed.
+
+    In pinfold, no message is sent before the handshake, and undeliverable messages are reported.
+    The order number in the next heartbeat reveals a lost order even if no other order follows, and
+    the directory sends the order again.
     """
     with ExitStack() as stack:
         with socket.socket() as probe:
@@ -78,7 +82,7 @@ def test_c47_zeromq_what_was_said_before_the_connection_worked_is_noticed_as_mis
             address = f"tcp://127.0.0.1:{probe.getsockname()[1]}"
         early = stack.enter_context(ClientWire("client/early", limits=PATIENT))
         for number in range(20):
-            early.send(address, stat(number))  # nobody listens there yet
+            early.send(address, stat(number))  # the server is not listening yet
         early.poll(20)
         server = stack.enter_context(zmq_world.server_at(address))
         news: list[PeerUnreachable] = []
@@ -111,13 +115,14 @@ def _ready(directory: Party, name: str = "n1") -> bool:
 
 
 def test_c48_zeromq_a_view_that_has_missed_something_is_made_whole_again() -> None:
-    """llm-d router #1737. A subscriber read a sequence number from each batch of events and never
-    compared it. A blip, or a full high-water mark, lost batches in silence, and the index of places
-    drifted away.
+    """llm-d router #1737.
 
-    Here most of what a node tells is lost on the way, and the directory dies and comes back in
-    another term while the node loses a copy: each time the next inventory, which says in which term
-    and after which order it was made, makes both equal.
+    A subscriber read a sequence number from each batch of events but never checked it. A brief
+    outage or a full high-water mark silently lost batches, and the location index drifted.
+
+    In this test, most of a node's reports are lost. Then the directory restarts in a new term while
+    the node loses a copy. Each time, the next inventory, which carries its term and last order
+    number, reconciles directory and node.
     """
     chance = random.Random(1)
     with ExitStack() as stack:
@@ -142,7 +147,8 @@ def test_c48_zeromq_a_view_that_has_missed_something_is_made_whole_again() -> No
         gone = copies[3]
         tier = next(iter(node.bytework._tier_set.tiers.values()))
         tier.lose(gone)
-        node.do(requests.Read(ME, "r", gone, (0,)))  # found out, and told to nobody
+        # The node detects the loss while the directory is down.
+        node.do(requests.Read(ME, "r", gone, (0,)))
         assert gone not in node.machine.state.copies or not node.machine.state.copies[gone].places
         again = directory_at(address, store)
         stack.enter_context(again.wire)
@@ -163,12 +169,12 @@ def findings(directory: Party, node: Party) -> list[str]:
 def test_c94_zeromq_a_full_pipe_is_no_success() -> None:
     """PrimeIntellect verifiers #951 (also libzmq #2037).
 
-    A ROUTER whose pipe to a peer is full throws the message away and says that all is well; the
-    other side waited ten hours for an answer.
+    A ROUTER socket whose pipe to a peer is full drops the message and reports success. The peer
+    waited ten hours for a response.
 
-    Here each of a thousand answers to a peer that does not read is one of: arrived, refused as full
-    and told, given up and told. A question asked twice is answered twice alike, and has one effect.
-    A peer that has gone is told as unreachable.
+    In pinfold, each of 1,000 responses to a peer that does not read is delivered, reported as
+    refused, or reported as abandoned. A repeated request gets the same response and takes effect
+    once. A peer that has left is reported as unreachable.
     """
     limits = attrs.evolve(PATIENT, socket_frames=8, outbox_messages_max=100)
     with ExitStack() as stack:
@@ -191,7 +197,7 @@ def test_c94_zeromq_a_full_pipe_is_no_success() -> None:
 
         directory = directory_at(LOOPBACK, new_store())
         stack.enter_context(directory.wire)
-        directory.driver._replies = None  # answers leave over the wire
+        directory.driver._replies = None  # send responses over the transport
         asking = c.OpenSession(Peer("client/a"), "once")
         for _ in range(2):
             client.send(directory.wire.address, asking)
@@ -219,11 +225,11 @@ def test_c94_zeromq_a_full_pipe_is_no_success() -> None:
 def test_c96_zeromq_a_peer_that_dies_with_a_full_pipe_stops_nobody() -> None:
     """libzmq #2348 (#4665).
 
-    With the option that reports what can't be delivered a full pipe makes a send block; if its peer
-    then dies, the send never returns and the node stands still.
+    With the option that reports undeliverable messages, a send to a full pipe blocks. If the peer
+    then dies, the send never returns and the node stalls.
 
-    Here no send waits. The full pipe is told, the others are served, and the peer that comes back
-    has a pipe of its own.
+    In pinfold, sends never block. The full pipe is reported, other peers are served, and a
+    restarted peer gets a new pipe.
     """
     limits = attrs.evolve(PATIENT, socket_frames=4, outbox_messages_max=50)
     with ExitStack() as stack:
@@ -239,7 +245,7 @@ def test_c96_zeromq_a_peer_that_dies_with_a_full_pipe_stops_nobody() -> None:
         for number in range(400):
             began = time.monotonic()
             ours.send(dies.address, blocks(number, bytes(200_000)))
-            assert time.monotonic() - began < 1.0, "a send waits for a peer that does not read"
+            assert time.monotonic() - began < 1.0, "a send blocked on a peer that does not read"
             if ours.counters.refused_full:
                 break
         assert ours.counters.refused_full
@@ -263,12 +269,12 @@ def test_c96_zeromq_a_peer_that_dies_with_a_full_pipe_stops_nobody() -> None:
 def test_c97_zeromq_an_answer_belongs_to_its_question_however_late_it_comes() -> None:
     """libzmq #1695 (fixed by #1862; also pyzmq #1288).
 
-    After a timeout the next question was sent, and the late answer to the first was taken for the
-    answer to the second.
+    After a timeout, the next request was sent, and the late response to the first was taken for the
+    response to the second.
 
-    Here each question has a token of its own that comes back, and tokens carry the boot of who
-    asked. Twenty waiters get their own out of shuffled, doubled answers over a real wire; a late
-    one resolves nothing but its own.
+    In pinfold, each request has a unique token, which includes the sender's boot ID and is echoed
+    in the response. Twenty calls each get their own response from shuffled, duplicated responses
+    over a real transport. A late response completes no other call.
     """
     with ExitStack() as stack:
         server = stack.enter_context(ServerWire(limits=PATIENT))
@@ -319,11 +325,11 @@ def status(token: str) -> requests.NodeStatus:
 def test_c98_zeromq_shutdown_ends_in_its_time_and_tells_what_did_not_leave() -> None:
     """pyzmq #102, #837 (also libzmq #2586).
 
-    Messages that a dead peer never took kept a shutdown waiting without limit; setting the linger
-    late, or on the wrong call, did not help.
+    Messages that a dead peer never received blocked shutdown indefinitely. Setting the linger
+    period late, or on the wrong call, did not help.
 
-    Here every socket has its bounded linger from the start, a close ends within two of them, by
-    whatever path, and says how many messages did not leave.
+    In pinfold, every socket has a bounded linger period from its creation. On every exit path, a
+    close finishes within two such periods and reports the number of unsent messages.
     """
     with ExitStack() as stack:
         server = stack.enter_context(ServerWire(limits=PATIENT))
@@ -335,7 +341,7 @@ def test_c98_zeromq_shutdown_ends_in_its_time_and_tells_what_did_not_leave() -> 
 
         dead = stack.enter_context(socket.socket())
         dead.bind(("127.0.0.1", 0))
-        dead.listen()  # it is connected to, and never says a word
+        dead.listen()  # accepts connections but never responds
         for fails in (False, True):
             began, left = time.monotonic(), -1
             try:
@@ -359,12 +365,12 @@ def test_c98_zeromq_shutdown_ends_in_its_time_and_tells_what_did_not_leave() -> 
 def test_c99_zeromq_only_the_owner_of_a_socket_touches_it() -> None:
     """pyzmq #2043, #2094.
 
-    Sockets are not thread-safe: sending and receiving from two threads ended the process hours
-    later with an assertion inside the library.
+    ZeroMQ sockets are not thread-safe. Sending and receiving from two threads crashed the process
+    hours later, with an assertion failure inside the library.
 
-    Here a call from another thread is refused before it touches anything. Threads post; what they
-    post leaves in their order, none is lost, and a post that comes too late is refused in so many
-    words.
+    In pinfold, a call from another thread is refused before it touches the socket. Other threads
+    use `post`, which keeps each thread's order and loses nothing. A post after the close raises
+    `WireClosed`.
     """
     refused: list[str] = []
     with ExitStack() as stack:

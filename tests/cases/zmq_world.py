@@ -1,6 +1,4 @@
-"""Real sockets on the loopback: wires alone, and machines behind them, all in one thread that a
-test turns.
-"""
+"""Transports and state machines on real loopback sockets, all polled by the test's thread."""
 
 from __future__ import annotations
 
@@ -27,7 +25,7 @@ from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import PATIENT
 
 PATIENCE_S = 10.0
-"""Only a failure waits so long."""
+"""The timeout of every wait, which only a failing test reaches."""
 
 Wire = ClientWire | ServerWire
 
@@ -38,7 +36,7 @@ def now_ms() -> int:
 
 @contextmanager
 def apart() -> Iterator[None]:
-    """As between two machines with a firewall: all goes by ZeroMQ, and nothing past it."""
+    """Disable direct sockets, so that all traffic uses ZeroMQ, as between firewalled hosts."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("pinfold.transport.dialer.connect_unix", lambda *_: None)
         patch.setattr("pinfold.transport.dialer.connect_tcp", lambda *_: None)
@@ -46,14 +44,15 @@ def apart() -> Iterator[None]:
 
 
 def run(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
-    """Turn the loops of several wires until a condition on what has arrived; gives
-    `(source, message)` pairs.
+    """Poll the transports until `until` is true, and return the `(source, message)` pairs.
+
+    `until` receives the pairs that have arrived so far.
     """
     got: list[Any] = []
     end = time.monotonic() + PATIENCE_S
     while not until(got):
         assert time.monotonic() < end, (
-            f"waited in vain; {len(got)} have come; {[wire.counters for wire in wires]}"
+            f"timed out with {len(got)} messages received; {[wire.counters for wire in wires]}"
         )
         for wire in wires:
             got += wire.poll(2)
@@ -61,9 +60,7 @@ def run(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
 
 
 def server_at(bind: str, limits: Limits = PATIENT) -> ServerWire:
-    """A server at an address that another one has just left: the library lets go of it in the
-    background.
-    """
+    """Bind a server, retrying while ZeroMQ releases a just-closed address in the background."""
     end = time.monotonic() + PATIENCE_S
     while True:
         try:
@@ -74,7 +71,7 @@ def server_at(bind: str, limits: Limits = PATIENT) -> ServerWire:
 
 
 class Replies:
-    """Answers to whoever steps the machine by hand."""
+    """Collects the replies to events that a test passes directly to a state machine."""
 
     def __init__(self) -> None:
         self.got: list[Any] = []
@@ -84,8 +81,9 @@ class Replies:
 
 
 class Party:
-    """A machine, its driver and its wire. `loses(message)` says which of its messages never
-    leave.
+    """A state machine with its driver and transport.
+
+    Outgoing messages for which `should_drop(message)` is true are dropped.
     """
 
     def __init__(
@@ -108,7 +106,7 @@ class Party:
             self.wire.send(target, message)
 
     def do(self, event: Any) -> list[Any]:
-        """Step it by hand; the answers."""
+        """Pass an event directly to the state machine, and return the replies."""
         self.replies.got.clear()
         self.driver.handle(event, now_ms())
         self.driver.flush()
@@ -137,7 +135,7 @@ class Party:
 
 
 def directory_at(bind: str, store: MemoryStore, **config: Any) -> Party:
-    """A directory from what the store has, in a new term."""
+    """Start a directory in a new term from the contents of `store`."""
     tables = store.load()
     state = (
         Directory.load(tables) if tables.get("meta") else Directory.blank(store.identity.store_id)
@@ -175,6 +173,6 @@ def node_at(directory: str, name: str = "n1", **more: Any) -> Party:
 def turn_all(*parties: Party, until: Callable[[], Any]) -> None:
     end = time.monotonic() + PATIENCE_S
     while not until():
-        assert time.monotonic() < end, "waited in vain"
+        assert time.monotonic() < end, "timed out waiting for the condition"
         for party in parties:
             party.turn()
