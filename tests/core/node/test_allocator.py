@@ -1,4 +1,4 @@
-"""Slots: taken by one, free only when given back, quarantined ones in nobody's hands."""
+"""The slot allocator: a slot has one owner until its release, and none while quarantined."""
 
 import pytest
 from hypothesis import given
@@ -21,7 +21,7 @@ from tests.support.node_harness import slots_in
 
 
 def pages_of(runs, capacity):
-    """All pages, with the bits of `runs` set."""
+    """Return the pages of a bitmap in which exactly the slots of `runs` are set."""
     size = slots_per_page(capacity)
     pages = [0] * -(-capacity // size)
     for number, bits in split_into_pages(runs, size):
@@ -91,8 +91,8 @@ def test_a_slot_that_was_not_taken_is_never_given_back(back: Runs) -> None:
     "bad", [((3, 1),), ((0, 1), (3, 1)), ((4, 1),), ((-1, 1),), ((1, 1), (1, 1))]
 )
 def test_only_a_taken_slot_is_quarantined(bad: Runs) -> None:
-    """A free slot that counted as quarantined would be handed out, and counted down again when it
-    is lifted.
+    """A free slot counted as quarantined would be allocated, and released twice after the
+    quarantine.
     """
     slots, _ = taken(make_slot_pool(4), 3)
     with pytest.raises(InvariantViolation, match="USE-1"):
@@ -109,7 +109,7 @@ def test_quarantined_slots_stay_used_until_they_are_lifted() -> None:
 
 @given(st.lists(st.integers(0, PAGE_SLOTS), max_size=40))
 def test_no_slot_has_two_owners_whatever_is_taken_and_given(counts: list[int]) -> None:
-    """And all that is free can be had, in however many pieces it lies."""
+    """Also, every free slot can be allocated, however fragmented the pool is."""
     slots = make_slot_pool(2 * PAGE_SLOTS + 8)
     owned: list[Runs] = []
     for count in counts:

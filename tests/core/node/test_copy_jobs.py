@@ -1,6 +1,6 @@
-"""Copy jobs: fetches from nodes and stores, spills to stores.
+"""Copy jobs: fetches from nodes and shared stores, and spills to shared stores.
 
-Each ends once, and late work is cleared away.
+Each job ends exactly once, and the results of late I/O are cleaned up.
 """
 
 from typing import Any
@@ -42,7 +42,7 @@ def world() -> NodeWorld:
 
 
 def blocks_of(world: NodeWorld, name: str, *blocks: int) -> requests.Blocks:
-    """What the source answers to the last `Read` that was sent."""
+    """Build the source's response to the node's last `Read`."""
     ask = world.messages(requests.Read)[-1]
     numbers = blocks or ask.blocks
     sums, data = checksums_of(name, 8), tuple(content(name, b) for b in numbers)
@@ -57,9 +57,6 @@ def blocks_of(world: NodeWorld, name: str, *blocks: int) -> requests.Blocks:
         Tier.DRAM,
         data,
     )
-
-
-# ---- fetching
 
 
 def test_a_fetch_asks_in_chunks_verifies_and_says_done() -> None:
@@ -90,7 +87,7 @@ def test_the_next_blocks_are_asked_for_while_others_come_but_no_more_than_others
     world.step(blocks_of(world, "a", 0))
     asked = world.messages(requests.Read)
     assert [ask.blocks for ask in asked] == [(0,), (1,), (2,)]
-    world.step(blocks_of(world, "a", 1, 2))  # all is here: the other fetch may ask
+    world.step(blocks_of(world, "a", 1, 2))  # the first fetch is complete, so the second may start
     asked = world.messages(requests.Read)
     assert (asked[3].blocks, asked[3].token) == ((0,), world.node.state.jobs[C2].token)
     world.complete_all()
@@ -155,7 +152,7 @@ def test_a_final_refusal_of_the_source_ends_the_fetch(
     world.step(requests.NodeRefused(N2, token, C9, Refusal(refusal)))
     assert world.facts() == [CopyFailed(C1, reason)]
     assert world.used() == 2
-    world.order(fetch_of("a", C1))  # sent again: it stays failed
+    world.order(fetch_of("a", C1))  # a repeated order does not restart the failed job
     assert world.facts() == [CopyFailed(C1, reason)] * 2
     assert len(world.messages(requests.Read)) == 1
 
@@ -204,7 +201,7 @@ def test_a_copy_comes_back_from_a_store(world: NodeWorld) -> None:
     world.complete(world.work(CloneInstance))
     assert world.facts()[-1] == CopyDone(C1, manifest_of("a"))
     world.step(read_of(C1, 1))
-    # The checksums are not known yet: together they must give the manifest.
+    # The block checksums are unknown, so all blocks are loaded to verify the manifest.
     assert world.work(LoadBlocks).blocks == (0, 1)
     world.complete_all()
     assert world.replies[-1][1].data == (content("a", 1),)
@@ -226,9 +223,6 @@ def test_the_first_read_of_a_copy_from_a_store_loads_only_its_blocks(world: Node
         world.complete(world.work(CloneInstance))
     world.step(read_of(C1, 1))
     assert world.work(LoadBlocks).blocks == (1,)
-
-
-# ---- spilling
 
 
 def spill_of(name: str = "a", source: Any = C1) -> orders.Spill:
@@ -274,7 +268,7 @@ def test_a_spill_past_its_deadline_takes_its_late_object_away_again(world: NodeW
     assert C2 not in world.node.state.copies
     assert [key for key in world.bytes if key[0] is Tier.REMOTE_SSD] == []
     world.order(spill_of())
-    # Told again at each repetition, never tried again.
+    # Each repeated order reports the failure again, without retrying the spill.
     assert world.facts().count(CopyFailed(C2, Reason.DEADLINE)) == 3
     assert not world.works
 

@@ -1,5 +1,6 @@
-"""Guards of processes and peers: who touches bytes keeps them, and only the kernel's or the
-holder's word ends that.
+"""Guards of processes and peers, which keep a copy's data in place while it is accessed.
+
+Only the holder's release, or proof that the holder is gone, ends a guard.
 """
 
 import pytest
@@ -77,6 +78,7 @@ def test_each_wrong_guard_is_refused_by_name_and_changes_nothing(world: NodeWorl
 
 
 def test_a_node_s_process_gives_no_guards_for_it_sees_nobody_die() -> None:
+    """A node process cannot detect a holder's death, so it accepts no guard owners."""
     world = NodeWorld(config_of(owners=load({}).settings.node_config(Peer("")).owners))
     world.register()
     world.put(C1, "a")
@@ -85,7 +87,7 @@ def test_a_node_s_process_gives_no_guards_for_it_sees_nobody_die() -> None:
 
 
 def test_a_write_that_is_being_ended_takes_no_more(world: NodeWorld) -> None:
-    """While the bytes are read back against the manifest nobody may change them."""
+    """The data must not change while it is verified against the manifest."""
     world.reserve(C2, "b")
     world.do(write_of(C2, "b", range(2), "w"))
     world.step(requests.EndWrite(WRITER, "end", C2, manifest_of("b")))
@@ -111,7 +113,7 @@ def test_a_repeated_acquire_gets_the_same_guard(world: NodeWorld) -> None:
 
 
 def test_a_slot_is_not_reused_under_a_guard(world: NodeWorld) -> None:
-    """Finding 1: the pin has ended, the copy is freed, and somebody still reads in place."""
+    """The pin has ended and the copy is freed, but a process still reads the data in place."""
     world.step(acquire())
     slots = slots_in(guard_of(world).slots)
     world.order(orders.Free(C1))
@@ -208,7 +210,7 @@ def test_slots_of_an_uncertain_writer_go_to_quarantine_and_are_counted(world: No
     fill = world.node.state.slots[Tier.DRAM]
     assert (fill.used, fill.quarantined) == (4, 2)
     told = [m for _, m in world.sent if isinstance(m, reports.Heartbeat | reports.Report)][-2:]
-    # The directory hears of the quarantine before it hears Freed.
+    # The node reports the quarantine before it reports `Freed`.
     assert isinstance(told[0], reports.Heartbeat)
     assert told[0].tiers[0].quarantined == 2
     for number in range(10, 20):

@@ -1,5 +1,7 @@
-"""Moves between a node's own tiers (rule 12): the new place first, the old one under guards, the
-copy id as it was.
+"""Moves between a node's own tiers (see "Tiering within a node" in protocol.md).
+
+The new instance is written first, the old one stays while it is guarded, and the copy ID does not
+change.
 """
 
 import pytest
@@ -27,8 +29,9 @@ C1, C2, C3, C4 = (copy_id(number) for number in range(1, 5))
 
 
 def pressed(**config) -> NodeWorld:
-    """Four copies of two blocks in eight DRAM slots: the high watermark (six) is passed, and a
-    clone waits.
+    """Return a node with four copies of two blocks each in eight DRAM slots.
+
+    Usage exceeds the high watermark of six slots, so a demotion is pending.
     """
     world = NodeWorld(config_of(**config))
     world.register()
@@ -85,7 +88,8 @@ def test_a_demotion_under_a_read_keeps_the_old_place_until_the_read_has_ended() 
     assert tiers(world, C1) == [Tier.DRAM, Tier.SSD]
     assert not world.running(ReleaseInstance)
     world.step(read_of(C1, token="second"))
-    assert world.running(LoadBlocks)[-1].instance.tier is Tier.SSD  # new guards go to the new place
+    # New guards use the new instance.
+    assert world.running(LoadBlocks)[-1].instance.tier is Tier.SSD
     world.step(requests.Acquire(READER, "g", "process:1/1", C1))
     guard = world.answers(requests.Guarded)[-1]
     assert guard.tier is Tier.SSD
@@ -226,7 +230,9 @@ def test_memory_that_one_tenant_reads_by_itself_has_no_groups_of_others(
 
 
 def brought_up(*copies: CopyId, ssd: int = 8) -> NodeWorld:
-    """Each of `copies` has two blocks in a file; a read has brought them to memory."""
+    """Return a node on which each copy has two blocks on SSD, and a read has promoted it to
+    DRAM.
+    """
     world = NodeWorld(config_of(ssd=ssd))
     world.register()
     for copy in copies:
@@ -247,7 +253,8 @@ def test_what_a_read_brings_to_memory_is_in_its_file_when_the_process_dies() -> 
     world = brought_up(C1)
     assert stages(world, C1) == UP
     assert world.read(C1).tier is Tier.DRAM
-    assert (world.used(Tier.DRAM), world.used(Tier.SSD)) == (2, 0)  # nobody counts it twice
+    # The spare does not count as used.
+    assert (world.used(Tier.DRAM), world.used(Tier.SSD)) == (2, 0)
     again = NodeWorld(boot="b2")
     again.bytes = {key: data for key, data in world.bytes.items() if key[0] is Tier.SSD}
     again.step(events.InstanceFound(C1, spec_of("1"), manifest_of("1"), Tier.SSD))
@@ -260,7 +267,7 @@ def test_the_oldest_spares_go_when_their_room_is_wanted() -> None:
     world.reserve(C3, "3", tier=Tier.SSD)
     assert [stages(world, copy) for copy in (C1, C2)] == [UP, UP]
     world.reserve(C4, "4", tier=Tier.SSD)
-    # As if the spare were not there.
+    # The new copy is placed as if the spares did not exist.
     assert world.node.state.copies[C4].places[0].instance.tier is Tier.SSD
     assert [work.instance for work in world.running(ReleaseInstance)] == [Instance(C1, Tier.SSD)]
     world.complete_all()
@@ -284,7 +291,7 @@ def test_on_its_way_down_a_copy_with_a_spare_is_not_written_again() -> None:
     world.complete_all()
     assert stages(world, C1) == {Tier.SSD: Stage.VERIFIED}
     assert TierChanged(C1, Tier.SSD) in world.facts()
-    assert world.used(Tier.SSD) == 4  # and the next one went down as ever
+    assert world.used(Tier.SSD) == 4  # the next copy was demoted as usual
 
 
 def test_a_spare_takes_over_from_bytes_that_are_bad() -> None:
@@ -314,7 +321,7 @@ def test_a_spare_goes_with_its_copy() -> None:
 
 
 def filled(ssd: int) -> NodeWorld:
-    """C2, C3 and C1 in memory, the hottest last."""
+    """Return a node with C2, C3 and C1 in DRAM, in order from coldest to hottest."""
     world = NodeWorld(config_of(ssd=ssd))
     world.register()
     for number in range(1, 4):
@@ -327,9 +334,9 @@ def test_a_node_that_is_to_end_writes_down_what_fits_and_the_hottest_first() -> 
     world = filled(ssd=5)
     assert list_memory_only_copies(world.node.state) == [C2, C3, C1]
     world.step(events.EndAsked())
-    # There is no room for C2.
+    # The SSD has no space for C2.
     assert [work.source.copy for work in world.running(CloneInstance)] == [C1, C3]
-    assert world.read(C1).tier is Tier.DRAM  # it serves meanwhile
+    assert world.read(C1).tier is Tier.DRAM  # the node serves reads during the flush
     assert not is_flush_complete(world.node.state)
     world.complete_all()
     assert is_flush_complete(world.node.state)
@@ -424,7 +431,10 @@ def test_when_all_are_guarded_nothing_moves_and_the_next_end_of_a_guard_starts_i
 
 
 def test_a_tier_that_is_wished_for_in_vain_makes_room() -> None:
-    """Groups of a third of it never pass the high watermark, and would pass by it for ever."""
+    """Groups of a third of the tier never exceed its high watermark.
+
+    Without demotion on demand, all further groups would bypass the tier forever.
+    """
     world = NodeWorld(config_of(dram=8, ssd=32))
     world.register()
     for number in (1, 2):

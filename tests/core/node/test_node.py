@@ -1,5 +1,6 @@
-"""A node's stories: the gate of orders, room, writing. Byte work completes when the test says
-so.
+"""A node's order fencing, space reservation and writes.
+
+Storage I/O completes only when a test completes it.
 """
 
 from typing import Any
@@ -40,9 +41,6 @@ def world() -> NodeWorld:
 
 def end_of(name: str, copy: Any = C1, token: str = "end") -> requests.EndWrite:
     return requests.EndWrite(WRITER, token, copy, manifest_of(name))
-
-
-# ---- orders and their gate
 
 
 def test_a_written_copy_is_readable_after_it_was_sealed_and_not_before(world: NodeWorld) -> None:
@@ -94,7 +92,7 @@ def test_a_repeated_reservation_takes_no_second_room(world: NodeWorld) -> None:
 def test_a_group_goes_whole_into_the_wished_tier_or_into_another(world: NodeWorld) -> None:
     for number, blocks in ((1, 4), (2, 3)):
         world.reserve(copy_id(number), str(number), blocks)
-    world.reserve(C3, "c", 2)  # one slot is left in DRAM: nothing is split
+    world.reserve(C3, "c", 2)  # only one DRAM slot is left, and a group is never split
     assert (world.used(Tier.DRAM), world.used(Tier.SSD)) == (7, 2)
 
 
@@ -119,13 +117,14 @@ def test_no_room_is_told_and_the_id_is_never_tried_again(world: NodeWorld) -> No
 def test_a_writer_for_whom_there_was_no_room_hears_that_this_copy_will_not_be(
     world: NodeWorld,
 ) -> None:
-    """He was told to write before anybody knew."""
+    """The directory grants the write before the node finds that it has no space."""
     world.reserve(C9, "large", 5)
     world.refused(write_of(C9, "large", range(5)), "StaleCopy", "not_failed")
     world.refused(end_of("large", copy=C9), "StaleCopy", "not_failed")
 
 
 def test_a_copy_that_lies_nowhere_is_not_told_as_a_file_that_cannot_be_read() -> None:
+    """A copy without space is listed with the tier HBM, unlike an unreadable SSD file."""
     world = NodeWorld(config_of(tiers=(TierRoom(Tier.SSD, 8, slab=False),)))
     world.register()
     world.reserve(C9, "large", 5)
@@ -139,8 +138,9 @@ def test_a_group_above_the_named_size_has_no_room(world: NodeWorld) -> None:
 
 
 def test_what_the_directory_may_reserve_always_fits_whole() -> None:
-    """CAP-1: groups of up to four slots that sum to the declared capacity, in the worst order,
-    during a local move.
+    """CAP-1: groups of up to four slots that sum to the declared capacity all fit.
+
+    This holds in the worst order, and during a move between tiers.
     """
     config = config_of(dram=8, ssd=8)
     assert config.capacity == 16 - 4
@@ -155,9 +155,6 @@ def test_what_the_directory_may_reserve_always_fits_whole() -> None:
         assert world.used(Tier.DRAM) + world.used(Tier.SSD) == config.capacity
         assert sum(sizes) == config.capacity
         assert not [fact for fact in world.facts() if isinstance(fact, CopyFailed)]
-
-
-# ---- writing
 
 
 def test_each_wrong_write_is_refused_and_changes_nothing(world: NodeWorld) -> None:
@@ -187,7 +184,7 @@ def test_two_stores_to_one_block_never_run_together(world: NodeWorld) -> None:
 
 
 def test_blocks_that_come_again_after_the_end_of_their_write_are_there(world: NodeWorld) -> None:
-    """The answer to the first time was lost, and other blocks have brought the end."""
+    """The first response was lost, and the write has since been sealed with its other blocks."""
     world.put(C1, "a")
     world.step(write_of(C1, "a", (0,), token="again"))
     assert world.answers(requests.Written)[-1] == requests.Written(
@@ -263,7 +260,7 @@ def test_an_aborted_write_keeps_its_slots_until_it_is_freed(world: NodeWorld) ->
     assert world.facts() == [CopyFailed(C1, Reason.CANCELLED)]
     world.complete_all()
     reasons = [answer.refusal.reason for answer in world.answers(requests.NodeRefused)]
-    assert reasons == ["Cancelled", "Cancelled"]  # the pending end, and the write under way
+    assert reasons == ["Cancelled", "Cancelled"]  # the pending `EndWrite` and the write in flight
     world.refused(write_of(C1, "a", token="late"), "StaleCopy")
     world.refused(end_of("a", token="late"), "StaleCopy")
     world.step(requests.AbortWrite(WRITER, "again", C1))
@@ -272,9 +269,6 @@ def test_an_aborted_write_keeps_its_slots_until_it_is_freed(world: NodeWorld) ->
     world.order(orders.Free(C1))
     world.complete_all()
     assert world.used() == 0
-
-
-# ---- the machine
 
 
 def test_a_copy_of_the_machine_goes_its_own_way(world: NodeWorld) -> None:
@@ -288,7 +282,7 @@ def test_a_copy_of_the_machine_goes_its_own_way(world: NodeWorld) -> None:
 
 
 def test_the_same_events_give_the_same_outputs() -> None:
-    """DET-1."""
+    """The node's state machine is deterministic (DET-1)."""
 
     def story() -> list[Any]:
         world = NodeWorld()

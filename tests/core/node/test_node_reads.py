@@ -1,7 +1,4 @@
-"""A node's stories: reading, and letting go.
-
-Bytes that are gone are never given, bytes in use never go.
-"""
+"""A node's reads and frees: freed data is never returned, and data in use is never freed."""
 
 from typing import Any
 
@@ -52,9 +49,6 @@ def end_of(name: str, copy: Any = C1, token: str = "end") -> requests.EndWrite:
     return requests.EndWrite(WRITER, token, copy, manifest_of(name))
 
 
-# ---- reading
-
-
 def test_each_wrong_read_is_refused_and_changes_nothing(world: NodeWorld) -> None:
     world.put(C1, "a")
     world.refused(read_of(C2), "StaleCopy")
@@ -88,7 +82,7 @@ def test_corrupt_bytes_are_never_given_and_the_copy_is_lost(world: NodeWorld) ->
     assert world.facts()[-1] == CopyLost(C1, Reason.CORRUPT)
     world.complete_all()
     assert world.used() == 0
-    assert Freed(C1) not in world.facts()  # nobody ordered it: CopyLost has said all
+    assert Freed(C1) not in world.facts()  # no `Free` was ordered, so `CopyLost` is the only report
     world.refused(read_of(C1), "StaleCopy")
 
 
@@ -113,12 +107,13 @@ def test_a_read_error_costs_the_copy_only_if_its_bytes_are_gone(
 def test_a_copy_that_nobody_can_read_for_long_is_lost_so_that_its_group_can_be_put_again(
     world: NodeWorld,
 ) -> None:
+    """The loss is reported so that the group can be put again."""
     limit_ms = world.node.config.unreadable_limit_ms
     for copy, name in ((C1, "a"), (C2, "b"), (C3, "c")):
         world.put(copy, name)
 
     def read(copy: CopyId, *, fails: bool) -> bool:
-        """Whether the copy still counts."""
+        """Read the copy, and return whether the node still has it as verified."""
         world.step(read_of(copy))
         work = world.work(LoadBlocks)
         if fails:
@@ -134,18 +129,22 @@ def test_a_copy_that_nobody_can_read_for_long_is_lost_so_that_its_group_can_be_p
         f"reads of DRAM fail, and none has succeeded for {limit_ms - 1} ms",
     )
     assert read(C2, fails=True)
-    assert read(C3, fails=False), "the disk is there; some of it may not be"
+    assert read(C3, fails=False), "a successful read must keep the copy"
     world.tick(1)
     assert format_stuck_items(world.node.state, world.now, 30_000, 8) == ()
     assert read(C2, fails=True)
-    assert not read(C1, fails=True), "one bad place"
+    assert not read(C1, fails=True), (
+        "a copy that stays unreadable on a working tier must be dropped"
+    )
     assert world.facts()[-1] == CopyLost(C1, Reason.LOST)
     world.tick(limit_ms)
-    assert not read(C3, fails=True), "nothing of the whole tier has been read since"
+    assert not read(C3, fails=True), (
+        "a copy must be dropped once no read of its tier has succeeded within the limit"
+    )
 
 
 def test_a_disk_that_takes_and_gives_back_what_is_new_is_there() -> None:
-    """Two reads have failed, hours apart. Nobody has read in between, but groups were written."""
+    """Two reads fail hours apart. The only I/O in between is a successful, verified write."""
     world = NodeWorld()
     world.register()
     for copy, name in ((C1, "a"), (C2, "b")):
@@ -197,9 +196,6 @@ def test_late_and_repeated_completions_change_nothing(world: NodeWorld) -> None:
     world.changes_nothing(events.WorkFailed(work.job, C1, Reason.LOST))
 
 
-# ---- freeing
-
-
 def test_an_unknown_copy_is_freed_at_once(world: NodeWorld) -> None:
     world.order(orders.Free(C1))
     assert world.facts() == [Freed(C1)]
@@ -233,7 +229,7 @@ def test_a_free_during_a_write_answers_the_writer(world: NodeWorld) -> None:
 
 
 def test_a_release_that_finds_nothing_there_is_done(world: NodeWorld) -> None:
-    """ "No such bytes" is what was wanted: the slots are free, and nobody tries again."""
+    """The data is already gone, so the slots are freed and the release is not retried."""
     world.put(C1, "a")
     world.order(orders.Free(C1))
     world.fail(world.work(ReleaseInstance), Reason.LOST)
@@ -256,7 +252,7 @@ def test_a_failed_release_keeps_its_slots_is_named_and_tried_again(world: NodeWo
     assert not world.works
     world.tick(1_000)
     world.tick(1_000)
-    assert len(world.works) == 1  # the one that runs is waited for
+    assert len(world.works) == 1  # no further retry starts while one is running
     assert "release of c0.1.0 in DRAM failed 2 times" in world.messages(reports.Heartbeat)[-1].stuck
     world.complete_all()
     assert world.facts()[-1] == Freed(C1)
@@ -321,9 +317,9 @@ def test_a_scan_of_an_earlier_term_is_not_told_under_its_number(world: NodeWorld
 
 
 def test_what_was_read_without_asking_counts_as_read() -> None:
-    """The reader was on this machine.
+    """A read through shared memory makes the copy hot, and is counted for the directory.
 
-    It is hot now, and the directory hears of it; of what is not here nobody does.
+    Reads of copies that the node does not have are ignored.
     """
     world = NodeWorld()
     world.register()
@@ -332,7 +328,7 @@ def test_what_was_read_without_asking_counts_as_read() -> None:
     world.step(requests.HaveRead(READER, ((copy_id(1), 3), (copy_id(9), 1))))
     assert world.node.state.reads == {copy_id(1): 3}
     world.put(copy_id(4), "4")
-    assert world.work(CloneInstance).source.copy == copy_id(2), "the coldest goes down"
+    assert world.work(CloneInstance).source.copy == copy_id(2), "the coldest copy must be demoted"
 
 
 def test_a_node_that_fetches_makes_no_use_of_a_group() -> None:

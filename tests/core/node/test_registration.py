@@ -1,4 +1,4 @@
-"""Registration, heartbeats, inventories, return in the same boot and in a new one."""
+"""Registration, heartbeats, inventories, and rejoining with the same or a new boot ID."""
 
 import pytest
 from attrs import evolve
@@ -52,7 +52,7 @@ def test_a_node_registers_until_it_is_heard_with_growing_intervals() -> None:
         alarm = world.ready.alarm
         assert alarm is not None
         alarms.append(alarm - world.now)
-        world.changes_nothing(events.Tick())  # an early one is harmless
+        world.changes_nothing(events.Tick())  # an early tick has no effect
         world.tick(alarm - world.now)
     assert alarms == [200, 400, 800, 1_600, 3_200, 5_000, 5_000]
     assert len(world.messages(Register)) == 8
@@ -120,7 +120,7 @@ def test_a_node_tells_what_unknown_copies_are_as_far_as_a_message_has_room(
     world.order(orders.Identify((C1, C3)))
     told = world.messages(Inventory)[-1]
     assert [entry.spec for entry in told.entries] == [spec_of("a"), None, spec_of("c")]
-    assert told.number == world.numbers, "it was made after the question"
+    assert told.number == world.numbers, "the inventory must be taken after the Identify order"
     monkeypatch.setattr(registration, "SPEC_CHARS_MAX", 1)
     world.order(orders.Identify((C1, C3)))
     assert [entry.spec for entry in world.messages(Inventory)[-1].entries] == [
@@ -142,7 +142,7 @@ def test_a_fact_is_repeated_by_each_heartbeat_until_it_is_confirmed() -> None:
     world.changes_nothing(orders.HeartbeatSeen(0, 0, 1, False, (sealed,)))
     world.order(orders.Free(C1))
     world.complete_all()
-    # Late: there is newer news of the copy.
+    # A late acknowledgment of `Sealed` does not acknowledge the copy's newer fact.
     world.step(orders.HeartbeatSeen(0, 1, 1, False, (sealed,)))
     world.tick(1_000)
     assert world.messages(Heartbeat)[-1].facts == (Freed(C1),)
@@ -153,7 +153,7 @@ def test_a_fact_is_repeated_by_each_heartbeat_until_it_is_confirmed() -> None:
         world.order(orders.Free(copy))
     world.tick(1_000)
     assert world.messages(Heartbeat)[-1].facts == (Freed(C2), Freed(C3)), (
-        "the oldest is left to the next inventory"
+        "the oldest fact must be left to the next inventory"
     )
 
 
@@ -220,12 +220,12 @@ def test_damage_in_a_found_copy_is_seen_at_its_first_read() -> None:
 
 
 def found(copy: CopyId, name: str) -> events.InstanceFound:
-    """As a scan of headers tells it."""
+    """Return the event of a recovery scan that has read only the file's header."""
     return events.InstanceFound(copy, spec_of(name), manifest_of(name), Tier.SSD, compared=False)
 
 
 def restarted() -> NodeWorld:
-    """A new boot whose disk has C1, C2 and C3; nobody has read them yet."""
+    """Return a restarted node whose disk has C1, C2 and C3, none of them scanned yet."""
     old = NodeWorld()
     old.register()
     for copy, name in ((C1, "a"), (C2, "b"), (C3, "c")):
@@ -243,9 +243,9 @@ def test_what_only_headers_have_told_is_read_back_piece_by_piece() -> None:
     world.register()
     assert [load.instance.copy for load in world.running(LoadBlocks)] == [C1]
     world.tick(100)
-    assert len(world.running(LoadBlocks)) == 1, "one at a time"
+    assert len(world.running(LoadBlocks)) == 1, "only one copy may be scrubbed at a time"
     world.complete_all()
-    assert world.read(C2).data, "who reads first has compared it"
+    assert world.read(C2).data, "a copy must be readable before its scrub; the read verifies it"
     world.tick(100)
     assert [load.instance.copy for load in world.running(LoadBlocks)] == [C3]
     world.complete_all()
@@ -258,6 +258,7 @@ def test_what_only_headers_have_told_is_read_back_piece_by_piece() -> None:
 
 
 def test_a_large_copy_is_read_in_parts_after_a_restart_and_still_scrubbed() -> None:
+    """The scrub of the whole copy still runs beside the partial read."""
     world = NodeWorld(config_of(tiers=(TierRoom(Tier.SSD, 4_096, slab=False),)))
     spec = evolve(spec_of("a"), sizes=(1 << 20, 1 << 20))
     large = Found(C1, spec, manifest_hash(spec.checksum, spec.sizes, (1, 2)), (1, 2))
@@ -277,7 +278,7 @@ def test_rot_is_found_though_nobody_reads() -> None:
 
 
 def test_once_a_day_all_that_lies_in_files_is_read_back() -> None:
-    """Also what was compared before: disks rot."""
+    """Copies that were verified before are scrubbed too, because disks corrupt data over time."""
     world = NodeWorld(config_of(promote=False))
     world.register()
     world.put(C1, "a", tier=Tier.SSD)
@@ -287,7 +288,7 @@ def test_once_a_day_all_that_lies_in_files_is_read_back() -> None:
     world.bytes[world.keys(world.node.state.copies[C1].places[0].instance, 2)[0]] = b"rotten"
     world.tick(world.node.config.scrub_ms)
     assert [load.instance.copy for load in world.running(LoadBlocks)] == [C1], (
-        "memory is not looked at"
+        "copies in memory must not be scrubbed"
     )
     world.complete_all()
     assert world.facts()[-1] == CopyLost(C1, Reason.CORRUPT)
@@ -346,6 +347,7 @@ def test_each_shard_has_its_own_link() -> None:
 
 
 def clusters(world: NodeWorld) -> list[str]:
+    """Return the cluster ID in each `Register` of the last step."""
     return [send.message.cluster for send in world.ready.send if isinstance(send.message, Register)]
 
 
@@ -365,7 +367,7 @@ def test_a_node_registers_again_and_names_the_cluster() -> None:
 
 
 def test_a_node_that_was_in_one_cluster_never_joins_another() -> None:
-    """It has that one's bytes in its memory. Its directory has been replaced by a stranger."""
+    """The node's memory has the first cluster's data, and another cluster's directory responds."""
     world = NodeWorld()
     world.tick()
     world.step(orders.OtherCluster(0, 1, N1, "b1", "c1"))
