@@ -1,6 +1,4 @@
-"""The audit sees what it is there for: each thing that must not be, planted by hand, is found; and
-nothing else is.
-"""
+"""The audit finds each injected inconsistency, and reports nothing for a healthy cluster."""
 
 from pathlib import Path
 
@@ -30,7 +28,7 @@ FAMILY = GroupTemplate()
 
 
 def cluster_with_groups() -> tuple[EmbeddedCluster, list[GroupId]]:
-    """One node, three groups, nobody holds anything."""
+    """Return a cluster with one node, three groups and no holds, and the groups' IDs."""
     cluster = EmbeddedCluster(EmbeddedConfig())
     cluster.settle()
     cluster.add_client(ClientConfig(CLIENT, (DIRECTORY,), "a"))
@@ -99,9 +97,6 @@ def test_a_record_that_breaks_an_invariant_ends_the_audit() -> None:
         audit_cluster(state, {N1: inventory(cluster)}, cluster.config.directory)
 
 
-# ---- at rest
-
-
 def test_a_cluster_is_at_rest_when_nobody_has_a_session_and_nothing_is_under_way(
     tmp_path: Path,
 ) -> None:
@@ -121,9 +116,6 @@ def test_a_reader_of_records_makes_no_store_where_there_is_none(tmp_path: Path) 
     with pytest.raises(StoreMissing):
         load_stored_state(tmp_path / "none")
     assert not (tmp_path / "none").exists()
-
-
-# ---- shared stores
 
 
 def put_object(folder: Path, copy: CopyId, *, publish: bool = True) -> None:

@@ -1,4 +1,4 @@
-"""The driver: nothing leaves before it is durable, and what leaves then leaves in its order."""
+"""The driver emits outputs in order, and only after their step is durable."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ C = Peer("client/c")
 
 
 class Everything:
-    """A machine that persists a record, and asks for one output of each kind."""
+    """A state machine whose every step persists a record and emits one output of each kind."""
 
     def step(self, event: int, now: int) -> Ready:
         work = ReleaseInstance(event, Instance(CopyId(0, event, 0), Tier.SSD))
@@ -30,7 +30,7 @@ class Everything:
 
 
 class Ports(list[str]):
-    """A wire and byte work that keep what they are given."""
+    """A fake transport and storage executor that record what they receive."""
 
     def send(self, target: str, message: str) -> None:
         self.append(message)
@@ -54,7 +54,7 @@ def test_outputs_leave_in_the_order_of_steps_and_of_what_each_asks_for() -> None
 
 
 def test_a_commit_that_surely_did_not_happen_is_tried_again_and_said_only_if_it_happens() -> None:
-    """Rule 10 and DUR-1."""
+    """Outputs are emitted only if a retry of the commit succeeds (DUR-1)."""
     driver, store, left = driven()
     store.inject(*[Fault.REFUSED] * 2)
     driver.handle(1, 0)

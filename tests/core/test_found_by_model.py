@@ -1,6 +1,4 @@
-"""What the cluster model has found, each as the shortest story that shows it (`pinfold
-simulate`).
-"""
+"""Minimal regression tests for bugs that the simulator found (`pinfold simulate`)."""
 
 import pytest
 
@@ -23,13 +21,11 @@ PUT = put_of("g")
 GROUP = PUT.spec.group
 
 
-# ---- the directory
-
-
 @pytest.mark.parametrize("fault", [Fault.UNKNOWN_LOST, Fault.UNKNOWN_DONE])
 def test_a_start_that_died_after_its_claim_does_not_keep_the_next_one_out(fault: Fault) -> None:
-    """The term it claimed at the store is in no record: the next start chose it again, and was
-    fenced by its own past.
+    """A start that dies after claiming a term at the store leaves no record of that term.
+
+    A next start that chose the same term would be fenced by its predecessor's claim.
     """
     cluster = EmbeddedCluster(EmbeddedConfig())
     cluster.settle()
@@ -46,8 +42,10 @@ def test_a_start_that_died_after_its_claim_does_not_keep_the_next_one_out(fault:
 
 
 def test_who_waits_for_a_copy_is_not_told_of_what_was_written_in_its_place() -> None:
-    """A node whose lease had lapsed sealed a copy that did not count any more; its writer was told
-    that it was readable, because the group was: with somebody else's bytes.
+    """A node with an expired lease seals a copy that has been replaced.
+
+    The old writer must not receive "readable" just because the group is readable: the group has
+    another writer's data.
     """
     world = World(N1, N2)
     old = world.create("A", N1).copy
@@ -66,11 +64,8 @@ def test_who_waits_for_a_copy_is_not_told_of_what_was_written_in_its_place() -> 
     ]
 
 
-# ---- the client
-
-
 def kept_by(script: Script, *, call: str = "get") -> HoldId:
-    """A PIN that a caller was given."""
+    """Pin the group through a client call, and return the hold that the caller receives."""
     script.call(call, Do(c.Pin(GROUP, request="r")))
     command = script.body(c.Pin)
     script.answer(command, pinned(command, PUT))
@@ -78,11 +73,13 @@ def kept_by(script: Script, *, call: str = "get") -> HoldId:
 
 
 def renew(script: Script, *lost: HoldId) -> None:
+    """Respond to the client's `KeepAlive`, reporting the given holds as lost."""
     keep = script.take(c.KeepAlive)
     script.tell(keep.token, a.KeptAlive(keep.session, 9_000, lost))
 
 
 def opened(**changes: object) -> Script:
+    """Return a scripted client that has an open session."""
     script = Script(**changes)
     script.call("first", Do(c.Evict(GROUP)))
     script.open()
@@ -91,9 +88,7 @@ def opened(**changes: object) -> Script:
 
 
 def test_a_hold_that_was_heard_to_be_lost_is_given_back() -> None:
-    """The directory keeps a lost hold until it is told; the client forgot it, so each loss stayed
-    for the session's life.
-    """
+    """The directory keeps a lost hold until it is released, or else for the whole session."""
     script = opened()
     hold = kept_by(script)
     script.pass_ms(3_500)
@@ -121,8 +116,9 @@ def test_a_loss_that_is_heard_before_its_hold_is_not_kept_over_the_session() -> 
 
 
 def test_an_idle_session_with_something_to_give_back_is_not_forgotten() -> None:
-    """The renewal that told of the loss came so late that the session counted as idle: what was to
-    be said was dropped.
+    """The renewal that reports a lost hold may come so late that the session counts as idle.
+
+    The release of the hold must still be sent.
     """
     script = opened()
     hold = kept_by(script)
@@ -149,9 +145,7 @@ def test_a_call_whose_request_is_released_goes_on_without_its_hold() -> None:
 
 
 def test_holds_without_a_request_belong_to_no_request() -> None:
-    """The directory does not know a request without a name: it released nothing, and the client
-    forgot what it had.
-    """
+    """The directory releases nothing for an empty request name, so the client keeps its holds."""
     script = opened()
     script.call("pin", Do(c.Pin(GROUP)))
     command = script.body(c.Pin)
@@ -162,7 +156,7 @@ def test_holds_without_a_request_belong_to_no_request() -> None:
 
 
 def test_the_answer_to_a_pin_that_comes_after_the_release_of_its_request_brings_no_hold() -> None:
-    """It was counted for ever, and at `holds_max` the client refused all work."""
+    """A leaked hold would count toward `holds_max`, at which the client refuses all calls."""
     script = opened()
     script.call("pin", Do(c.Pin(GROUP, request="r")))
     script.call("get", GetGroup(GROUP, request="r", keep_pin=True))
@@ -180,6 +174,7 @@ def test_the_answer_to_a_pin_that_comes_after_the_release_of_its_request_brings_
 def test_the_release_of_a_request_ends_what_an_earlier_life_had_taken_for_it_under_a_higher_number() -> (
     None
 ):
+    """Holds inherited from a previous process are released even if their sequence is higher."""
     script = Script(session_name="s")
     script.call("over", Do(c.ReleaseRequest("r")))
     lines = [
@@ -194,14 +189,14 @@ def test_the_release_of_a_request_ends_what_an_earlier_life_had_taken_for_it_und
 
 
 def test_a_named_session_that_was_given_up_is_closed_before_its_name_is_used_again() -> None:
-    """It would be resumed, with holds in it that nobody here knows any more."""
+    """Otherwise the session would be resumed with holds that the client has forgotten."""
     script = opened(session_name="s", background_ms=2_000)
     hold = kept_by(script)
     script.call("back", Do(c.Unpin(hold)), 500)
     script.pass_ms(4_000)
     assert not script.client.state.holds
     bye = script.take(c.CloseSession)
-    # Any word of the directory closes the breaker.
+    # Any message from the directory closes the circuit breaker.
     script.tell("unknown", a.SessionClosed(SessionId(1), 0))
     script.call("next", Do(c.Evict(GROUP)))
     script.pass_ms(3_000)
@@ -220,13 +215,8 @@ def test_no_copy_means_the_group() -> None:
         assert [reply.message.answer.outcome for reply in world.ready.reply] == [outcome]
 
 
-# ---- the node
-
-
 def test_a_release_that_is_being_tried_again_asks_for_no_tick() -> None:
-    """The instant of the next try stayed in the past while the try ran: the node asked for one Tick
-    after the other.
-    """
+    """While a retry runs, its time lies in the past and must not cause a tick after every tick."""
     node = NodeWorld()
     node.register()
     node.put(copy_id(1), "A")

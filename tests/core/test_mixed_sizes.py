@@ -1,5 +1,5 @@
-"""Blocks of very different sizes in one cluster: what the directory counts as free, a node can
-give.
+"""With very different block sizes, a node can still allocate all space that the directory counts as
+free.
 """
 
 from random import Random
@@ -20,7 +20,7 @@ CAPACITY = 2**30 // SLOT_BYTES
 
 
 def put(cluster: EmbeddedCluster, number: int, size: int) -> Any:
-    """A group of up to four blocks; its bytes are left out."""
+    """Put a group of up to four blocks, without payloads."""
     blocks = 1 + number % 4 if size < 16 * MIB else 1
     key = Key("t", "m", "1", Layout(), str(number), blocks)
     return cluster.call(
@@ -31,8 +31,9 @@ def put(cluster: EmbeddedCluster, number: int, size: int) -> Any:
 
 
 def churn(puts: int) -> tuple[list[str], float]:
-    """Puts of all sizes into one full node: the orders that it could not take, and how full it was
-    on average.
+    """Put groups of all sizes into one full node.
+
+    Return the rejected orders and failed puts, and the node's average fill ratio.
     """
     refused: list[str] = []
     whole = copy_jobs._reject_order

@@ -1,6 +1,4 @@
-"""What writer, node and directory say to each other during a put, when one way is slower than the
-others or loses something.
-"""
+"""Races among writer, node and directory during a put, when one link is slow or lossy."""
 
 from pinfold.core.client.calls import CancelCall, Done
 from pinfold.core.reports import Condition
@@ -11,9 +9,7 @@ NODE = "node/n1"
 
 
 def test_a_write_of_several_parts_is_repeated_after_its_end() -> None:
-    """All that the node has said is lost: its answers to the writer, and what it has told the
-    directory.
-    """
+    """All of the node's messages are lost: responses to the writer and reports to the directory."""
     cluster = Cluster("n1")
     writer = cluster.client("b", write_chunk_bytes=BLOCK)
     for listener in (writer, DIRECTORY):
@@ -33,12 +29,10 @@ def test_a_write_of_several_parts_is_repeated_after_its_end() -> None:
 
 
 def test_a_put_that_is_cancelled_before_its_node_has_heard_of_it_is_in_nobodys_way() -> None:
-    """The order to make room is slower than the writer, who has heard that there is some and gives
-    it up.
-    """
+    """The writer gets its grant and cancels before the `Reserve` order reaches the node."""
     cluster = Cluster("n1")
     other = cluster.client("b")
-    cluster.put("first")  # so that there is a session
+    cluster.put("first")  # opens the session
     cluster.wire.hold(DIRECTORY, NODE, cluster.now + 50)
     cluster.begin("client/a", "put", put_of("G"), timeout_ms=30_000)
     cluster.settle()

@@ -1,5 +1,6 @@
-"""The transcripts in tests/scenarios: each is run again and must say the same, word for word
-(`--record` writes them anew).
+"""Replay the transcripts in tests/scenarios and require identical output.
+
+`--record` rewrites the transcripts.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from tests.support.transcript import VERBS, Block, Story, compare, parse, replay
 
 FOLDER = Path(__file__).parents[1] / "scenarios"
 FOUND = sorted((FOLDER / "explorer").glob("*.txt"))
-"""Counterexamples of the explorer, each named after the seeded fault that it shows."""
+"""The model checker's counterexamples, each named after the mutant that it exposes."""
 FILES = [*sorted(FOLDER.glob("*.txt")), *FOUND]
 
 TOLD = {
@@ -36,24 +37,22 @@ TOLD = {
     "restart_in_move",
     "recreate_during_eviction",
 }
-"""What must be told at least."""
+"""The transcripts that must exist."""
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 @pytest.mark.usefixtures("mutant")
 def test_the_story_is_still_told_word_for_word(path: Path, record: bool) -> None:
-    """With `--mutant NAME` a fault is planted first: then the story of that fault breaks here."""
+    """With `--mutant NAME`, the mutant is applied first, and its transcript then fails here."""
     compare(path, record)
 
 
 @pytest.mark.parametrize("path", FOUND, ids=lambda path: path.stem)
 def test_the_story_of_a_seeded_fault_breaks_where_the_fault_is(path: Path) -> None:
-    """Played by the reader of all transcripts, without a search: the fault is planted, and an
-    invariant says no.
-    """
+    """Replay each counterexample under its mutant, without a search, and expect a violation."""
     text = path.read_text(encoding="utf-8")
     invariant = re.search(r"^# (?:SAFETY: ([A-Z]+-\d)|(?:DEADLOCK|LIVENESS): )", text, re.MULTILINE)
-    assert invariant is not None, "the second line says what is broken"
+    assert invariant is not None, "the second line must name the violated property"
     with planted(path.stem), pytest.raises(InvariantViolation) as broken:
         replay(text)
     assert broken.value.invariant == (invariant[1] or "LIVE-1")
@@ -72,8 +71,9 @@ def test_each_seeded_fault_has_its_story() -> None:
     "mutant", ["two_owners", "exits_are_not_noticed", "orders_are_not_repeated"]
 )
 def test_the_explorer_writes_a_story_that_passes_and_breaks_with_the_fault(mutant: str) -> None:
-    """An invariant, a deadlock and a circle, from the search to the text; the text is the one that
-    is kept.
+    """Search for an invariant violation, a deadlock and a livelock, and check each transcript.
+
+    The transcript passes without the mutant, fails with it, and equals the stored file.
     """
     path = FOLDER / "explorer" / f"{mutant}.txt"
     kept = path.read_text(encoding="utf-8")
@@ -108,8 +108,6 @@ def test_each_story_says_what_it_is_about_and_ends_at_rest(path: Path) -> None:
     assert blocks[-1].script[-1] == "rest"
     assert blocks[-1].output[-1] == "at rest"
 
-
-# ---- the format itself
 
 LITTLE = """\
 # A little one.
@@ -168,7 +166,7 @@ def test_a_violated_invariant_ends_the_story() -> None:
 
 
 def test_bytes_that_were_damaged_are_never_read_as_good() -> None:
-    """BYTES-1, with real bytes: the read finds out, and the copy is lost."""
+    """BYTES-1 with real data: the read detects the corruption, and the copy is reported lost."""
     story = Story()
     for line in ("world n1=4", "put A n1", "damage n1", "b read A.1", "run", "show A"):
         story.do(line.split())

@@ -1,4 +1,4 @@
-"""Ids name their shard: whoever knows a group, a session or a hold knows whom to ask."""
+"""Group, session and hold IDs encode their shard, and so identify the responsible directory."""
 
 from collections import Counter
 
@@ -55,7 +55,7 @@ def test_a_directory_refuses_what_belongs_to_another_shard_and_says_so() -> None
     other = next(name for name in "ABCDEFGH" if shard_of(spec_of(name).group, 2) == 0)
     assert world.refused(c.Create(spec_of(other)), "WrongShard").check == "own_shard"
 
-    foreign = SessionId(world.session & 2**51 - 1)  # the same revision, of shard 0
+    foreign = SessionId(world.session & 2**51 - 1)  # the same revision, but in shard 0
     world.refused(c.Unpin(HoldId(foreign, hold.sequence, 0)), "WrongShard")
     world.refused(c.Unpin(hold), "WrongShard", foreign)
     for call in (c.KeepAlive(CLIENT, "k", foreign), c.CloseSession(CLIENT, "k", foreign)):

@@ -1,5 +1,6 @@
-"""A medium that is smaller than it was said to be: the node tells what is short, the directory
-counts it, and writes lift it.
+"""Shortfall: a device that has less space than its configured capacity.
+
+The node reports the shortfall, the directory subtracts it, and successful writes reduce it.
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from tests.support.node_harness import NodeWorld, config_of, copy_id, write_of
 
 
 def disk(slots: int = 20) -> NodeWorld:
-    """A node with one file tier, that takes groups of up to four slots."""
+    """Return a node with one SSD tier, which accepts groups of up to four slots."""
     world = NodeWorld(config_of(tiers=(TierRoom(Tier.SSD, slots, slab=False, high_percent=100),)))
     world.register()
     return world
 
 
 def refuse(world: NodeWorld, number: int) -> None:
-    """The medium has no room for the next write, of two blocks."""
+    """Start a write of two blocks, and fail it with `NO_SPACE`."""
     world.reserve(copy_id(number), f"g{number}")
     world.step(write_of(copy_id(number), f"g{number}"))
     world.fail(world.work(StoreBlocks), Reason.NO_SPACE)
@@ -40,18 +41,17 @@ def short_of(world: NodeWorld) -> int:
 
 
 def told(world: NodeWorld) -> list[int]:
-    """The shortfalls in the heartbeats of the last step."""
+    """Return the shortfall in each heartbeat of the last step."""
     beats = [
         send.message for send in world.ready.send if isinstance(send.message, reports.Heartbeat)
     ]
     return [sum(fill.short for fill in beat.tiers) for beat in beats]
 
 
-# ---- the node
-
-
 def with_a_full_disk() -> NodeWorld:
-    """Its memory is above the mark, and what was to go to the disk has found no room there."""
+    """Return a node whose DRAM is above the high watermark and whose demotion found the SSD
+    full.
+    """
     world = NodeWorld(config_of(dram=8, ssd=8))
     world.register()
     for number in range(1, 5):
@@ -110,7 +110,7 @@ def test_a_node_smaller_than_its_largest_group_reports_what_it_can_hold():
         world.put(copy_id(number), "g")
     world.complete(world.work(CloneInstance))
     world.fail(world.work(CloneInstance), Reason.NO_SPACE)
-    # 16 in DRAM and 2 on disk, less the scaled reserve.
+    # 16 slots in DRAM and 2 on disk, minus the scaled reserve.
     assert world.node.config.capacity - told(world)[-1] == 17
 
 
@@ -130,14 +130,15 @@ def test_reusing_freed_disk_space_keeps_the_shortfall():
 
 
 def test_a_move_between_tiers_finds_out_too() -> None:
-    """Room on the disk is short, the slab is not: each tier for itself."""
+    """The shortfall is tracked per tier: the SSD has one, and DRAM does not."""
     world = with_a_full_disk()
     assert world.node.state.shortfall == {Tier.SSD: min(8, world.node.config.capacity - 4)}
 
 
 def test_a_disk_that_has_room_again_is_tried_with_each_inventory() -> None:
-    """The directory gives the node no more than it has, so its memory does not fill, and nothing
-    else writes to the disk.
+    """Each inventory period clears the shortfall, because no write would detect new space.
+
+    The directory respects the reduced capacity, so memory never fills and nothing is demoted.
     """
     world = with_a_full_disk()
     world.complete_all()
@@ -147,20 +148,17 @@ def test_a_disk_that_has_room_again_is_tried_with_each_inventory() -> None:
     assert short_of(world) > 0
     world.tick(world.node.config.inventory_ms // 2)
     assert short_of(world) == 0
-    assert told(world)[-1] == 0, "the directory hears of it at once"
+    assert told(world)[-1] == 0, "the node must report the change immediately"
 
 
 def test_a_node_that_is_to_end_tries_all_the_same_to_write_its_memory_down() -> None:
-    """The disk was full, and has room again: nobody has found out yet."""
+    """The disk has free space again, but the node has not detected that yet."""
     world = with_a_full_disk()
     world.complete_all()
     assert short_of(world) > 0
     world.step(events.EndAsked())
     world.complete_all()
     assert list_memory_only_copies(world.node.state) == []
-
-
-# ---- the directory
 
 
 def beat(world: World, short: int) -> None:
@@ -195,10 +193,12 @@ def test_what_is_short_counts_against_capacity_and_starts_eviction() -> None:
     world.tick()
     assert all(world.role(copy) is Role.AUTHORITATIVE for copy in first)
     beat(world, 50)
-    assert world.ready.alarm == world.now, "not only when something else is due"
+    assert world.ready.alarm == world.now, "a shortfall must schedule eviction immediately"
     world.tick()
     gone = [copy for copy in first if world.role(copy) is not Role.AUTHORITATIVE]
-    assert gone == first[:8], "down to the low mark of what is really there: 85 % of 50"
+    assert gone == first[:8], (
+        "eviction must stop at the low watermark of the real capacity: 85% of 50"
+    )
 
 
 @pytest.mark.parametrize("short", [0, 1])

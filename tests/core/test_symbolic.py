@@ -1,10 +1,9 @@
-"""Pure functions of the core, each with a property: by random examples always, and by symbolic ones
-on demand (`make find`).
+"""Property tests of the core's pure functions, with random and symbolic examples.
 
-The symbolic backend runs a property on numbers that stand for many and asks a solver for those that
-lead elsewhere, so it finds what only one number in a million does. It is a bug finder, no proof: it
-stops after so many paths (proofs/ has the proofs). The last test shows that it finds what as many
-random examples miss.
+Random examples always run; symbolic ones run on demand (`make find`). The symbolic backend runs a
+property on symbolic values and asks a solver for inputs that take other paths, so it finds failures
+that only one input in a million triggers. It stops after a fixed number of paths, so it is not a
+proof (see proofs/). The last test shows that it finds a bug that as many random examples miss.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from pinfold.core.reports import Condition, InventoryEntry
 from tests.support.node_harness import slots_in, spec_of
 
 PATHS = 60
-"""Symbolic examples of each property."""
+"""The number of symbolic examples per property."""
 
 MS = st.integers(0, 2**40)
 SMALL = st.integers(0, 1_000)
@@ -49,18 +48,17 @@ SPEC = spec_of("A", 1)
 
 Property = Callable[..., None]
 STRATEGIES: dict[Property, dict[str, st.SearchStrategy[Any]]] = {}
-"""Each property with what its arguments may be."""
+"""The Hypothesis strategies for each property's arguments."""
 
 
 def over(**strategies: st.SearchStrategy[Any]) -> Callable[[Property], Property]:
+    """Return a decorator that registers a property with the strategies for its arguments."""
+
     def note(wanted: Property) -> Property:
         STRATEGIES[wanted] = strategies
         return wanted
 
     return note
-
-
-# ---- properties
 
 
 @over(
@@ -319,11 +317,8 @@ def different_copies_read_differently(
     assert (str(CopyId(*left)) == str(CopyId(*right))) == (left == right)
 
 
-# ---- the two ways
-
-
 def random_form(wanted: Property, **changes: Any) -> Callable[[], None]:
-    """The property as a test of Hypothesis: by default that of the profile, by random examples."""
+    """Wrap a property as a Hypothesis test, by default with the profile's random examples."""
     return settings(**changes)(given(**STRATEGIES[wanted])(wanted))
 
 
@@ -354,8 +349,8 @@ def test_symbolic_examples(wanted: Property) -> None:
 def test_the_symbolic_backend_finds_what_random_examples_miss(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """One rate in a million fills a bucket beyond its burst: as many random examples pass, the
-    symbolic ones don't.
+    """A bug that overfills a bucket at one rate in a million passes `PATHS` random examples, and
+    fails as many symbolic ones.
     """
     right = pacing.bucket_level
 
