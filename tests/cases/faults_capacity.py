@@ -40,7 +40,12 @@ def counted_down_by_eviction_only(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, ledger._on_copy_removed, left)
 
 
-@declare_case_mutant("C63", "capacity", "Capacity; CAP-1", "a create reserves before it looks")
+@declare_case_mutant(
+    "C63",
+    "capacity",
+    "Capacity; CAP-1",
+    "a Create reserves capacity even if the group already exists",
+)
 def reserve_before_looking(patch: pytest.MonkeyPatch) -> None:
     def create(whole: Any, turn: Any, session: Any, hold: Any, body: Any) -> Any:
         group = turn.state.groups.get(body.spec.group)
@@ -53,10 +58,12 @@ def reserve_before_looking(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C65", "capacity", "Migration; CAP-1", "an abort forgets one stage of a transfer"
+    "C65",
+    "capacity",
+    "Migration; CAP-1",
+    "an abort does not cancel a copy job that is storing blocks",
 )
 def one_stage_is_forgotten(patch: pytest.MonkeyPatch) -> None:
-    """An abort of a job of which bytes are being stored leaves the job."""
 
     def end_job(whole: Any, turn: Any, copy: Any) -> None:
         job = turn.state.jobs.get(copy)
@@ -67,10 +74,12 @@ def one_stage_is_forgotten(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C66", "capacity", "Capacity; CAP-1", "sizes of entries are summed, whatever room they have"
+    "C66",
+    "capacity",
+    "Capacity; CAP-1",
+    "an inventory entry reports its number of blocks instead of its slots",
 )
 def sizes_are_summed(patch: pytest.MonkeyPatch) -> None:
-    """An entry counts the blocks of its group, not the slots that it has."""
 
     def entry(whole: Any, config: Any, copy: Any) -> Any:
         return evolve(whole(config, copy), slots=len(copy.spec.sizes))
@@ -82,10 +91,9 @@ def sizes_are_summed(patch: pytest.MonkeyPatch) -> None:
     "C67",
     "capacity",
     "Tiering within a node; Bounded work; LIVE-1",
-    "ends of copies are heard only when something is admitted",
+    "a node processes completed copies between tiers only when a Reserve order arrives",
 )
 def acknowledged_when_admitting(patch: pytest.MonkeyPatch) -> None:
-    """Ends of copies between tiers are heard when something is reserved, and not before."""
     waiting_ends: list[Any] = []
     kind, whole = node.COMPLETION_HANDLERS[events.InstanceCloned]
     reserve = node.ORDER_HANDLERS[orders.Reserve]
@@ -104,7 +112,10 @@ def acknowledged_when_admitting(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C68", "writing", "Writes; Crashed writer; LIVE-1", "what has timed out is swept by create only"
+    "C68",
+    "writing",
+    "Writes; Crashed writer; LIVE-1",
+    "timed-out copies are cleaned up only when a Create arrives",
 )
 def swept_when_creating(patch: pytest.MonkeyPatch) -> None:
     sweep = timers._expire_due_copies
@@ -118,10 +129,9 @@ def swept_when_creating(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C69", "client", "Limits; Livelock", "who finds no room asks again without a pause"
+    "C69", "client", "Limits; Livelock", "a client retries a refused call without a pause"
 )
 def asks_again_at_once(patch: pytest.MonkeyPatch) -> None:
-    """A call that has to wait does not wait."""
 
     def sleep(turn: Any, record: Any, *_: Any) -> None:
         turn.update_call(record, step="pause", waits=record.waits + 1, sleep_until=turn.now)
@@ -134,10 +144,9 @@ def asks_again_at_once(patch: pytest.MonkeyPatch) -> None:
     "C73",
     "capacity",
     "Capacity; Aborted move; CAP-1",
-    "the record of a copy is dropped when it is told to go",
+    "a node drops a copy's record when freeing starts, before it completes",
 )
 def dropped_at_the_end(patch: pytest.MonkeyPatch) -> None:
-    """The record of a copy goes when it is told to go."""
 
     def let_go(whole: Any, turn: Any, copy: Any, *, free_ordered: bool) -> None:
         whole(turn, copy, free_ordered=free_ordered)
@@ -146,17 +155,13 @@ def dropped_at_the_end(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, freeing.start_freeing, let_go)
 
 
-# ---- crowds
-
-
 @declare_case_mutant(
     "C83",
     "writing",
     "Writes; Crashed writer; OWN-1",
-    "a second create of a group that is being written is accepted, too",
+    "a Create of a group that is being written is accepted as a second writer",
 )
-def no_joining(patch: pytest.MonkeyPatch) -> None:
-    """Whoever creates a group that is being written is taken for its writer, too."""
+def second_writer_is_accepted(patch: pytest.MonkeyPatch) -> None:
 
     def found(whole: Any, turn: Any, session: Any, hold: Any, body: Any) -> Any:
         group = turn.state.groups.get(body.spec.group)
@@ -175,7 +180,6 @@ def no_joining(patch: pytest.MonkeyPatch) -> None:
     "C83", "writing", "Bounded work; ANSWER-1", "any write in progress blocks all waiters"
 )
 def all_wait_for_all(patch: pytest.MonkeyPatch) -> None:
-    """Nobody who waits is told anything while anything at all is being written."""
 
     def outcome(whole: Any, turn: Any, waiter: Any) -> str:
         if any(group.state is State.WRITING for group in turn.state.groups.values()):
@@ -187,10 +191,9 @@ def all_wait_for_all(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C86", "holds", "Limits; Livelock", "while a hold is in the way the next look is now"
+    "C86", "holds", "Limits; Livelock", "the directory busy-polls while a hold blocks eviction"
 )
 def tries_in_a_tight_loop(patch: pytest.MonkeyPatch) -> None:
-    """While somebody is in the way the next look is now."""
 
     def next_due(whole: Any, turn: Any) -> int:
         due: int = whole(turn)
@@ -203,10 +206,9 @@ def tries_in_a_tight_loop(patch: pytest.MonkeyPatch) -> None:
     "C105",
     "move",
     "Migration; Lost source; MOVE-1",
-    "a decision is guarded by the state before the last one",
+    "a second move is checked against the state from before the first",
 )
 def accepted_between_guard_and_write(patch: pytest.MonkeyPatch) -> None:
-    """A second decision is guarded by the state that the first one saw."""
 
     def happen(whole: Any, turn: Any, g: Any, on: Any, c: Any, k: Any) -> Any:
         if on is ledger.On.MOVE and g.state in (State.MIGRATING_OUT, State.MIGRATING_IN):

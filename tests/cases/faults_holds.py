@@ -28,7 +28,7 @@ READ_AFTER_THE_PIN = 3
     "C01",
     "holds",
     "Holds; Overtaking release; HOLD-1",
-    "a request's end releases only the groups that were read",
+    "ReleaseRequest releases only the groups that were read",
 )
 def only_what_was_read(patch: pytest.MonkeyPatch) -> None:
     def release_request(turn: Any, session: Any, request: str) -> RequestReleased:
@@ -50,7 +50,7 @@ def only_what_was_read(patch: pytest.MonkeyPatch) -> None:
     "C03",
     "holds",
     "Holds; Double release; HOLD-1",
-    "a release of an unknown hold is a silent success",
+    "releasing an unknown hold succeeds silently",
 )
 def unknown_release_is_silent(patch: pytest.MonkeyPatch) -> None:
     def quiet(release: Any, turn: Any, session: Any, hold_id: Any, *given: Any) -> Any:
@@ -66,10 +66,9 @@ def unknown_release_is_silent(patch: pytest.MonkeyPatch) -> None:
     "C05",
     "holds",
     "Holds; Double release; HOLD-1",
-    "a second release lowers the count, clamped at zero",
+    "a second release decrements another pin count, clamped at zero",
 )
-def clamped_count(patch: pytest.MonkeyPatch) -> None:
-    """An ended hold lowers the count of whatever is pinned, not below zero."""
+def double_release_steals_pin(patch: pytest.MonkeyPatch) -> None:
 
     def clamped(release: Any, turn: Any, session: Any, hold_id: Any, *given: Any) -> Any:
         if hold_id not in turn.state.holds and turn.state.pinned:
@@ -87,10 +86,9 @@ def clamped_count(patch: pytest.MonkeyPatch) -> None:
     "C09",
     "move",
     "Migration; MOVE-1",
-    "a move whose target has gone keeps its source and its state",
+    "a move whose target is gone keeps its source and its state",
 )
 def record_before_hold(patch: pytest.MonkeyPatch) -> None:
-    """A move whose target has gone loses its target from the list, and nothing else."""
     for (state, on, role), row in list(table.TABLE.items()):
         if on is On.ENDED and state in table.MOVING and role == 0:
 
@@ -117,12 +115,9 @@ def record_before_hold(patch: pytest.MonkeyPatch) -> None:
     "C13",
     "move",
     "Migration; Fencing",
-    "a copy is ordered to go whenever it is FREEING, not when it becomes so",
+    "Free is sent at every change to a FREEING copy, not only when it becomes FREEING",
 )
 def free_whenever_freeing(patch: pytest.MonkeyPatch) -> None:
-    """A copy is ordered to go at each change that leaves it FREEING, not at the one that makes it
-    so.
-    """
 
     def again(changed: Any, turn: Any, was: Copy, copy: Copy) -> None:
         changed(turn, was, copy)
@@ -136,7 +131,7 @@ def free_whenever_freeing(patch: pytest.MonkeyPatch) -> None:
     "C16",
     "holds",
     "Holds; Pinned drain; HOLD-1",
-    "a batch evicts past the guards",
+    "an eviction in a batch skips its preconditions",
     tests=("test_an_eviction_in_a_batch_meets_the_checks_that_it_meets_alone",),
 )
 def batch_past_the_checks(patch: pytest.MonkeyPatch) -> None:
@@ -159,7 +154,9 @@ def batch_past_the_checks(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, directory.apply_batch, apply_batch)
 
 
-@declare_case_mutant("C19", "writing", "Holds; Crashed writer; HOLD-1", "a create gives no pin")
+@declare_case_mutant(
+    "C19", "writing", "Holds; Crashed writer; HOLD-1", "a Create does not pin the new group"
+)
 def put_without_a_hold(patch: pytest.MonkeyPatch) -> None:
     def reserve(whole: Any, turn: Any, session: Any, hold: Any, *given: Any) -> Any:
         answer = whole(turn, session, hold, *given)
@@ -174,10 +171,9 @@ def put_without_a_hold(patch: pytest.MonkeyPatch) -> None:
     "C108",
     "client",
     "Holds; Overtaking release; HOLD-2",
-    "only a call that reads gives its hold back",
+    "a call releases its hold only if it ends while reading",
 )
 def release_from_reading_only(patch: pytest.MonkeyPatch) -> None:
-    """A call that ends gives its hold back only if it was reading."""
 
     def let_go(whole: Any, turn: Any, record: Any) -> Any:
         if record.hold is not None and record.step != "read":

@@ -34,10 +34,12 @@ from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapp
 
 
 @declare_case_mutant(
-    "C74", "tier", "Guards; BYTES-1", "a file is taken for the copy whose name it has"
+    "C74",
+    "tier",
+    "Guards; BYTES-1",
+    "a tier trusts a file's name and ignores the copy ID in its header",
 )
 def whose_it_is_is_not_checked(patch: pytest.MonkeyPatch) -> None:
-    """A file is read for the copy whose name it has, whatever its header says."""
 
     def read_header(whole: Any, tier: Any, copy: Any) -> Any:
         name = filetier.published_file_name(copy)
@@ -59,11 +61,10 @@ def whose_it_is_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     "C79",
     "tier",
     "Bounded work",
-    "a tier's error is not the end of its work but of the node",
+    "a tier error crashes the node instead of failing one operation with WorkFailed",
     tests=("test_a_tier_that_fails_ends_its_work_and_the_next_work_is_done",),
 )
 def errors_go_up(patch: pytest.MonkeyPatch) -> None:
-    """Byte work does not end in `WorkFailed` but in the tier's own error."""
 
     def run(whole: Any, tiers: Any, work: Any) -> Any:
         return tiers._dispatch_transfer(work)
@@ -75,9 +76,9 @@ def errors_go_up(patch: pytest.MonkeyPatch) -> None:
     "C81",
     "client",
     "Bounded work; Livelock",
-    "a peer that does not answer is asked as often as ever",
+    "the circuit breaker never opens for an unresponsive peer",
 )
-def no_breaker(patch: pytest.MonkeyPatch) -> None:
+def circuit_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, pacing.breaker_after_failure, lambda found, now, limits: pacing.CLOSED)
 
 
@@ -85,11 +86,10 @@ def no_breaker(patch: pytest.MonkeyPatch) -> None:
     "C82",
     "tier",
     "Migration; COPY-1",
-    "a write for which the medium has no room is told as done",
+    "a write to a full device is reported as successful",
     tests=("test_a_write_that_the_medium_has_no_room_for_is_never_told_as_done",),
 )
 def full_is_a_success(patch: pytest.MonkeyPatch) -> None:
-    """A write that the medium had no room for is told as done."""
 
     def do(whole: Any, tiers: Any, work: Any) -> Any:
         try:
@@ -106,11 +106,10 @@ def full_is_a_success(patch: pytest.MonkeyPatch) -> None:
     "C82",
     "tier",
     "Capacity; CAP-1",
-    "what a medium lacks is told nobody",
+    "a node does not reduce its advertised capacity when a device is full",
     tests=("test_a_write_without_room_tells_at_once_how_much_is_short",),
 )
 def shortfalls_are_not_told(patch: pytest.MonkeyPatch) -> None:
-    """A node that has met the end of its medium keeps it to itself."""
 
     def nothing(turn: Any, work: Any) -> None:
         return None
@@ -122,17 +121,15 @@ def shortfalls_are_not_told(patch: pytest.MonkeyPatch) -> None:
     "C100",
     "capacity",
     "Capacity; BYTES-1",
-    "a block takes one slot, however large it is",
+    "a block takes one slot, regardless of its size",
     tests=("test_a_block_takes_as_many_slots_as_it_needs",),
 )
 def any_slot_will_do(patch: pytest.MonkeyPatch) -> None:
-    """A block takes one slot, however large it is."""
     everywhere(patch, ids.slots_of, len)
 
 
-@declare_case_mutant("C87", "move", "Limits", "a group is fetched in one piece")
-def in_one_piece(patch: pytest.MonkeyPatch) -> None:
-    """A fetch asks for all that is missing at once."""
+@declare_case_mutant("C87", "move", "Limits", "a fetch requests all missing blocks at once")
+def fetch_is_not_chunked(patch: pytest.MonkeyPatch) -> None:
 
     def ask(whole: Any, turn: Any, job: Any) -> None:
         config, turn.config = turn.config, attrs.evolve(turn.config, fetch_chunk=1_000_000)
@@ -142,20 +139,15 @@ def in_one_piece(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, copy_jobs.request_missing_blocks, ask)
 
 
-# ---- wires
-
-
 @declare_case_mutant(
     "C47",
-    "wire",
+    "transport",
     "Reconciliation; INV-1; LIVE-1",
-    "who has connected is believed to have heard everything",
+    "the directory assumes that a connected node has received every order, whatever its "
+    "heartbeats report",
     slow=True,
 )
 def snapshot_at_once(patch: pytest.MonkeyPatch) -> None:
-    """Whoever has connected is believed to have heard everything: heartbeats are not compared with
-    what was ordered.
-    """
 
     def heartbeat(turn: Any, event: Any) -> None:
         heard = turn.state.numbers.get(event.node, 0)
@@ -168,22 +160,23 @@ def snapshot_at_once(patch: pytest.MonkeyPatch) -> None:
     "C48",
     "fencing",
     "Fencing; Superseded directory; LIVE-1",
-    "numbers and terms are not compared",
+    "heartbeats carry no new term, inventory request or repeated fact between a node and the "
+    "directory",
     slow=True,
 )
 def numbers_are_not_compared(patch: pytest.MonkeyPatch) -> None:
-    """A node hears neither that the term is another one nor that an inventory is wanted, and nobody
-    hears what it repeats.
-    """
     patch.setitem(directory._EVENT_HANDLERS, reports.Heartbeat, membership.apply_heartbeat)
     patch.setitem(node.HANDLERS, orders.HeartbeatSeen, lambda turn, event: turn.ignore_event())
 
 
 @declare_case_mutant(
-    "C94", "wire", "Limits; ANSWER-1", "a ROUTER throws away what does not fit", slow=True
+    "C94",
+    "transport",
+    "Limits; ANSWER-1",
+    "a ROUTER socket silently drops messages when its pipe is full",
+    slow=True,
 )
 def router_by_default(patch: pytest.MonkeyPatch) -> None:
-    """A ROUTER that throws away what does not fit."""
 
     def init(whole: Any, router: Any, *given: Any) -> None:
         whole(router, *given)
@@ -192,11 +185,8 @@ def router_by_default(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, sockets.Router, "__init__", init)
 
 
-@declare_case_mutant(
-    "C96", "wire", "Bounded work", "a send to a full pipe waits for room", slow=True
-)
-def sends_wait(patch: pytest.MonkeyPatch) -> None:
-    """A send to a full pipe waits for room."""
+@declare_case_mutant("C96", "transport", "Bounded work", "a send to a full pipe blocks", slow=True)
+def send_blocks_when_full(patch: pytest.MonkeyPatch) -> None:
 
     def send(whole: Any, ends: Any, *shot: Any) -> bool:
         if whole(ends, *shot):
@@ -208,9 +198,13 @@ def sends_wait(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, sockets._ZmqSocket, "_send_frame", send)
 
 
-@declare_case_mutant("C97", "client", "Reads; BYTES-1", "answers are matched in order")
+@declare_case_mutant(
+    "C97",
+    "client",
+    "Reads; BYTES-1",
+    "a client matches each response to its oldest pending request instead of by token",
+)
 def answers_in_order(patch: pytest.MonkeyPatch) -> None:
-    """An answer belongs to the oldest question that waits."""
 
     def node_answered(whole: Any, turn: Any, event: Any) -> None:
         waiting = [token for token, exchange in turn.state.exchanges.items() if exchange.target]
@@ -219,7 +213,9 @@ def answers_in_order(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, client.on_node_answer, node_answered)
 
 
-@declare_case_mutant("C98", "wire", "Bounded work", "sockets linger as by default")
+@declare_case_mutant(
+    "C98", "transport", "Bounded work", "closing a socket waits for its unsent messages"
+)
 def linger_by_default(patch: pytest.MonkeyPatch) -> None:
     def configure(whole: Any, socket: Any, limits: Any) -> None:
         whole(socket, limits)
@@ -228,9 +224,8 @@ def linger_by_default(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, sockets._configure_socket, configure)
 
 
-@declare_case_mutant("C99", "wire", "Limits", "a socket is shared between threads")
+@declare_case_mutant("C99", "transport", "Limits", "any thread can use a socket")
 def anybody_s_socket(patch: pytest.MonkeyPatch) -> None:
-    """Whose thread it is is not asked."""
 
     def check(self: Any) -> None:
         if self._closed:
@@ -240,10 +235,13 @@ def anybody_s_socket(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C71", "wire", "Bounded work; LIVE-1", "the loop sleeps on edges of a descriptor", slow=True
+    "C71",
+    "transport",
+    "Bounded work; LIVE-1",
+    "the loop waits on edge-triggered descriptors without first checking for queued messages",
+    slow=True,
 )
 def woken_by_edges(patch: pytest.MonkeyPatch) -> None:
-    """The loop sleeps on the sockets' descriptors, and asks none of them before."""
 
     def turn(whole: Any, selector: Any, wait_ms: int) -> list[int]:
         descriptors: dict[int, Any] = {}
@@ -264,9 +262,10 @@ def woken_by_edges(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, sockets.Selector, "run_once", turn)
 
 
-@declare_case_mutant("C103", "wire", "Limits", "what arrives is unpickled", slow=True)
-def unpickles(patch: pytest.MonkeyPatch) -> None:
-    """What begins like a pickle is unpickled, for those who send one."""
+@declare_case_mutant(
+    "C103", "transport", "Limits", "bytes from the network are unpickled", slow=True
+)
+def network_input_is_unpickled(patch: pytest.MonkeyPatch) -> None:
 
     def open_parcel(whole: Any, frame: Any, **named: Any) -> Any:
         data = bytes(frame)
@@ -280,10 +279,12 @@ def unpickles(patch: pytest.MonkeyPatch) -> None:
     wrapped(patch, codec.split_batch, open_parcel)
 
 
-# ---- identity
-
-
-@declare_case_mutant("C100", "wire", "BYTES-1", "an id is made from model and dtype only")
+@declare_case_mutant(
+    "C100",
+    "transport",
+    "BYTES-1",
+    "a group ID omits the model revision, layers, heads, shape and order",
+)
 def model_and_dtype_only(patch: pytest.MonkeyPatch) -> None:
     def group_id(key: Any) -> Any:
         text = ascii((key.tenant, key.model, key.layout.dtype, key.prefix, key.blocks))
@@ -292,7 +293,12 @@ def model_and_dtype_only(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, ids.group_id, group_id)
 
 
-@declare_case_mutant("C102", "wire", "DET-1", "an id is Python's own hash")
+@declare_case_mutant(
+    "C102",
+    "transport",
+    "DET-1",
+    "a group ID comes from Python's hash(), which differs between processes",
+)
 def python_s_own_hash(patch: pytest.MonkeyPatch) -> None:
     def group_id(key: Any) -> Any:
         return (hash(ascii(key)) & (1 << 64) - 1).to_bytes(16, "big")
@@ -300,17 +306,13 @@ def python_s_own_hash(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, ids.group_id, group_id)
 
 
-# ---- LMDB
-
-
 @declare_case_mutant(
     "C88",
     "store",
     "Directory restart and restore; Lost acknowledgment; DUR-1",
-    "the map grows under an open transaction",
+    "the LMDB map is resized while a transaction is open",
 )
 def grows_under_a_transaction(patch: pytest.MonkeyPatch) -> None:
-    """The map is made larger where its being full is met."""
 
     def write(whole: Any, database: Any, batch: Any, only_if: Any) -> Any:
         transaction = database._env.begin(write=True)
@@ -336,12 +338,11 @@ def grows_under_a_transaction(patch: pytest.MonkeyPatch) -> None:
     "C89",
     "store",
     "Directory restart and restore; DUR-1",
-    "a handle does not know which process opened it",
+    "a forked child can use its parent's LMDB handle",
     tests=("test_a_handle_is_of_no_use_in_a_forked_child_and_the_child_s_close_does_not_close_it",),
     slow=True,
 )
 def handles_survive_a_fork(patch: pytest.MonkeyPatch) -> None:
-    """Which process opened a handle is not asked."""
 
     def as_ours(whole: Any, database: Any, *given: Any, **named: Any) -> Any:
         database._pid = os.getpid()
@@ -355,7 +356,7 @@ def handles_survive_a_fork(patch: pytest.MonkeyPatch) -> None:
     "C90",
     "store",
     "Directory restart and restore; Superseded directory; OWN-1",
-    "nobody keeps a list of open paths",
+    "a second handle can open an LMDB path that is already open",
     slow=True,
 )
 def no_registry_of_paths(patch: pytest.MonkeyPatch) -> None:
@@ -363,9 +364,13 @@ def no_registry_of_paths(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C92", "store", "Directory restart and restore; DUR-1", "the map is writable", slow=True
+    "C92",
+    "store",
+    "Directory restart and restore; DUR-1",
+    "LMDB is opened with a writable memory map",
+    slow=True,
 )
-def writable_map(patch: pytest.MonkeyPatch) -> None:
+def lmdb_map_is_writable(patch: pytest.MonkeyPatch) -> None:
     whole = lmdb.open
     patch.setattr(
         lmdb,

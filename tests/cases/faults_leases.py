@@ -21,12 +21,11 @@ from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapp
 
 @declare_case_mutant(
     "C52",
-    "lapse and return",
+    "lease expiry",
     "Directory restart and restore; Paused directory; HOLD-2",
-    "leases that were granted before a restart are not counted after it",
+    "session leases from before a directory restart never expire",
 )
 def leases_end_with_the_term(patch: pytest.MonkeyPatch) -> None:
-    """After a restart nobody counts the leases that were granted before."""
 
     def start(whole: Any, *given: Any, **more: Any) -> Any:
         ready = whole(*given, **more)
@@ -38,12 +37,11 @@ def leases_end_with_the_term(patch: pytest.MonkeyPatch) -> None:
 
 @declare_case_mutant(
     "C52",
-    "lapse and return",
+    "lease expiry",
     "Directory restart and restore; Paused directory; DUR-1",
-    "deadlines are reset on recovery",
+    "every directory restart resets each lease to its full length",
 )
 def starts_forget_what_starts_have_given(patch: pytest.MonkeyPatch) -> None:
-    """Deadlines are reset on recovery: each start gives each lease its full length."""
 
     def fix(whole: Any, state: Any, config: Any) -> Any:
         state.session_leases.clear()
@@ -57,20 +55,19 @@ def starts_forget_what_starts_have_given(patch: pytest.MonkeyPatch) -> None:
     "C52",
     "durability order",
     "Directory restart and restore; Paused directory; DUR-1",
-    "the time that a dead holder's lease counts by is not kept",
+    "the clock is not saved while a persisted lease runs, so a restart loses the elapsed time",
 )
 def time_of_waits_is_not_kept(patch: pytest.MonkeyPatch) -> None:
-    """The checkpoint is lost: time that only a dead holder's lease counts by dies with the
-    directory.
-    """
     everywhere(patch, leases.needs_clock_save, lambda turn: False)
 
 
 @declare_case_mutant(
-    "C54", "tier", "Migration; BYTES-1", "what was read is not compared after it was read"
+    "C54",
+    "tier",
+    "Migration; BYTES-1",
+    "a node serves loaded blocks without comparing their checksums",
 )
 def checked_before_the_copy_only(patch: pytest.MonkeyPatch) -> None:
-    """What was read is given out as it is."""
 
     def blocks_loaded(whole: Any, turn: Any, work: Any, event: Any) -> None:
         known = turn.state.copies[work.copy].checksums
@@ -87,10 +84,12 @@ def checked_before_the_copy_only(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C55", "guards", "Guards; Paused reader; COPY-1", "one way of reading is not checked"
+    "C55",
+    "guards",
+    "Guards; Paused reader; COPY-1",
+    "a node grants reads and guards on any known copy, even an unverified or freeing one",
 )
 def one_way_is_not_checked(patch: pytest.MonkeyPatch) -> None:
-    """A guard for mapped memory asks for nothing."""
     patch.setattr(
         guards,
         "read_refusal",
@@ -99,10 +98,12 @@ def one_way_is_not_checked(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C57", "client", "Reads; ROUTE-1", "a node's no is logged and the call succeeds"
+    "C57",
+    "client",
+    "Reads; ROUTE-1",
+    "a get reports success although the node refused its stale route",
 )
 def stale_is_a_success(patch: pytest.MonkeyPatch) -> None:
-    """A node's no is logged, and the call goes on."""
 
     def stale(turn: Any, record: Any, refusal: Any) -> None:
         route = record.route
@@ -116,11 +117,10 @@ def stale_is_a_success(patch: pytest.MonkeyPatch) -> None:
     "C59",
     "move",
     "Fencing; Paused directory",
-    "a deadline travels as an instant of the sender's clock",
+    "a deadline is sent as a time on the directory's clock instead of a duration",
     tests=("test_a_deadline_travels_as_the_time_that_is_left",),
 )
-def instants_travel(patch: pytest.MonkeyPatch) -> None:
-    """A deadline leaves as an instant of the directory's clock."""
+def deadline_is_absolute_time(patch: pytest.MonkeyPatch) -> None:
 
     def order_making(whole: Any, turn: Any, g: Any, copy: Any) -> None:
         before = len(turn.send)
@@ -138,10 +138,9 @@ def instants_travel(patch: pytest.MonkeyPatch) -> None:
     "C56",
     "durability order",
     "Directory restart and restore; DUR-1",
-    "recovery erases what has no live lease",
+    "a directory restart erases the groups that have no hold",
 )
-def recovery_sweeps(patch: pytest.MonkeyPatch) -> None:
-    """What has no live lease when it is read back is erased."""
+def restart_drops_unheld_groups(patch: pytest.MonkeyPatch) -> None:
 
     def load(tables: Any) -> Any:
         held = {hold.group for hold in tables.get(effects.HOLDS, {}).values()}
@@ -158,12 +157,9 @@ def recovery_sweeps(patch: pytest.MonkeyPatch) -> None:
     "C61",
     "fencing",
     "Node leases and rejoining; Brief outage; FENCE-1",
-    "any registration takes over the node name",
+    "any registration takes over a node's name, even from a live node",
 )
 def the_last_word_has_the_name(patch: pytest.MonkeyPatch) -> None:
-    """A registration replaces another boot, though that one may live, and without saying that it
-    means to.
-    """
 
     def register(turn: Any, event: Any) -> None:
         known = turn.state.nodes.get(event.node)

@@ -19,10 +19,9 @@ from tests.cases.switches import declare_case_mutant, everywhere, wrapped
     "C35",
     "writing",
     "Reads; COPY-1",
-    "what exists is told from the record's list and not from readable copies",
+    "Locate returns any copy in the record, even an unreadable one",
 )
 def exists_by_the_record(patch: pytest.MonkeyPatch) -> None:
-    """`Locate` shows whatever has a copy in the list, readable or not."""
 
     def locate(turn: Any, event: Any) -> Any:
         def any_copy(turn: Any, group: Any, near: Any) -> Any:
@@ -39,10 +38,9 @@ def exists_by_the_record(patch: pytest.MonkeyPatch) -> None:
     "C37",
     "move",
     "Migration; LIVE-1",
-    "a target that is being freed is in the way of the next move",
+    "an earlier target that is still being freed blocks the next move",
 )
 def no_second_pull(patch: pytest.MonkeyPatch) -> None:
-    """A target that is being freed is in the way of the next move."""
 
     def already_there(turn: Any, group: Any, target: Any) -> Any:
         return [copy for copy in turn.state.copies.get(group.id, NO_COPIES) if copy.node == target]
@@ -52,12 +50,11 @@ def no_second_pull(patch: pytest.MonkeyPatch) -> None:
 
 @declare_case_mutant(
     "C38",
-    "lapse and return",
+    "lease expiry",
     "Node leases and rejoining; MOVE-1; COPY-2",
-    "old bytes are never the group's again",
+    "a move's retiring source is not promoted when the new owner is lost",
 )
 def retired_for_good(patch: pytest.MonkeyPatch) -> None:
-    """What was moved from is promoted for nobody, whoever is lost."""
 
     def read_off(whole: Any, turn: Any, group: Any, *rest: Any, **known: Any) -> Any:
         found = whole(turn, group, *rest, **known)
@@ -73,10 +70,9 @@ def retired_for_good(patch: pytest.MonkeyPatch) -> None:
     "C38",
     "durability order",
     "Directory restart and restore; DUR-1",
-    "a move's commit is not durable at the directory",
+    "the directory commits a move in memory but does not persist it",
 )
 def commit_at_the_target_only(patch: pytest.MonkeyPatch) -> None:
-    """The commit of a move changes memory and not the store."""
 
     def done(whole: Any, turn: Any, *rest: Any) -> Any:
         answer = whole(turn, *rest)

@@ -32,7 +32,7 @@ def wrapped_entry(
     "C07",
     "guards",
     "Tiering within a node; USE-1",
-    "the copy between tiers takes one more guard and keeps it",
+    "a move between tiers takes an extra guard and never releases it",
 )
 def reference_in_the_codec(patch: pytest.MonkeyPatch) -> None:
     def start(whole: Any, turn: Any, copy: Any, source: Any, tier: Any) -> bool:
@@ -52,10 +52,12 @@ def no_cleanup_on_failure(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C12", "capacity", "Capacity; CAP-1", "a copy that has gone is counted free once more"
+    "C12",
+    "capacity",
+    "Capacity; CAP-1",
+    "a repeated Free returns a freed copy's slots a second time",
 )
-def freed_again(patch: pytest.MonkeyPatch) -> None:
-    """A copy that has gone gives its slots back once more when it is told to go once more."""
+def double_free_returns_slots(patch: pytest.MonkeyPatch) -> None:
     gone: dict[Any, Any] = {}
 
     def released(whole: Any, turn: Any, work: Any, event: Any) -> None:
@@ -79,10 +81,9 @@ def freed_again(patch: pytest.MonkeyPatch) -> None:
     "C17",
     "guards",
     "Guards; Tiering within a node; USE-1",
-    "the source of a queued copy is let go at once",
+    "a move between tiers releases the guard on its source as soon as it is queued",
 )
 def source_let_go_at_once(patch: pytest.MonkeyPatch) -> None:
-    """The guard on the source of a local move ends when the copy is queued."""
 
     def start(whole: Any, turn: Any, copy: Any, source: Any, tier: Any) -> bool:
         begun: bool = whole(turn, copy, source, tier)
@@ -98,10 +99,9 @@ def source_let_go_at_once(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C24", "guards", "Guards; Paused reader; USE-1", "bytes are free when one writer is left"
+    "C24", "guards", "Guards; Paused reader; USE-1", "a copy is freed while one guard remains"
 )
 def freed_under_the_last_guard(patch: pytest.MonkeyPatch) -> None:
-    """One guard more or less: a copy is released when one guard is left."""
 
     def settle(whole: Any, turn: Any, copy_id: Any) -> None:
         copy = turn.state.copies.get(copy_id)
@@ -121,10 +121,9 @@ def freed_under_the_last_guard(patch: pytest.MonkeyPatch) -> None:
     "C21",
     "guards",
     "Guards; Paused reader; LIVE-1",
-    "an abort always waits for one more completion",
+    "freeing a copy waits for an I/O completion even if none is pending",
 )
 def one_more_completion(patch: pytest.MonkeyPatch) -> None:
-    """A copy that is told to go waits for a completion, also when none is to come."""
 
     def let_go(whole: Any, turn: Any, copy: Any, *, free_ordered: bool) -> None:
         with pytest.MonkeyPatch.context() as inner:
@@ -138,7 +137,7 @@ def one_more_completion(patch: pytest.MonkeyPatch) -> None:
     "C22",
     "move",
     "Migration; Livelock; ANSWER-1",
-    "the deadline of a transfer only forgets that it was waited for",
+    "a copy job that reaches its deadline is dropped without a failure report",
 )
 def deadline_forgets_only(patch: pytest.MonkeyPatch) -> None:
     def drive_jobs(whole: Any, turn: Any) -> None:
@@ -154,10 +153,9 @@ def deadline_forgets_only(patch: pytest.MonkeyPatch) -> None:
     "C41",
     "move",
     "Migration; Delayed failure; COPY-1",
-    "every end of a transfer is told as a success",
+    "a fetch that its source refused is reported as successful",
 )
 def every_end_is_done(patch: pytest.MonkeyPatch) -> None:
-    """The source's no ends the job as a success."""
 
     def peer_refused(turn: Any, event: Any) -> None:
         job = copy_jobs._find_fetch_job(turn, event.token, event.copy)
@@ -168,7 +166,10 @@ def every_end_is_done(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C25", "capacity", "Capacity; Aborted move; CAP-1", "an abort returns the slots to the pool"
+    "C25",
+    "capacity",
+    "Capacity; Aborted move; CAP-1",
+    "aborting a write returns its slots to the pool immediately",
 )
 def slots_back_at_abort(patch: pytest.MonkeyPatch) -> None:
     def abort(whole: Any, turn: Any, request: Any) -> None:
@@ -187,10 +188,12 @@ def slots_back_at_abort(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C26", "guards", "Guards; Freed source; USE-1", "registrations are told apart by name only"
+    "C26",
+    "guards",
+    "Guards; Freed source; USE-1",
+    "PeerGone releases the guards of every incarnation of a node name",
 )
 def peers_by_name(patch: pytest.MonkeyPatch) -> None:
-    """The end of one registration ends the guards of every registration of that name."""
 
     def peer_gone(turn: Any, event: Any) -> None:
         owner = f"peer:{event.node}/"
@@ -206,7 +209,7 @@ def peers_by_name(patch: pytest.MonkeyPatch) -> None:
     "C42",
     "tier",
     "Guards; USE-1; BYTES-1",
-    "staging buffers are lent again as soon as the copy is queued",
+    "a staging buffer is reused as soon as its write is queued",
     tests=("test_bytes_that_were_given_to_be_stored_are_only_read",),
 )
 def buffers_back_when_queued(patch: pytest.MonkeyPatch) -> None:
@@ -222,10 +225,9 @@ def buffers_back_when_queued(patch: pytest.MonkeyPatch) -> None:
     "C31",
     "guards",
     "Guards; Tiering within a node; USE-1",
-    "waits are kept by copy and not by place",
+    "all guards of a copy are counted on its first instance, whichever tier they access",
 )
 def guards_by_name(patch: pytest.MonkeyPatch) -> None:
-    """What touches a copy is counted at its first place, whichever place it touches."""
 
     def count_guard(whole: Any, turn: Any, copy_id: Any, tier: Any, change: int) -> None:
         whole(turn, copy_id, turn.state.copies[copy_id].places[0].instance.tier, change)
@@ -234,10 +236,12 @@ def guards_by_name(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C36", "tier", "Capacity; CAP-1", "room on disk is counted when a file is published"
+    "C36",
+    "tier",
+    "Capacity; CAP-1",
+    "disk space is counted when a file is published, not when it is created",
 )
 def counted_when_published(patch: pytest.MonkeyPatch) -> None:
-    """A file's room is taken when it is published and not when it is begun."""
 
     def published(whole: Any, tier: Any, header: Any) -> None:
         whole(tier, header)
@@ -248,9 +252,13 @@ def counted_when_published(patch: pytest.MonkeyPatch) -> None:
     wrapped_method(patch, SsdTier, "_on_published", published)
 
 
-@declare_case_mutant("C32", "move", "Migration; COPY-1", "a fetch that ran out of space is served")
+@declare_case_mutant(
+    "C32",
+    "move",
+    "Migration; COPY-1",
+    "a partial fetch that ran out of space is served as complete",
+)
 def room_without_bytes(patch: pytest.MonkeyPatch) -> None:
-    """A fetch that has failed half-way is given out as if it were there."""
 
     def fetch_failed(turn: Any, work: Any, event: Any) -> None:
         job = turn.state.jobs.get(work.copy)

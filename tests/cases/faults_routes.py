@@ -23,15 +23,17 @@ from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapp
     "C40",
     "move",
     "Migration; Delayed failure",
-    "a job that is ordered again overwrites what it has made",
+    "a repeated order restarts its copy job and overwrites the data",
 )
 def overwrite_on_retry(patch: pytest.MonkeyPatch) -> None:
-    """A job that is ordered again begins again, over what it has."""
     everywhere(patch, copy_jobs.report_if_duplicate, lambda turn, copy_id: False)
 
 
 @declare_case_mutant(
-    "C77", "move", "Migration; Lost source", "a completion asserts what state it finds"
+    "C77",
+    "move",
+    "Migration; Lost source",
+    "a CopyDone for a group that is not moving fails an assertion",
 )
 def asserts_at_completion(patch: pytest.MonkeyPatch) -> None:
     def done(whole: Any, turn: Any, group: Any, copy: Any, manifest: bytes) -> Any:
@@ -42,7 +44,7 @@ def asserts_at_completion(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C43", "inventory", "Reconciliation; COPY-2", "a node that finds a copy lost tells nobody"
+    "C43", "inventory", "Reconciliation; COPY-2", "a node does not report a lost copy"
 )
 def loss_is_not_told(patch: pytest.MonkeyPatch) -> None:
     def tell(whole: Any, turn: Any, fact: Any, shard: int) -> None:
@@ -56,10 +58,9 @@ def loss_is_not_told(patch: pytest.MonkeyPatch) -> None:
     "C44",
     "inventory",
     "Reconciliation; Delayed inventory; INV-1",
-    "a snapshot's place in the order is taken from its entries",
+    "an inventory's order number is derived from its count of entries",
 )
 def place_from_the_dump(patch: pytest.MonkeyPatch) -> None:
-    """The place of an inventory in the order of events is taken from its entries."""
 
     def compare_some(whole: Any, turn: Any, name: Any) -> None:
         work = turn.state.comparing[name]
@@ -73,7 +74,7 @@ def place_from_the_dump(patch: pytest.MonkeyPatch) -> None:
     "C45",
     "exactly-once",
     "Exactly-once, ordered commands; ANSWER-1",
-    "a batch stops at the first item that is refused",
+    "a batch stops at its first refused item",
 )
 def batch_stops_at_the_first_no(patch: pytest.MonkeyPatch) -> None:
     def apply_batch(turn: Any, session: Any, first: Any, batch: Any) -> Any:
@@ -92,17 +93,13 @@ def batch_stops_at_the_first_no(patch: pytest.MonkeyPatch) -> None:
     everywhere(patch, directory.apply_batch, apply_batch)
 
 
-# ---- fencing
-
-
 @declare_case_mutant(
     "C49",
-    "lapse and return",
+    "lease expiry",
     "Directory restart and restore; Paused directory; HOLD-2",
-    "the lease of a session that waits is not checked again",
+    "a session whose lease expires while an Await is pending never ends",
 )
 def leases_of_waiters_are_not_checked(patch: pytest.MonkeyPatch) -> None:
-    """A session that waited when its lease was looked at lives on."""
 
     def end_session(whole: Any, turn: Any, number: Any) -> int:
         if turn.state.waiters:
@@ -118,11 +115,10 @@ def leases_of_waiters_are_not_checked(patch: pytest.MonkeyPatch) -> None:
     "C50",
     "fencing",
     "Fencing; Superseded directory; FENCE-1",
-    "a node remembers the owner and not the highest number",
+    "a node accepts orders only from the first term that it saw",
     tests=("test_a_new_term_restarts_the_numbers_and_is_told_everything",),
 )
 def the_first_owner_is_remembered(patch: pytest.MonkeyPatch) -> None:
-    """A node goes on taking the orders of the term that it took the first from, and no other's."""
 
     def passes(whole: Any, turn: Any, order: Any) -> bool:
         link = turn.state.links[order.shard]
@@ -138,11 +134,12 @@ def the_first_owner_is_remembered(patch: pytest.MonkeyPatch) -> None:
     "a possibly live writer's slots are reused",
 )
 def takeover_frees_the_room(patch: pytest.MonkeyPatch) -> None:
-    """Whether a late writer can be ruled out is not asked."""
     patch.setitem(node.HANDLERS, events.WriterUncertain, lambda turn, event: turn.ignore_event())
 
 
-@declare_case_mutant("C60", "writing", "Writes; Crashed writer", "any client may end a write")
+@declare_case_mutant(
+    "C60", "writing", "Writes; Crashed writer", "any client can end another client's write"
+)
 def anybody_may_end(patch: pytest.MonkeyPatch) -> None:
     def why_unwritable(whole: Any, copy: Any, client: str) -> Any:
         return whole(copy, client if copy is None else copy.writer)

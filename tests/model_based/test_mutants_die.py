@@ -47,16 +47,12 @@ def around(patch: pytest.MonkeyPatch, module: Any, name: str, make: Callable[[An
     patch.setattr(module, name, make(getattr(module, name)))
 
 
-# ---- fencing and repair
-
-
 @declare_test_mutant(
-    "lapse and return",
+    "lease expiry",
     "Node leases and rejoining; Brief outage; COPY-2",
-    "at a lapse readable copies leave the record",
+    "lease expiry removes readable copies from the record instead of marking them absent",
 )
 def what_is_away_is_forgotten(patch: pytest.MonkeyPatch) -> None:
-    """At a lapse readable copies leave the record as if they were lost."""
 
     def lapse_copy(turn: Any, copy_id: CopyId, group_id: Any, limit_ms: int) -> None:
         group = turn.state.groups[group_id]
@@ -71,12 +67,11 @@ def what_is_away_is_forgotten(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_test_mutant(
-    "lapse and return",
+    "lease expiry",
     "Node leases and rejoining; Brief outage; LIVE-1",
     "absent copies are never dropped",
 )
 def absence_has_no_end(patch: pytest.MonkeyPatch) -> None:
-    """Absent copies are never dropped."""
 
     def make(right: Any) -> Any:
         def later(turn: Any, copy: Any, group: Any) -> None:
@@ -88,12 +83,10 @@ def absence_has_no_end(patch: pytest.MonkeyPatch) -> None:
     around(patch, timers, "_expire_copy", make)
 
 
-# ---- bytes
-
-
-@declare_test_mutant("move", "Reused copy ID; COPY-3", "copy ids are taken from a small set")
+@declare_test_mutant(
+    "move", "Reused copy ID; COPY-3", "copy IDs are drawn from a small set, and so are reused"
+)
 def copy_ids_come_back(patch: pytest.MonkeyPatch) -> None:
-    """COPY-3 off: ids are taken from a small set."""
     for module in (creation, migration):
         patch.setattr(
             module,
@@ -105,10 +98,9 @@ def copy_ids_come_back(patch: pytest.MonkeyPatch) -> None:
 @declare_test_mutant(
     "writing",
     "Writes; Crashed writer; COPY-1",
-    "a write that was given up becomes readable after all",
+    "an aborted write becomes readable when a delayed Sealed report arrives",
 )
 def a_late_sealed_counts(patch: pytest.MonkeyPatch) -> None:
-    """A write that was given up becomes readable when its node says so at last."""
     row = Transition(
         State.EVICTING, On.SEALED, Role.FREEING, (State.LOCAL,), (), transitions.seal_write
     )
@@ -119,7 +111,6 @@ def a_late_sealed_counts(patch: pytest.MonkeyPatch) -> None:
     "writing", "Writes; Incomplete write; BYTES-1", "a rewritten group keeps its previous manifest"
 )
 def the_first_content_is_remembered(patch: pytest.MonkeyPatch) -> None:
-    """A group that is written anew keeps the manifest of what it was before."""
     first: dict[Any, bytes] = {}
     row = next(row for row in table.TRANSITIONS if row.event is On.SEALED)
     right = row.body
@@ -135,14 +126,10 @@ def the_first_content_is_remembered(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(table.TABLE, (State.WRITING, On.SEALED, Role.INCOMING), wrong)
 
 
-# ---- decisions
-
-
 @declare_test_mutant(
-    "move", "Lost source; MOVE-1", "the authoritative copy is lost, and its replicas with it"
+    "move", "Lost source; MOVE-1", "no replica is promoted when the authoritative copy is lost"
 )
 def nobody_is_promoted(patch: pytest.MonkeyPatch) -> None:
-    """The authoritative copy is lost, and its replicas with it."""
 
     def make(right: Any) -> Any:
         def read_off(*args: Any, **known: Any) -> Any:
@@ -155,9 +142,12 @@ def nobody_is_promoted(patch: pytest.MonkeyPatch) -> None:
     around(patch, migration, "gather_facts", make)
 
 
-@declare_test_mutant("fencing", "Epoch race; EPOCH-1; OWN-1", "decisions leave the epoch as it was")
+@declare_test_mutant(
+    "fencing",
+    "Epoch race; EPOCH-1; OWN-1",
+    "ownership and lifecycle decisions do not raise the epoch",
+)
 def an_epoch_lasts_for_ever(patch: pytest.MonkeyPatch) -> None:
-    """EPOCH-1 off: decisions leave the epoch as it was."""
 
     def make(right: Any) -> Any:
         def decided(g: Any, k: Any, *args: Any, **known: Any) -> Any:
@@ -171,10 +161,11 @@ def an_epoch_lasts_for_ever(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_test_mutant(
-    "capacity", "Capacity; Aborted move; CAP-1", "capacity is released before the copy is freed"
+    "capacity",
+    "Capacity; Aborted move; CAP-1",
+    "capacity is released when a copy becomes FREEING, before it is freed",
 )
 def room_is_back_at_the_decision(patch: pytest.MonkeyPatch) -> None:
-    """CAP-1 off: space is given back when a copy is to be freed, not when it has gone."""
 
     def make(right: Any) -> Any:
         def changed(turn: Any, was: Any, copy: Any) -> None:
@@ -187,16 +178,12 @@ def room_is_back_at_the_decision(patch: pytest.MonkeyPatch) -> None:
     around(patch, ledger, "_on_copy_changed", make)
 
 
-# ---- sessions, holds, commits
-
-
 @declare_test_mutant(
     "exactly-once",
     "Exactly-once, ordered commands; Repeated command; ONCE-1",
-    "an answer is kept until the next number comes",
+    "a stored response is dropped at the next command, before the client acknowledges it",
 )
 def answers_are_dropped_early(patch: pytest.MonkeyPatch) -> None:
-    """An answer is kept until the next number comes, not until the caller has it."""
 
     def make(right: Any) -> Any:
         return lambda turn, command, answered: right(
@@ -209,10 +196,9 @@ def answers_are_dropped_early(patch: pytest.MonkeyPatch) -> None:
 @declare_mutant(
     "durability order",
     "Directory restart and restore; Lost acknowledgment; DUR-1",
-    "the driver sends outputs before it commits",
+    "the driver sends outputs before it commits their writes",
 )
 def words_leave_before_they_are_durable(patcher: Planting) -> None:
-    """DUR-1 off in the driver: outputs first, then the commit."""
 
     def flush(self: Any) -> None:
         held, self._buffered = self._buffered, []
@@ -224,14 +210,11 @@ def words_leave_before_they_are_durable(patcher: Planting) -> None:
 
 
 @declare_test_mutant(
-    "client", "Holds; Overtaking release; HOLD-2", "a get that is over does not give its PIN back"
+    "client", "Holds; Overtaking release; HOLD-2", "a completed get does not release its pin"
 )
 def clients_keep_what_they_took(patch: pytest.MonkeyPatch) -> None:
-    """A get that is over does not give its PIN back."""
     patch.setattr(client_steps, "release_hold", lambda turn, hold: None)
 
-
-# ---- what finds them
 
 STORM = Faults(loss=0.1, duplicate=0.3, reorder=0.5, reorder_ms=800, delay_ms=(0, 20))
 LATE = Faults(duplicate=0.3, reorder=0.6, reorder_ms=3_000, delay_ms=(0, 20))

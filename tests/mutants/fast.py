@@ -88,8 +88,8 @@ def run(
     tried = attempt(chosen, checks, known(), parallel, tell)
     seconds = round(time.monotonic() - begun, 1)
     line = (
-        f"{len(chosen)} mutants, each under its two quickest killers: {len(tried.wrong)} wrong, "
-        f"{seconds} s"
+        f"{len(chosen)} mutants, each against its two fastest killers: "
+        f"{len(tried.wrong)} problems, {seconds} s"
     )
     table = tried.table()
     if commit:

@@ -34,7 +34,7 @@ def instead(good: type, bad: type, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(*KITS[good], bad)
 
 
-def line(kind: type) -> str:
+def line(kind: object) -> str:
     """The first line of its docstring, as a fault."""
     said = (inspect.getdoc(kind) or "").splitlines()[0].rstrip(".:")
     return said[0].lower() + said[1:]

@@ -12,6 +12,7 @@ from pinfold.core.directory.records.table import On
 from pinfold.verify.mutants.declaration import Mutant
 from pinfold.verify.mutants.patching import Planting
 from proofs.canaries import BY_NAME, CANARIES, Canary
+from tests.mutants.from_kits import line
 
 FAMILY: dict[On, str] = {
     On.CREATE: "writing",
@@ -25,9 +26,9 @@ FAMILY: dict[On, str] = {
     On.LEAVE: "holds",
     On.EVICT: "holds",
     On.DUE: "move",
-    On.GONE: "lapse and return",
-    On.LAPSE: "lapse and return",
-    On.RETURN: "lapse and return",
+    On.GONE: "lease expiry",
+    On.LAPSE: "lease expiry",
+    On.RETURN: "lease expiry",
     On.REPLICATE: "move",
     On.DROP_REPLICA: "holds",
     On.DELETE: "writing",
@@ -37,13 +38,24 @@ RULE: dict[str, str] = {
     "writing": "Writes",
     "holds": "Holds",
     "move": "Migration",
-    "lapse and return": "Node leases and rejoining",
+    "lease expiry": "Node leases and rejoining",
     "restore": "Directory restart and restore",
 }
 
 
 def name_of(canary: Canary) -> str:
     return f"{canary.transition.name} {canary.name}"
+
+
+def describe_canary(canary: Canary) -> str:
+    """Describe how a canary differs from the shipped transition."""
+    faulty, shipped = canary.transition, BY_NAME[canary.transition.name]
+    if faulty.checks != shipped.checks:
+        return f"omits the precondition `{canary.name.removeprefix('without_')}`"
+    function = faulty.others if faulty.body is shipped.body else faulty.body
+    if function is None:
+        return "does not update the group's other copies"
+    return f"is changed to {line(function)}"
 
 
 def in_the_table(canary: Canary, patcher: Planting) -> None:
@@ -55,7 +67,7 @@ def from_rows() -> list[Mutant]:
     made = []
     for canary in CANARIES:
         family = FAMILY[canary.transition.event]
-        what = f"a faulty {canary.transition.name} transition"
+        what = describe_canary(canary)
         breaks = f"{RULE[family]}; {canary.breaks}"
         made.append(Mutant(name_of(canary), family, breaks, what, partial(in_the_table, canary)))
     return made

@@ -15,6 +15,9 @@ from pathlib import Path
 
 from attrs import asdict, define
 
+from tests.support.directory_harness import World
+from tests.support.node_harness import NodeWorld
+
 ROOT = Path(__file__).resolve().parents[2]
 ELSEWHERE = re.compile(rf"{re.escape(tempfile.gettempdir())}/\S*?(?=[\s'\",:]|$)")
 """A temporary path."""
@@ -48,7 +51,21 @@ judgement.
 
 WORLDS = ("tests/support/directory_harness.py", "tests/support/node_harness.py")
 VOICES = frozenset(
-    {"refused", "create", "pin", "ref", "move", "replica", "put", "read", "changes_nothing"}
+    method.__name__
+    for method in (
+        World.changes_nothing,
+        World.refused,
+        World.create,
+        World.put,
+        World.pin,
+        World.ref,
+        World.move,
+        World.replica,
+        NodeWorld.changes_nothing,
+        NodeWorld.refused,
+        NodeWorld.put,
+        NodeWorld.read,
+    )
 )
 """Methods of these worlds that say what their caller expects: the oracle is the caller. What else a
 world asserts is its own.

@@ -174,9 +174,6 @@ def cell_of(done: Done) -> Cell:
     return cell
 
 
-# ---- the verdict
-
-
 @define
 class Verdict:
     """What is wrong: each list must be empty."""

@@ -17,15 +17,14 @@ from tests.mutants.record import declare_test_mutant
 
 
 @declare_test_mutant(
-    "lapse and return",
+    "lease expiry",
     "Directory restart and restore; Paused directory; HOLD-2",
-    "a pause of the directory counts in full",
+    "the whole length of a directory pause counts against leases",
     tests=(
         "test_a_pause_is_one_step_in_every_life_of_a_directory_and_what_is_between_them_is_none",
     ),
 )
-def clocks_jump(patch: pytest.MonkeyPatch) -> None:
-    """However long the directory was paused, all of it has passed."""
+def pause_advances_lease_clock(patch: pytest.MonkeyPatch) -> None:
 
     def step(whole: Any, directory: Directory, event: Any, now: int) -> Any:
         directory.config = evolve(directory.config, max_step_ms=10**12)
@@ -35,10 +34,11 @@ def clocks_jump(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_test_mutant(
-    "move", "Bounded work; Livelock; LIVE-1", "moves of one group follow each other at once"
+    "move",
+    "Bounded work; Livelock; LIVE-1",
+    "a group's next move can start immediately, however many have failed",
 )
 def moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
-    """The next move of a group may begin at once, however often the last ones failed."""
 
     def read_off(whole: Any, *given: Any, **known: Any) -> Any:
         found = whole(*given, **known)
@@ -51,11 +51,10 @@ def moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
 @declare_test_mutant(
     "exactly-once",
     "Limits; Exactly-once, ordered commands; Repeated command",
-    "numbers far ahead of the lowest are taken",
+    "the directory accepts sequence numbers beyond a session's window",
     tests=("[window_full]", "test_a_number_beyond_the_window_is_refused_and_stays_unused"),
 )
 def windows_have_no_end(patch: pytest.MonkeyPatch) -> None:
-    """A session may be ahead of its lowest unanswered number as far as it likes."""
 
     def admit(whole: Any, turn: Any, command: Any) -> Any:
         turn.config, before = evolve(turn.config, window=10**9), turn.config
@@ -73,7 +72,6 @@ def windows_have_no_end(patch: pytest.MonkeyPatch) -> None:
     "a refused command counts as a use of its group",
 )
 def refusals_leave_a_trace(patch: pytest.MonkeyPatch) -> None:
-    """A command that a check refuses counts as a use of its group."""
 
     def refuse(whole: Any, turn: Any, g: Any, *given: Any) -> Any:
         pinning.record_use(turn, g.id)
@@ -85,13 +83,10 @@ def refusals_leave_a_trace(patch: pytest.MonkeyPatch) -> None:
 @declare_test_mutant(
     "client",
     "Reads; Superseded directory; LIN-1; ROUTE-1",
-    "an answer is used however old it is",
+    "a superseded directory keeps responding, and clients accept its stale responses",
     tests=("test_a_deposed_directory_cannot_resume_a_session_as_it_was_before_its_successor",),
 )
 def old_answers_are_used(patch: pytest.MonkeyPatch) -> None:
-    """A replaced directory does not look whether it still leads, and clients use each answer,
-    however old it is.
-    """
 
     def told(whole: Any, turn: Any, event: Any) -> Any:
         state = turn.state

@@ -106,9 +106,6 @@ def program(given: Given) -> int:
     return instead.code
 
 
-# ---- the deep tier
-
-
 def deep(given: Given, chosen: list[Mutant], tests: TestPoints) -> int:
     listed = [
         check for name, check in checks(tests).items() if not given.check or name in given.check

@@ -56,9 +56,6 @@ def names(seen: set[CodeType]) -> list[str]:
     return sorted({name for code in seen.copy() if (name := name_of(code))})
 
 
-# ---- what a mutant replaces
-
-
 Place = tuple[str, Any]
 
 

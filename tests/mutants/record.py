@@ -18,12 +18,12 @@ FAMILIES = (
     "exactly-once",
     "durability order",
     "inventory",
-    "lapse and return",
+    "lease expiry",
     "restore",
     "store",
     "loop",
     "tier",
-    "wire",
+    "transport",
     "client",
 )
 

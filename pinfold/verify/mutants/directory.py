@@ -38,17 +38,16 @@ def reports_of_any_incarnation(p: Planting) -> None:
     p.function(membership.find_live_node, is_current)
 
 
-# ---- holds
-
-
-@declare_mutant("holds", "Holds; HOLD-2", "a session ends and its holds stay")
+@declare_mutant("holds", "Holds; HOLD-2", "holds remain after their session ends")
 def holds_outlive_sessions(p: Planting) -> None:
     p.function(holds.release_session_holds, lambda turn, owner, taker=0: 0)
     p.function(holds.release_owner_holds, lambda turn, owner: 0)
 
 
 @declare_mutant(
-    "holds", "Holds; Double release; HOLD-1", "a hold that was lost leaves no record for its holder"
+    "holds",
+    "Holds; Double release; HOLD-1",
+    "a lost hold's record is deleted before its holder is notified",
 )
 def lost_holds_vanish(p: Planting) -> None:
     lose = holds.mark_hold_lost
@@ -69,13 +68,13 @@ def pinned_copies_are_freed(p: Planting) -> None:
     p.says_yes(transitions.no_pins_on_it)
 
 
-@declare_mutant("holds", "Holds; HOLD-1", "an evict is accepted under pins")
+@declare_mutant("holds", "Holds; HOLD-1", "a pinned group can be evicted")
 def evicts_ignore_pins(p: Planting) -> None:
     p.says_yes(transitions.unpinned)
 
 
 @declare_mutant(
-    "holds", "Holds; HOLD-1", "an evict that waits for a write is forgotten at its seal"
+    "holds", "Holds; HOLD-1", "sealing a write cancels the eviction that was waiting for it"
 )
 def seals_forget_evicts(p: Planting) -> None:
     def sealed(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
@@ -86,7 +85,7 @@ def seals_forget_evicts(p: Planting) -> None:
     p.body(body, sealed)
 
 
-@declare_mutant("holds", "Holds; HOLD-1", "an evict is accepted under refs")
+@declare_mutant("holds", "Holds; HOLD-1", "a referenced group can be evicted")
 def evicts_ignore_refs(p: Planting) -> None:
     p.says_yes(transitions.unreferenced)
 
@@ -96,9 +95,6 @@ def evicts_ignore_refs(p: Planting) -> None:
 )
 def moves_ignore_pins(p: Planting) -> None:
     p.says_yes(transitions.unpinned_or_allowed)
-
-
-# ---- writing and moving
 
 
 @declare_mutant("writing", "Writes; Crashed writer", "a write outlives its writer's session")
@@ -117,7 +113,9 @@ def writes_outlive_sessions(p: Planting) -> None:
 
 
 @declare_mutant(
-    "move", "Migration; MOVE-2; USE-1", "the source of a move is freed at once, pinned or not"
+    "move",
+    "Migration; MOVE-2; USE-1",
+    "a move's source is freed at the commit point, even if it is pinned",
 )
 def source_goes_at_the_commit(p: Planting) -> None:
     def freed(g: Group, c: Copy, o: Copy, held: bool, k: Facts) -> Copy | None:
@@ -160,7 +158,11 @@ def last_bytes_go(p: Planting) -> None:
     p.function(indexes.is_last_intact_copy, lambda state, g, c: False)
 
 
-@declare_mutant("move", "Migration; MOVE-1", "a loss is reported while the old copy still exists")
+@declare_mutant(
+    "move",
+    "Migration; MOVE-1",
+    "a group is declared lost although an intact retiring copy could be promoted",
+)
 def retired_are_no_heirs(p: Planting) -> None:
     read_off = ledger.gather_facts
 
@@ -174,7 +176,7 @@ def retired_are_no_heirs(p: Planting) -> None:
     p.function(read_off, without)
 
 
-@declare_mutant("move", "Migration; OWN-1", "an aborted move leaves the epoch as it was")
+@declare_mutant("move", "Migration; OWN-1", "aborting a move does not raise the epoch")
 def aborts_keep_the_epoch(p: Planting) -> None:
     def ended(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
         after, left = transitions.abort_move(g, c, k)
@@ -187,7 +189,7 @@ def aborts_keep_the_epoch(p: Planting) -> None:
 @declare_mutant(
     "move",
     "Migration; Lost source; MOVE-1",
-    "a loss is reported while the target is still being copied",
+    "losing a move's source loses the group, although the target may still complete",
 )
 def lost_source_ends_the_move(p: Planting) -> None:
     def gone(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
@@ -201,9 +203,6 @@ def lost_source_ends_the_move(p: Planting) -> None:
 
     p.body(transitions.remove_authority, gone)
     p.body(transitions.promote_after_loss, rest)
-
-
-# ---- capacity
 
 
 @declare_mutant(
@@ -237,13 +236,12 @@ def freeing_takes_no_room(p: Planting) -> None:
     p.function(has_room, room)
 
 
-@declare_mutant("capacity", "Capacity; HOLD-1", "a tenant at its quota loses held groups")
+@declare_mutant(
+    "capacity", "Capacity; HOLD-1", "a tenant's held groups are evicted to enforce its quota"
+)
 def quotas_ignore_holds(p: Planting) -> None:
     p.says_yes(transitions.unpinned)
     p.function(ranking.is_evictable, lambda state, group, copies: True)
-
-
-# ---- exactly once, durable, in order
 
 
 @declare_mutant(
@@ -297,7 +295,7 @@ def answers_are_not_durable(p: Planting) -> None:
 @declare_mutant(
     "durability order",
     "Directory restart and restore; DUR-1",
-    "a pin is answered and not persisted",
+    "a hold is granted but not persisted",
 )
 def holds_are_not_durable(p: Planting) -> None:
     take = holds.take_hold
@@ -314,7 +312,7 @@ def holds_are_not_durable(p: Planting) -> None:
 @declare_mutant(
     "durability order",
     "Directory restart and restore; Superseded directory; EPOCH-1",
-    "a restart begins no new term",
+    "a directory restart does not raise the term",
 )
 def terms_do_not_rise(p: Planting) -> None:
     start = Directory.start
@@ -346,9 +344,6 @@ def speaks_before_the_commit(p: Planting) -> None:
     p.function(takes, hasty)
 
 
-# ---- inventories
-
-
 @declare_mutant(
     "inventory",
     "Reconciliation; Delayed inventory; INV-1",
@@ -365,7 +360,9 @@ def absence_always_counts(p: Planting) -> None:
 
 
 @declare_mutant(
-    "inventory", "Reconciliation; INV-1", "an inventory from before the verification ends a copy"
+    "inventory",
+    "Reconciliation; INV-1",
+    "an inventory that predates a copy's verification makes the copy count as lost",
 )
 def reserved_means_lost(p: Planting) -> None:
     compare = reconcile._reconcile_copy
@@ -387,16 +384,13 @@ def unknown_copies_stay(p: Planting) -> None:
     p.function(reconcile._free_unknown_copy, lambda turn, node, copy_id, entry: None)
 
 
-@declare_mutant("inventory", "Fencing; LIVE-1", "an order that was lost is not sent again")
+@declare_mutant("inventory", "Fencing; LIVE-1", "a lost order is not resent")
 def orders_are_not_repeated(p: Planting) -> None:
     p.function(reconcile._resend_order, lambda turn, group, copy: None)
 
 
-# ---- lapse and return
-
-
 @declare_mutant(
-    "lapse and return",
+    "lease expiry",
     "Node leases and rejoining; Brief outage; COPY-2",
     "a copy on an unreachable node is readable",
 )
@@ -413,7 +407,7 @@ def absent_copies_are_pinned(p: Planting) -> None:
 
 
 @declare_mutant(
-    "lapse and return",
+    "lease expiry",
     "Node leases and rejoining; HOLD-1",
     "lease expiry ends the holds on the node's copies",
 )
@@ -429,7 +423,7 @@ def lapse_breaks_holds(p: Planting) -> None:
 
 
 @declare_mutant(
-    "lapse and return",
+    "lease expiry",
     "Node leases and rejoining",
     "incoming copies stay on record after their node's lease expires",
 )
@@ -445,15 +439,12 @@ def lapse_keeps_what_was_coming(p: Planting) -> None:
 
 
 @declare_mutant(
-    "lapse and return",
+    "lease expiry",
     "Brief outage; COPY-2",
-    "an absent owner still counts after its group was created again",
+    "an absent copy stays authoritative after its group is recreated",
 )
 def recreated_owner_stays(p: Planting) -> None:
     p.body(transitions.supersede_others, lambda g, c, o, held, k: o)
-
-
-# ---- stores
 
 
 @declare_mutant(
@@ -469,13 +460,12 @@ def stores_are_not_scanned(p: Planting) -> None:
 
 
 @declare_mutant(
-    "store", "Reconciliation; Leaked objects; LIVE-1", "a lost Free of an object is not sent again"
+    "store",
+    "Reconciliation; Leaked objects; LIVE-1",
+    "a lost order to free a shared-store object is not resent",
 )
 def frees_of_objects_are_not_repeated(p: Planting) -> None:
     p.function(timers._resend_free_order, lambda turn, copy_id: None)
-
-
-# ---- restores
 
 
 @declare_mutant(

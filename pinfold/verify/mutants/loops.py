@@ -19,7 +19,7 @@ from pinfold.verify.mutants.patching import Planting
 @declare_mutant(
     "loop",
     "Fencing; LEASE-1",
-    "heartbeats and renewals wait behind everything else",
+    "heartbeats and lease renewals queue behind all other messages",
     tests=(
         "test_a_renewal_that_has_arrived_is_stepped_before_its_lease_ends_whatever_waits_before_it",
     ),
@@ -64,7 +64,7 @@ def cancelled_calls_are_over_at_once(p: Planting) -> None:
 @declare_mutant(
     "loop",
     "Directory restart and restore; DUR-1",
-    "a failed commit is treated as done",
+    "a failed commit is treated as successful",
     tests=("test_a_commit_that_surely_did_not_happen_is_tried_again_and_said_only_if_it_happens",),
 )
 def a_refused_commit_counts_as_done(p: Planting) -> None:
@@ -81,7 +81,7 @@ def a_refused_commit_counts_as_done(p: Planting) -> None:
 @declare_mutant(
     "loop",
     "Node leases and rejoining; LIVE-1",
-    "a node joins with whatever disk it has",
+    "a node registers although its disk is missing or belongs to another owner",
     tests=("test_a_node_does_not_join_without_its_disk_or_with_anothers_folder",),
 )
 def any_disk_will_do(p: Planting) -> None:

@@ -29,7 +29,7 @@ def _take(turn: StepContext, order: Order) -> bool:
 
 
 @declare_mutant(
-    "fencing", "Fencing; Delayed inventory; FENCE-1", "a node accepts duplicate and late orders"
+    "fencing", "Fencing; Delayed inventory; FENCE-1", "a node accepts duplicate and delayed orders"
 )
 def orders_under_any_number(p: Planting) -> None:
     def passes(turn: StepContext, order: Order) -> bool:
@@ -51,7 +51,9 @@ def orders_of_any_incarnation(p: Planting) -> None:
     p.function(node_links.try_accept_order, passes)
 
 
-@declare_mutant("fencing", "Fencing; LIVE-1", "after a restart a node drops the new term's orders")
+@declare_mutant(
+    "fencing", "Fencing; LIVE-1", "after a directory restart, a node drops the new term's orders"
+)
 def orders_compared_without_term(p: Planting) -> None:
     def passes(turn: StepContext, order: Order) -> bool:
         link = turn.state.links[order.shard]
@@ -73,11 +75,11 @@ def orders_compared_without_term(p: Planting) -> None:
     p.function(node_links.adopt_registration, adopt)
 
 
-# ---- guards
-
-
 @declare_mutant(
-    "guards", "Guards; Paused reader; USE-1", "bytes are released under a guard", case="C21"
+    "guards",
+    "Guards; Paused reader; USE-1",
+    "a node frees a copy that still has a guard",
+    case="C21",
 )
 def free_ignores_guards(p: Planting) -> None:
     def settle(turn: StepContext, copy_id: CopyId) -> None:
@@ -109,7 +111,7 @@ def guards_end_with_the_lease(p: Planting) -> None:
     p.function(register_again, again)
 
 
-@declare_mutant("guards", "Guards; LIVE-1", "a dead process keeps its guards")
+@declare_mutant("guards", "Guards; LIVE-1", "a node keeps the guards of a process that has exited")
 def exits_are_not_noticed(p: Planting) -> None:
     p.function(guards.on_owner_gone, lambda turn, event: turn.ignore_event())
 
@@ -123,7 +125,11 @@ def acquires_are_not_remembered(p: Planting) -> None:
     p.entry(node.HANDLERS, requests.Acquire, acquire)
 
 
-@declare_mutant("guards", "Guards; Freed source; USE-1", "bytes are released under a running read")
+@declare_mutant(
+    "guards",
+    "Guards; Freed source; USE-1",
+    "a read in progress takes no guard, so its copy can be freed",
+)
 def loads_are_no_guards(p: Planting) -> None:
     begin = StepContext.begin_op
 
@@ -135,9 +141,6 @@ def loads_are_no_guards(p: Planting) -> None:
         )
 
     p.method(StepContext, "begin_op", begun)
-
-
-# ---- writing and fetching
 
 
 @declare_mutant(
@@ -165,7 +168,9 @@ def seals_without_looking(p: Planting) -> None:
     p.function(verify, sealed)
 
 
-@declare_mutant("move", "Migration; COPY-1", "a fetch is done when its blocks are stored")
+@declare_mutant(
+    "move", "Migration; COPY-1", "a fetch completes without verifying the stored blocks"
+)
 def done_without_looking(p: Planting) -> None:
     verify = node_io.start_verification
 
@@ -183,7 +188,7 @@ def done_without_looking(p: Planting) -> None:
 @declare_mutant(
     "store",
     "Migration; Leaked objects; COPY-2",
-    "a spill is reported done before the object is there",
+    "a spill is reported complete before its object is written",
 )
 def spill_done_at_once(p: Planting) -> None:
     take_spill = copy_jobs.on_spill
@@ -195,11 +200,10 @@ def spill_done_at_once(p: Planting) -> None:
     p.function(take_spill, taken)
 
 
-# ---- slots
-
-
 @declare_mutant(
-    "capacity", "Guards; Paused reader; USE-1", "slots are free before their release is done"
+    "capacity",
+    "Guards; Paused reader; USE-1",
+    "a node reuses slots before their release has completed",
 )
 def slots_back_before_release(p: Planting) -> None:
     release = freeing.submit_release
