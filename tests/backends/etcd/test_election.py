@@ -1,4 +1,4 @@
-"""The election and the shared allowlist on a real etcd, with a clock that the test controls."""
+"""Tests of leader election and the shared allowlist on a real etcd, with a virtual clock."""
 
 from contextlib import suppress
 from types import SimpleNamespace
@@ -21,6 +21,7 @@ LEASE = 120
 
 @pytest.fixture
 def world(server, monkeypatch):
+    """Return two candidates on one etcd, of which `a` is the leader."""
     etcd = server.client()
     world = SimpleNamespace(
         now=0,
@@ -29,12 +30,13 @@ def world(server, monkeypatch):
         b=election.Election(etcd, "b", LEASE),
     )
     monkeypatch.setattr(election, "boot_time_s", lambda: world.now)
-    assert wins(world.authority_copy)
+    assert wins(world.a)
     assert not wins(world.b)
     return world
 
 
 def wins(candidate):
+    """Run one election step, and return whether the candidate now leads."""
     candidate.step(candidate=True, lag_ms=7)
     return candidate.leading
 
@@ -45,15 +47,15 @@ def unreachable(*arguments, **fields):
 
 def test_a_standby_waits_a_whole_lease_after_the_last_renewal(world):
     world.now = LEASE - 1
-    assert (wins(world.b), wins(world.authority_copy), wins(world.b)) == (False, True, False)
+    assert (wins(world.b), wins(world.a), wins(world.b)) == (False, True, False)
     world.now += LEASE - 1
     assert not wins(world.b)
     world.now += 1
-    assert (wins(world.b), wins(world.authority_copy)) == (True, False)
+    assert (wins(world.b), wins(world.a)) == (True, False)
 
 
 def test_a_resignation_hands_over_at_once(world):
-    world.authority_copy.step(candidate=False)
+    world.a.step(candidate=False)
     assert wins(world.b)
 
 
@@ -62,7 +64,7 @@ def test_an_etcd_outage_deposes_nobody(world):
     with pytest.raises(StoreUnreachable):
         wins(world.b)
     del world.etcd.call_once
-    assert (wins(world.b), wins(world.authority_copy)) == (False, True)
+    assert (wins(world.b), wins(world.a)) == (False, True)
 
 
 def test_only_the_winner_can_claim_a_term(world):
@@ -72,12 +74,12 @@ def test_only_the_winner_can_claim_a_term(world):
 
 def test_a_fresh_lease_saves_reading_the_term_and_an_old_one_does_not(world):
     with (
-        EtcdStore(world.etcd, KIT_SCHEMA, election=world.authority_copy) as old,
+        EtcdStore(world.etcd, KIT_SCHEMA, election=world.a) as old,
         EtcdStore(world.etcd, KIT_SCHEMA, election=world.b) as new,
     ):
         old.fence(1)
         world.now += LEASE / 2
-        assert (wins(world.authority_copy), wins(world.b)) == (True, False)
+        assert (wins(world.a), wins(world.b)) == (True, False)
         world.etcd.call_with_retry = unreachable
         assert old.term == 1
         del world.etcd.call_with_retry
@@ -88,25 +90,25 @@ def test_a_fresh_lease_saves_reading_the_term_and_an_old_one_does_not(world):
 
 
 def test_the_leader_sees_live_standbys_and_forgets_dead_ones(world):
-    wins(world.authority_copy)
-    assert world.authority_copy.lags_ms == {"b": 7}
+    wins(world.a)
+    assert world.a.lags_ms == {"b": 7}
     world.now += 3 * LEASE
-    wins(world.authority_copy)
-    wins(world.authority_copy)
-    assert world.authority_copy.lags_ms == {}
+    wins(world.a)
+    wins(world.a)
+    assert world.a.lags_ms == {}
 
 
 @pytest.mark.parametrize(("nodes", "standbys", "turns"), [(1, 1, 5), (0, 1, 17), (1, 0, 100)])
 def test_a_leader_without_input_resigns_if_there_is_a_standby(monkeypatch, nodes, standbys, turns):
     loop = Mock(
         **{
-            "figures.counts": {},
+            "stats.counts": {},
             "machine.config.node_lease_ms": 3_000,
             "machine.state.node_due": nodes,
         }
     )
     loop.run_once.side_effect = [None] * 99 + [0]
-    # Each stall counts as one second.
+    # The directory counts each of these 60-second stalls as one second.
     monkeypatch.setattr(standby, "boot_time_s", lambda: 60 * loop.run_once.call_count)
     with suppress(StoreFenced):
         standby.ElectedDirectory._run_leader_loop(

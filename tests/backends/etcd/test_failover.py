@@ -1,4 +1,4 @@
-"""Two directories on a real etcd, with authentication on."""
+"""Tests of failover between two directories on a real etcd, with authentication enabled."""
 
 import json
 import os
@@ -40,6 +40,7 @@ def cli(cluster, *arguments):
 
 
 def admits(cluster, file):
+    """Return whether node n1 accepts the access key in `file`."""
     try:
         return bool(
             probe.fetch_node_status(cluster.member("n1").endpoint, 700, read_key(file).pair)
@@ -99,7 +100,7 @@ def test_service_and_state_survive_each_kind_of_failure():
             cluster.wait_until(lambda: admits(cluster, early))
             fail_over(cluster, workload, "pause")
             assert "write 1MiB/s" in cli(cluster, "limits")
-            # Revoked from another host: the directories' own file still lists the key.
+            # Revoke the key as if from another host: the directories' own file still lists it.
             cli(
                 cluster,
                 "keys",
@@ -112,7 +113,7 @@ def test_service_and_state_survive_each_kind_of_failure():
             cluster.wait_until(lambda: not admits(cluster, early))
 
             await_standby(cluster)
-            # But not from etcd.
+            # Cut the leader off from the nodes and clients, but not from etcd.
             with cluster.partition(cluster.leader(), ["n1", "n2", "writer", "reader", "client"]):
                 workload.next_put()
 
@@ -141,6 +142,8 @@ def test_service_and_state_survive_each_kind_of_failure():
 
 
 def test_metadata_moves_both_ways_with_its_pins_and_is_restored_in_etcd(server, tmp_path):
+    """Metadata moves to etcd and back with its pins, and a backup can be restored in etcd."""
+
     def run(*arguments):
         result = CliRunner().invoke(
             root,
@@ -183,6 +186,7 @@ def test_metadata_moves_both_ways_with_its_pins_and_is_restored_in_etcd(server, 
 
 
 def test_up_starts_a_local_etcd_survives_a_killed_leader_and_leaves_nothing_behind(tmp_path):
+    """`pinfold up` starts a local etcd, survives a killed leader and leaves no etcd running."""
     up = [
         sys.executable,
         "-m",
@@ -233,7 +237,7 @@ def test_contradictory_settings_are_refused_before_connecting(server, values, me
 
 
 def test_the_deployment_files_and_generated_keys_configure_a_standby(server, tmp_path):
-    folder = Path(__file__).parents[2] / "deploy" / "ha"
+    folder = Path(__file__).parents[3] / "deploy" / "ha"
     endpoints = "--endpoints=tcp://dir1:7400,tcp://dir2:7400"
     CliRunner().invoke(
         root,
@@ -252,6 +256,7 @@ def test_the_deployment_files_and_generated_keys_configure_a_standby(server, tmp
 
 @pytest.mark.nightly
 def test_at_the_quota_queries_continue_and_writes_resume_after_the_runbook(tmp_path):
+    """Queries continue at the quota. The runbook's steps are compact, defrag and disarm."""
     with EtcdServer(tmp_path, quota=2**21) as own:
         values = VALUES | {"etcd.endpoints": own.urls[0], "etcd.quota": "2MiB"}
         with ChaosCluster(ClusterOptions(("n1",), values=values)) as cluster:

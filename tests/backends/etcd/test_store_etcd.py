@@ -1,6 +1,4 @@
-"""The etcd store against a real server: the conformance suite, and the failures that only a remote
-store has.
-"""
+"""Tests of the etcd store on a real server: the conformance suite and remote-only failures."""
 
 import gc
 import os
@@ -57,6 +55,8 @@ def intercept(etcd, action):
 
 
 def lose_response(etcd, before, *, retried=True):
+    """Make the next transaction time out after `before(send)`, which may send or withhold it."""
+
     def action(send):
         before(send)
         etcd.unanswered_requests += 1
@@ -68,6 +68,7 @@ def lose_response(etcd, before, *, retried=True):
 
 
 def claimed(etcd, **options):
+    """Open a store and claim the next term."""
     store = EtcdStore(etcd, KIT_SCHEMA, **options)
     store.fence(store.term + 1)
     return store
@@ -103,7 +104,8 @@ class TestEtcdStore(StoreConformance):
     def put(self, store, *writes):
         super().put(store, *writes)
         if store._fold_thread is not None:
-            store._fold_thread.join()  # or its memory would count as that of the next scan
+            # Otherwise the fold's memory would be attributed to the next scan.
+            store._fold_thread.join()
 
     def usurp(self, store, term):
         with EtcdStore(store.etcd, KIT_SCHEMA) as other:
@@ -133,9 +135,9 @@ class TestEtcdStore(StoreConformance):
             assert put(store, 2, 2) is Outcome.UNKNOWN
 
     def test_a_killed_writer_leaves_whole_commits(self):
-        """In a new process, because gRPC does not survive a fork.
+        """The writer is a new process, because gRPC does not survive a fork.
 
-        Each commit has several parts, and folding never rests.
+        Each commit has several parts, and the journal is folded continuously.
         """
         for kill in range(3):
             with subprocess.Popen(
@@ -152,6 +154,7 @@ class TestEtcdStore(StoreConformance):
 
 @pytest.mark.parametrize("applied", [False, True])
 def test_a_timed_out_commit_is_applied_once_even_if_the_request_arrives_late(server, applied):
+    """This holds even if the original request reaches etcd late."""
     late = []
     with claimed(server.client()) as store:
         lose_response(store.etcd, lambda send: (late.append(send), applied and send()))
@@ -203,6 +206,7 @@ def test_a_large_range_is_read_whole_in_slices(server, monkeypatch):
 
 @pytest.mark.parametrize("compacted", [False, True])
 def test_a_standby_catches_up_across_folds_and_reloads_only_after_compaction(server, compacted):
+    """Until then the standby catches up incrementally, even across journal folds."""
     with claimed(server.client()) as leader, EtcdStore(leader.etcd, KIT_SCHEMA) as standby:
         put(leader, 0, 0)
         standby.update_replica()
@@ -258,7 +262,8 @@ def test_at_the_quota_commits_fail_clearly_and_reads_continue(tmp_path):
         assert "etcdctl alarm disarm" in str(store.failure)
         assert list(store.load()["small"]) == list(range(done))
         gc.collect()
-        # As in a directory, where a cycle through a traceback would keep a whole term's state.
+        # A directory runs with the garbage collector off. A reference cycle through a traceback
+        # would keep a whole term's state alive.
         gc.disable()
         try:
             with suppress(base.StoreFull):
