@@ -1,6 +1,4 @@
-"""Byte work: every effect and how it ends, failures, delay, bugs; in the caller's thread and on
-workers alike.
-"""
+"""Tests of both storage I/O executors, inline and threaded: completions, failures, delays, bugs."""
 
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -62,6 +60,7 @@ def make(request: pytest.FixtureRequest) -> Iterator[Callable[..., Work]]:
 
 
 def whole(copy: CopyId, sample: Sample) -> InventoryEntry:
+    """Return the inventory entry of a complete, verified object in a shared store."""
     spec = sample.spec
     return InventoryEntry(
         copy, Condition.VERIFIED, sample.manifest, Tier.REMOTE_SSD, len(spec.sizes), spec
@@ -92,7 +91,7 @@ def test_a_group_goes_through_all_tiers_and_comes_back(
     assert do(work, ListStore(8, STORE)) == StoreListed(8, STORE, (away,))
     listed = do(work, ListStore(8, STORE, (away, c)))
     assert listed == StoreListed(8, STORE, (away,), (whole(away, one),)), (
-        "what is sought and there says what it is"
+        "a sought object that exists is listed with its metadata"
     )
     fetch = CloneInstance(
         9, at(away, Tier.REMOTE_SSD), at(c, Tier.DRAM, ((5, 1), (3, 1))), spec, one.manifest
@@ -133,9 +132,6 @@ def test_without_bytes_the_same_work_ends_in_the_same_manifests() -> None:
     )
 
 
-# ---- failures
-
-
 @pytest.mark.parametrize(
     ("error", "reason"),
     [
@@ -160,7 +156,7 @@ def test_what_a_tier_raises_is_an_event_with_its_reason(
 
 
 def told_or_raised(work: Work, effect: Any) -> Completion | TierError:
-    """How work ends: the completion, or the error that came out in its place."""
+    """Run an effect. Return its completion, or the tier error if one escapes the executor."""
     try:
         return do(work, effect)
     except TierError as error:
@@ -171,8 +167,9 @@ def told_or_raised(work: Work, effect: Any) -> Completion | TierError:
 def test_a_tier_that_fails_ends_its_work_and_the_next_work_is_done(
     make: Callable[..., Work], operation: str
 ) -> None:
-    """A tier's error is how one job ends, in words of the protocol; it never reaches whoever asked,
-    and the rest goes on.
+    """A tier's error becomes a `WorkFailed` completion.
+
+    It is never raised to the caller, and later operations still run.
     """
     tier, one, two = MemoryTier(), dram(1), dram(2, 2)
     work = make({Tier.DRAM: tier})
@@ -184,9 +181,9 @@ def test_a_tier_that_fails_ends_its_work_and_the_next_work_is_done(
         "release": ReleaseInstance(1, two.instance),
     }
     copy = (one if operation == "write" else two).copy
-    tier.fail(operation, TierIo("the disk does not answer"))
+    tier.fail(operation, TierIo("the disk is not responding"))
     assert told_or_raised(work, effects[operation]) == WorkFailed(
-        1, copy, Reason.FAILED, "the disk does not answer"
+        1, copy, Reason.FAILED, "the disk is not responding"
     )
     loaded = told_or_raised(work, LoadBlocks(2, two.instance, two.spec, (0, 1)))
     assert isinstance(loaded, BlocksLoaded)
@@ -196,8 +193,9 @@ def test_a_tier_that_fails_ends_its_work_and_the_next_work_is_done(
 def test_a_write_that_the_medium_has_no_room_for_is_never_told_as_done(
     make: Callable[..., Work],
 ) -> None:
-    """`BlocksStored` is a promise that the bytes are there (COPY-1): the medium's no is `NO_SPACE`,
-    and nothing can be read.
+    """`BlocksStored` promises that the bytes are stored (COPY-1).
+
+    A full device must give `NO_SPACE` instead, and the copy must not be readable.
     """
     one, two = dram(1), dram(2, 2)
     tier = MemoryTier(capacity_bytes=sum(one.spec.sizes))
@@ -216,9 +214,7 @@ def test_a_write_that_the_medium_has_no_room_for_is_never_told_as_done(
 
 
 def test_bytes_that_were_given_to_be_stored_are_only_read(make: Callable[..., Work]) -> None:
-    """They are their owner's memory: nobody writes into it, before the work has ended or after
-    (USE-1).
-    """
+    """The buffers belong to the caller, and are not written during or after the store (USE-1)."""
     one = make_sample(1)
     work = make({Tier.SSD: MemoryTier()})
     given = tuple(bytearray(block) for block in one.data)
@@ -346,7 +342,7 @@ class _Counting(MemoryTier):
 def test_a_bug_is_raised_by_poll_and_nothing_more_is_done(make: Callable[..., Work]) -> None:
     tier = MemoryTier()
     work = make({Tier.DRAM: tier})
-    one, two = dram(1), dram(2)  # the same slots
+    one, two = dram(1), dram(2)  # both copies use the same slots
     do(work, StoreBlocks(1, one.instance, one.spec, (0,), one.checksums[:1], one.data[:1]))
     work.submit(StoreBlocks(2, two.instance, two.spec, (0,), two.checksums[:1], two.data[:1]))
     for _ in range(2):
@@ -368,9 +364,6 @@ def test_a_tier_that_lies_about_a_manifest_is_not_believed(make: Callable[..., W
     assert isinstance(do(work, clone(2, one)), WorkFailed)
 
 
-# ---- delay, and the memory tier's other faults
-
-
 def test_completions_of_a_delayed_tier_wait_for_resume_and_others_do_not() -> None:
     slow, fast, one = MemoryTier(), MemoryTier(), dram(1)
     work = InlineExecutor({Tier.DRAM: fast, Tier.SSD: slow})
@@ -380,7 +373,7 @@ def test_completions_of_a_delayed_tier_wait_for_resume_and_others_do_not() -> No
     work.submit(LoadBlocks(2, one.instance, one.spec, ()))
     assert [completion.job for completion in work.poll()] == [2]
     assert (work.poll(), work.pending) == ([], 1)
-    assert slow.copies() == (one.copy,)  # the work is done; only its word is withheld
+    assert slow.copies() == (one.copy,)  # the clone has run; only its completion is withheld
     slow.resume()
     assert [completion.job for completion in work.poll()] == [1]
 
@@ -398,9 +391,6 @@ def test_a_memory_tier_loses_and_crashes_on_command() -> None:
     durable.lose(one.copy)
     expect_error(TierLost, durable.load, one.instance, one.spec, (0,))
     expect_error(TierRefused, durable.fail, "no-such-operation")
-
-
-# ---- the port
 
 
 def test_the_driver_takes_either_as_its_port(make: Callable[..., Work]) -> None:

@@ -1,6 +1,4 @@
-"""Byte work on threads: order per copy, bounds, waking a poll loop, bugs, and an end without a
-hang.
-"""
+"""Tests of the threaded executor: per-copy order, queue limits, wakeups, bugs and shutdown."""
 
 import select
 import threading
@@ -26,7 +24,7 @@ put, assert_readable = TierConformance.put, TierConformance.assert_readable
 
 
 class Gate(MemoryTier):
-    """Writes wait until the gate is opened."""
+    """A memory tier whose writes block until `open` is set."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -79,7 +77,7 @@ def test_a_slow_disk_delays_its_own_work_alone(
     work = threaded({Tier.DRAM: memory, Tier.SSD: gate})
     work.submit(ssd_store(1, 1))
     work.submit(StoreBlocks(2, one.instance, one.spec, one.blocks, one.checksums, one.data))
-    assert work.poll() == [BlocksStored(2, one.copy)]  # done before submit returned
+    assert work.poll() == [BlocksStored(2, one.copy)]  # the DRAM write completed inside `submit`
     assert work.pending == 1
     gate.open.set()
     assert settle(work, 1) == [BlocksStored(1, CopyId(0, 1, 0))]
@@ -92,9 +90,9 @@ def test_work_about_one_copy_keeps_its_order_whatever_tier_it_is_for(
     put(memory, one)
     work = threaded({Tier.DRAM: memory, Tier.SSD: gate}, workers=3)
     work.submit(clone(1, one))
-    work.submit(ReleaseInstance(2, one.instance))  # inline, but the clone still reads
+    work.submit(ReleaseInstance(2, one.instance))  # normally inline, but the clone still reads it
     work.submit(ReleaseInstance(3, at(one.copy, Tier.SSD)))
-    work.submit(ReleaseInstance(4, at(CopyId(0, 5, 0), Tier.SSD)))  # another copy: not behind it
+    work.submit(ReleaseInstance(4, at(CopyId(0, 5, 0), Tier.SSD)))  # another copy, so not queued
     assert settle(work, 1) == [InstanceReleased(4, CopyId(0, 5, 0))]
     assert work.poll() == []
     assert_readable(memory, one)
@@ -167,7 +165,7 @@ def test_the_bytes_of_a_job_are_the_caller_s_again_when_it_is_told_as_done(
 
     def reuse() -> None:
         for block in memory:
-            block.clear()  # raises BufferError while anybody has a view of it
+            block.clear()  # raises BufferError while any view of the block exists
 
     work = threaded({Tier.SSD: gate}, workers=1, wake=reuse)
     work.submit(
@@ -215,6 +213,7 @@ def test_byte_work_needs_a_worker_and_room() -> None:
 
 
 def test_hung_store_neither_fills_the_local_queue_nor_blocks_reads_of_its_source(gate, threaded):
+    """The hung store neither fills the local queue nor blocks reads of the clone's source."""
     memory, one = MemoryTier(), make_sample(1, tier=Tier.SSD)
     put(memory, one)
     work = threaded({Tier.SSD: memory}, stores={"s": gate}, limit=1)

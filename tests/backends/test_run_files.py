@@ -1,5 +1,6 @@
-"""Copies that are written to the SSD tier together share a file and a sync, and stay
-independent.
+"""Tests of run files: copies written to the SSD tier together share one file and one sync.
+
+Each copy can still be read, corrupted or released independently.
 """
 
 import errno
@@ -55,7 +56,7 @@ def tiers(ssd):
 
 
 def reopened(folder):
-    """The ordinals of the copies that a restart finds, all verified."""
+    """Reopen the tier, check that nothing is damaged, and return the ordinals of its copies."""
     tier = SsdTier(folder)
     report = tier.scan()
     tier.close()

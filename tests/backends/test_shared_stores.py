@@ -1,4 +1,4 @@
-"""Paging, scrubbing, compression and fencing of shared stores.
+"""Tests of paging, scrubbing, compression and fencing in shared stores.
 
 `test_tier_bucket.py` repeats the checks on a real S3 server.
 """
@@ -64,6 +64,7 @@ class SharedStoreChecks:
     def test_scrubbing_reads_each_object_once_per_interval_and_deletes_corrupt_ones(
         self, monkeypatch
     ):
+        """Each object is read once per scrub interval."""
         monkeypatch.setattr(shared, "time", count().__next__)
         monkeypatch.setattr(shared, "SCRUB_S", 300)
         store, good, bad, reads, warnings = self.fresh(), self.sample(1), self.sample(2), [], []
@@ -125,6 +126,7 @@ class TestCompressedFolder(SharedStoreChecks, FileTierConformance):
 def test_a_bucket_never_deletes_an_adopted_object_wherever_the_deletion_stalls(
     stalls_before, monkeypatch
 ):
+    """This holds whichever request of a late deletion stalls."""
     memory, requests, adopted = MemoryStore(), count(), []
     monkeypatch.setattr(objects, "S3Store", lambda *_, **__: memory)
     steward, late, other = (BucketStore("s3://bucket") for _ in range(3))

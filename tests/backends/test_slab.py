@@ -1,6 +1,4 @@
-"""Memory that a node shares: whoever reads it by himself gets the bytes of one instance, whole, or
-nothing.
-"""
+"""Tests of a node's shared-memory slab: a direct reader gets one complete instance or nothing."""
 
 import mmap
 import os
@@ -41,7 +39,7 @@ def tier() -> Iterator[DramTier]:
 
 
 def mapped(tier: DramTier) -> Slab:
-    """As another process sees it."""
+    """Map the tier's slab read-only, as another process would."""
     return Slab(mmap.mmap(tier.shared_fd, 0, mmap.MAP_SHARED, mmap.PROT_READ))
 
 
@@ -108,7 +106,7 @@ def test_a_reader_can_not_write(tier: DramTier) -> None:
 def test_a_python_without_the_word_for_it_shares_memory_as_well(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """conda-forge's, for one."""
+    """For example, conda-forge's Python lacks `os.memfd_create`."""
     monkeypatch.delattr(os, "memfd_create")
     with closing(DramTier(4, "n1")) as tier:
         TierConformance.put(tier, sample(1, 0, 1))
@@ -129,17 +127,14 @@ def test_as_many_groups_as_slots_are_found() -> None:
     assert all(read(slab, each) for each in samples)
     for each in samples:
         tier.release(each.instance)
-    assert not any(slab._index), "places in the index are not given back"
-
-
-# ---- at the same time
+    assert not any(slab._index), "index entries were not freed"
 
 
 NEVER = 10**9
 
 
 class AllEqual(tuple[int, ...]):
-    """Checksums that find nothing: what is left is the stamp."""
+    """Checksums that equal anything, so that only the stamp can detect a torn read."""
 
     def __eq__(self, other: object) -> bool:
         return True
@@ -153,8 +148,9 @@ class AllEqual(tuple[int, ...]):
 def disturbed(
     reader: Callable[[], Any], steps: list[Callable[[], None]], at: tuple[int, ...]
 ) -> tuple[Any, int]:
-    """What `reader` gives when step `i` happens before its line `at[i]`; and how many lines it has
-    run.
+    """Run `reader`, and run `steps[i]` before its line number `at[i]`.
+
+    Return the reader's result and the number of lines that it executed.
     """
     lines, left = 0, list(zip(at, steps, strict=True))
     watched = {slab_module.__file__, shared_memory.__file__}
@@ -184,8 +180,10 @@ SMALL, IN_PIECES = sample(1, 0), make_sample(2, (SLOT_BYTES + 40,), slots=(0, 2)
 
 
 def mixtures(tier: DramTier, old: Sample = ONE, new: Sample = OTHER) -> Iterator[GotGroup]:
-    """What a reader gets that is no whole instance: release, writing and sealing of other bytes
-    happen before any two of his lines.
+    """Yield each read result that is not one complete instance.
+
+    The old instance is released, and a new one is written and sealed, at every pair of lines in the
+    reader.
     """
     slab, new = mapped(tier), evolve(new, spec=evolve(new.spec, group=old.spec.group))
     steps = [
@@ -212,7 +210,7 @@ def mixtures(tier: DramTier, old: Sample = ONE, new: Sample = OTHER) -> Iterator
 def test_whatever_changes_under_a_reader_he_gets_one_whole_instance(
     tier: DramTier, old: Sample, new: Sample, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Without the help of checksums."""
+    """Checksums are disabled, so the stamp alone must detect each change."""
     monkeypatch.setattr(shared_memory, "compute_checksums", lambda name, data: AllEqual())
     assert not list(mixtures(tier, old, new))
 
@@ -221,14 +219,16 @@ WITHDRAW = Slab.withdraw_instance
 
 
 def stamps_stay(slab: Slab, instance: Instance) -> None:
-    """Withdraws, and leaves what a reader looks at as it was."""
+    """Withdraw an instance, but leave its stamps and index entries visible to readers."""
     rows, index = bytes(slab._rows), slab._index.tolist()
     WITHDRAW(slab, instance)
     slab._rows[:] = rows
     slab._index[:] = array("I", index)
 
 
-@pytest.mark.parametrize(("name", "fault"), [("holds", lambda *_: True), ("withdraw", stamps_stay)])
+@pytest.mark.parametrize(
+    ("name", "fault"), [("is_still_valid", lambda *_: True), ("withdraw_instance", stamps_stay)]
+)
 def test_without_a_second_look_he_would_not(
     tier: DramTier, name: str, fault: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

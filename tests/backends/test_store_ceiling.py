@@ -1,5 +1,6 @@
-"""A directory whose store keeps no records (`ceiling.py`): what is written, when, and what a start
-makes of it.
+"""Tests of `CeilingStore`, which persists a revision ceiling instead of records.
+
+They cover what is written, when it is written, and how a restart uses it.
 """
 
 from __future__ import annotations
@@ -26,7 +27,10 @@ AHEAD = 100
 
 
 class World:
-    """A term that has begun at revision 0. What is written beside the work waits for `finish`."""
+    """A ceiling store whose term started at revision 0.
+
+    Background writes run only when the test calls `run_background_writes`.
+    """
 
     def __init__(self) -> None:
         self.inner = MemoryStore(RECORD_TYPES, store_id="s")
@@ -66,39 +70,44 @@ def test_the_first_commit_of_a_term_waits_for_its_ceiling_and_the_next_ones_for_
     assert world.ceiling == AHEAD
     for revision in range(1, AHEAD + 1):
         assert world.commit(revision, (NODES, NodeName("n"), None)) is Outcome.DONE
-    assert world.ceiling == AHEAD, "nobody has waited"
+    assert world.ceiling == AHEAD, "no commit waited for the next ceiling"
     world.finish()
-    assert world.ceiling == AHEAD // 2 + AHEAD, "it was asked for half-way"
+    assert world.ceiling == AHEAD // 2 + AHEAD, (
+        "the next ceiling was requested halfway to the current one"
+    )
 
 
 def test_a_purge_is_on_the_disk_before_anybody_is_told_of_it(world: World) -> None:
     purged = (PURGES, "('t', '')", Purged("t", ""))
     world.store._renew_at_revision = 0
-    world.commit(1)  # another write is under way
+    world.commit(1)  # leaves another write in flight
     assert world.commit(2, purged) is Outcome.DONE
     assert world.inner.load()[PURGES] == {purged[1]: purged[2]}
     world.inner.full = True
     assert world.commit(3, (PURGES, "('u', '')", Purged("u", ""))) is Outcome.NOT_DONE
     world.inner.full = False
     assert world.commit(10 * AHEAD) is Outcome.DONE
-    assert list(world.inner.load()[PURGES]) == [purged[1]], "what was refused does not happen later"
+    assert list(world.inner.load()[PURGES]) == [purged[1]], (
+        "a refused purge must not be written later"
+    )
 
 
 def test_nothing_above_the_ceiling_is_committed_before_a_higher_one_is_written(
     world: World,
 ) -> None:
     assert world.commit(10 * AHEAD) is Outcome.DONE
-    assert world.ceiling == 20 * AHEAD, "as far again as the term has come"
+    assert world.ceiling == 20 * AHEAD, "the headroom equals the revisions used in this term"
 
 
 def test_a_disk_that_fails_is_told_of_and_stops_the_directory_at_the_ceiling_alone(
     world: World,
 ) -> None:
+    """Each failed write is reported, and commits succeed up to the ceiling."""
     world.inner.full = True
     for revision in range(1, AHEAD + 1):
         assert world.commit(revision) is Outcome.DONE
         world.finish()
-    assert 2 < len(world.told) < 10, "it tries again, more often the nearer the ceiling is"
+    assert 2 < len(world.told) < 10, "retries become more frequent near the ceiling"
     assert "this store is full; the current revision range allows 49 more changes" in world.told[0]
     assert world.commit(AHEAD + 1) is Outcome.NOT_DONE
     assert "is full" in str(world.store.failure)
@@ -136,7 +145,7 @@ def test_a_later_term_is_noticed_while_a_ceiling_is_being_written(world: World) 
 def test_nobody_waits_for_the_disk_to_learn_of_a_later_term(tmp_path: Path) -> None:
     with LmdbStore(tmp_path / "store", RECORD_TYPES) as inner, ThreadPoolExecutor(1) as other:
         store = CeilingStore(inner, on_error=str)
-        with inner._database._lock:  # as while a commit is synced
+        with inner._database._lock:  # the lock is held, as during a commit's sync
             assert other.submit(lambda: store.term).result(10) == 0
 
 
@@ -162,6 +171,7 @@ def test_marks_outlast_a_write_that_has_failed(world: World) -> None:
 
 
 def test_what_is_left_is_a_restore_from_nothing_for_either_kind_of_directory(world: World) -> None:
+    """Both an in-memory and a persistent directory can start from this state."""
     tables = world.store.load()
     assert tables[RESTORED] == {SELF_KEY: Restored(AHEAD)}
     state = Directory.load(tables)
@@ -176,6 +186,9 @@ def test_a_store_with_records_is_left_alone(world: World) -> None:
 
 
 def test_a_holder_that_says_nothing_hears_with_its_next_renewal_that_it_holds_nothing() -> None:
+    """An in-memory directory has restarted. The idle client's next lease renewal reveals the
+    loss.
+    """
     actions = [
         ["put", [0, 0, 3, 1, 3]],
         ["wait", [300]],

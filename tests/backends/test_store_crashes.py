@@ -1,5 +1,6 @@
-"""The LMDB store among real processes and full disks: what was answered DONE is there, and nothing
-is there in part.
+"""Tests of the LMDB store with killed processes, forks and full disks.
+
+Every commit that returned DONE survives, and no commit is applied in part.
 """
 
 import os
@@ -24,10 +25,11 @@ from pinfold.testing import KIT_SCHEMA
 from pinfold.testing.records import Small
 
 PROCESSES = Path(__file__).parents[1] / "support" / "store_processes.py"
-ENVIRONMENT = {**os.environ, "PYTHONPATH": str(PROCESSES.parent.parent)}
+ENVIRONMENT = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
 
 
 def lines_of(*words: object) -> list[str]:
+    """Run a command of `store_processes.py`, and return its output lines."""
     command = [sys.executable, str(PROCESSES), *map(str, words)]
     return subprocess.run(
         command, capture_output=True, text=True, timeout=60, check=True, env=ENVIRONMENT
@@ -50,14 +52,16 @@ def test_a_killed_writer_leaves_all_that_was_answered_and_nothing_in_part(tmp_pa
             parts = Counter(n for n, _ in store.load()["small"])
         assert set(parts.values()) == {3}
         last = max(parts)
-        assert last in (answered, answered + 1)  # the answer to the last may have been cut off
+        # The writer may have died before it printed the last commit.
+        assert last in (answered, answered + 1)
         assert sorted(parts) == list(range(max(0, last - 9), last + 1))
 
 
 @pytest.mark.processes
 def test_a_file_size_limit_refuses_commits_and_loses_nothing(tmp_path: Path) -> None:
-    """C92, with the limit on file sizes in the place of the full disk: a short write has no error
-    number of its own.
+    """Case C92, with a file size limit instead of a full disk.
+
+    A short write has no error number of its own.
     """
     assert lines_of("fill", tmp_path / "s", 400_000) == [
         "NOT_DONE StoreError True",
@@ -69,10 +73,11 @@ def test_a_file_size_limit_refuses_commits_and_loses_nothing(tmp_path: Path) -> 
 
 @pytest.mark.processes
 def test_a_fork_neither_uses_nor_breaks_nor_keeps_its_parent_s_store(tmp_path: Path) -> None:
-    """C89."""
+    """The child can neither use nor break the store, and does not keep it locked (case C89)."""
     said = lines_of("fork", tmp_path / "s")
     assert said == ["child StoreClosed"] * 4 + ["parent [1, 3] 0"]
-    with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:  # an orphan of the child is still alive
+    # An orphaned grandchild process is still alive.
+    with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         assert list(store.load()["small"]) == [1, 3]
 
 
@@ -101,7 +106,7 @@ def test_a_folder_is_free_when_its_writer_has_closed_it_though_a_forked_child_li
 
 @pytest.fixture
 def small_disk() -> Iterator[Path]:
-    """A file system of 1 MiB."""
+    """Mount a file system of 1 MiB, and return its path."""
     with tempfile.TemporaryDirectory() as folder:
         mount = shutil.which("mount")
         if (
@@ -113,7 +118,7 @@ def small_disk() -> Iterator[Path]:
             ).returncode
         ):
             pytest.skip(
-                "mounting a small tmpfs is not permitted here; the file size limit stands for it"
+                "mounting a small tmpfs is not permitted here; the file size limit test substitutes"
             )
         try:
             yield Path(folder)
@@ -122,7 +127,7 @@ def small_disk() -> Iterator[Path]:
 
 
 def test_a_full_disk_refuses_commits_and_takes_them_when_there_is_room(small_disk: Path) -> None:
-    """C92."""
+    """Covers case C92 on a real file system."""
     (small_disk / "ballast").write_bytes(bytes(300_000))
     store = LmdbStore(small_disk / "s", KIT_SCHEMA)
     done = 0
@@ -147,6 +152,7 @@ def test_no_store_can_be_made_on_a_full_disk(small_disk: Path) -> None:
 
 
 def test_an_existing_store_opens_on_a_full_disk_and_is_claimed_when_there_is_room(small_disk):
+    """A term can be claimed once there is free space again."""
     with LmdbStore(small_disk / "s", KIT_SCHEMA) as store:
         store.fence(1)
     with (small_disk / "ballast").open("wb", buffering=0) as file, suppress(OSError):
@@ -165,13 +171,11 @@ def batch(number: int) -> list[tuple[str, Any, Small]]:
     return [("small", (number, part), Small(part, "x" * 2000)) for part in range(8)]
 
 
-# ---- crash points of one commit
-
-
 def test_every_state_of_the_file_between_two_commits_opens_to_one_of_them(tmp_path: Path) -> None:
-    """A power cut in the middle of a commit: any of its pages may be on the disk, but the meta page
-    only after all of them. So with the old meta pages and any subset of the new pages, the store
-    must be in the old state.
+    """Simulate a power loss during a commit.
+
+    Any of the commit's pages may be on disk, but the meta page is written last. So with the old
+    meta pages and any subset of the new pages, the store must be in the old state.
     """
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         for number in range(6):
@@ -201,17 +205,15 @@ def test_every_state_of_the_file_between_two_commits_opens_to_one_of_them(tmp_pa
 
 
 def opened(tmp_path: Path, data: bytes) -> dict[str, dict[Any, Any]]:
+    """Open `data` as a store's database file, and return its tables."""
     folder = Path(tempfile.mkdtemp(dir=tmp_path))
     (folder / "data.mdb").write_bytes(data)
     with LmdbStore(folder, KIT_SCHEMA, copied=True) as store:
         return store.load()
 
 
-# ---- outcomes
-
-
 class Broken:
-    """LMDB's environment, with one call that raises."""
+    """A wrapper of an LMDB environment that raises `error` when a write transaction begins."""
 
     def __init__(self, env: Any, error: Exception) -> None:
         self.env, self.error = env, error
@@ -238,6 +240,7 @@ def test_an_error_before_anything_was_written_is_not_done(tmp_path: Path) -> Non
 def test_a_handle_whose_outcome_is_unknown_serves_nothing_more_and_lets_go_of_the_store(
     tmp_path: Path,
 ) -> None:
+    """The handle keeps the folder locked until it is closed."""
     store = LmdbStore(tmp_path / "s", KIT_SCHEMA)
     store._database._uncertain = True
     calls: list[Callable[[], object]] = [

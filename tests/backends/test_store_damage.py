@@ -1,6 +1,4 @@
-"""Damaged LMDB files: refused with a sentence, never served in part, and never the end of the
-process.
-"""
+"""Tests of damaged LMDB files: they give a clear error, never partial data or a crash."""
 
 import os
 from contextlib import suppress
@@ -16,7 +14,7 @@ from pinfold.testing.records import Small
 
 @pytest.fixture
 def full(tmp_path: Path) -> Path:
-    """A closed store with some pages of each kind."""
+    """Return a closed store that has pages of every kind."""
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         for start in range(0, 400, 40):
             store.commit([("small", n, Small(n, "t" * (n % 90))) for n in range(start, start + 40)])
@@ -49,7 +47,7 @@ def test_a_file_cut_inside_its_header_is_refused(full: Path) -> None:
 
 
 def test_flipped_bits_are_found_or_lie_where_nothing_is(full: Path) -> None:
-    """Anywhere in the file: opening or loading refuses, or what comes back is what was there."""
+    """Wherever a bit is flipped, either the store raises an error or its contents are intact."""
     with LmdbStore(full, KIT_SCHEMA) as store:
         wanted, identity = store.load(), store.identity
     good = (full / "data.mdb").read_bytes()
@@ -69,8 +67,9 @@ def test_flipped_bits_are_found_or_lie_where_nothing_is(full: Path) -> None:
 
 @pytest.mark.parametrize("commits", [6, 9])
 def test_a_flipped_bit_in_a_meta_page_loses_no_commit(tmp_path: Path, commits: int) -> None:
-    """Each bit of its flags, of a root, and of the number by which LMDB chooses the newer one,
-    whichever that is.
+    """Flip each bit of the flags, of a root page number and of the transaction ID.
+
+    LMDB picks the newer meta page by that ID, so the test covers either page being the newer one.
     """
     writer = LmdbStore(tmp_path / "s", KIT_SCHEMA)
     for number in range(commits):
@@ -93,7 +92,7 @@ def test_a_flipped_bit_in_a_meta_page_loses_no_commit(tmp_path: Path, commits: i
 def test_only_a_store_that_was_closed_is_opened_without_a_look_at_all_pages(
     full: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever was killed, perhaps by what he has read there, has left no note of a good end."""
+    """A writer that was killed, perhaps by a damaged page, leaves no record of a clean close."""
     walks: list[str] = []
     monkeypatch.setattr("lmdb.verify.verify", lambda folder: walks.append(folder) or [])
     with LmdbStore(full, KIT_SCHEMA, readonly=True):

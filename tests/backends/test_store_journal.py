@@ -1,5 +1,6 @@
-"""Large commits go through a journal inside the LMDB file, invisibly to readers, backups and
-recovery.
+"""Tests of the journal that large commits use inside the LMDB file.
+
+The journal must be invisible to readers, backups and recovery.
 """
 
 import random
@@ -16,6 +17,7 @@ SCHEMA = {"rows": tuple}
 
 
 def test_scans_backups_and_crash_images_have_every_commit(tmp_path, monkeypatch):
+    """A copy of the open file, as a crash would leave it, must also have every commit."""
     monkeypatch.setattr(lmdb_journal, "WRITES_MAX", 60)
     chance, expected, journaled = random.Random(1), {}, set()
     with LmdbStore(tmp_path / "store", SCHEMA, journal=True) as store:
@@ -46,7 +48,7 @@ def test_a_full_store_keeps_what_it_has_confirmed_and_opens_again(tmp_path):
             is Outcome.DONE
         ):
             confirmed += 100
-    assert confirmed > 1_000  # past a fold that did not fit
+    assert confirmed > 1_000  # commits continued after a journal fold failed for lack of space
     with LmdbStore(tmp_path, SCHEMA, **limits) as store:
         assert len(store.load()["rows"]) == confirmed
 

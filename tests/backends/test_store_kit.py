@@ -1,6 +1,4 @@
-"""The conformance kit for stores can see: each known-bad store fails the tests made for it, and
-only those.
-"""
+"""Tests of the store conformance suite: each faulty store fails exactly its expected tests."""
 
 import pytest
 

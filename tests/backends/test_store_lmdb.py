@@ -1,5 +1,6 @@
-"""The LMDB store: it passes the kit, and refuses in one sentence whatever it cannot open, with
-nothing changed.
+"""Tests of the LMDB store: the conformance suite, opening, locking, growth and backups.
+
+A folder that cannot be opened gives a one-line error and is left unchanged.
 """
 
 import hashlib
@@ -34,11 +35,11 @@ from pinfold.testing import KIT_SCHEMA, StoreConformance
 from pinfold.testing.records import Small
 
 PROCESSES = Path(__file__).parents[1] / "support" / "store_processes.py"
-ROOT = PROCESSES.parent.parent
+ROOT = Path(__file__).parents[2]
 
 
 def started(word: str, folder: Path) -> subprocess.Popen[str]:
-    """A process of `store_processes` that goes on until its input ends."""
+    """Start a command of `store_processes.py` that runs until its standard input closes."""
     words = [sys.executable, str(PROCESSES), word, str(folder)]
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     return subprocess.Popen(
@@ -47,7 +48,7 @@ def started(word: str, folder: Path) -> subprocess.Popen[str]:
 
 
 def run(*words: object) -> list[str]:
-    """What a process of `store_processes` says."""
+    """Run a command of `store_processes.py`, and return its output lines."""
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
     words_as_text = [str(word) for word in words]
     done = subprocess.run(
@@ -62,7 +63,9 @@ def run(*words: object) -> list[str]:
 
 
 class FaultyTransaction:
-    """A transaction whose commit fails before it has done anything, or after it has done all."""
+    """A transaction whose commit raises, either before it has any effect or after it is
+    complete.
+    """
 
     def __init__(self, transaction: Any, fault: Fault, panic: Callable[[], None]) -> None:
         self.transaction, self.fault, self.panic = transaction, fault, panic
@@ -81,9 +84,9 @@ class FaultyTransaction:
 
 
 class FaultyEnvironment:
-    """LMDB's environment, whose next write meets `fault`.
+    """A wrapper of an LMDB environment that injects `fault` into the next write.
 
-    After a failure of the meta page LMDB refuses all writes (panic).
+    After a failed write of the meta page, LMDB refuses all writes (a panic).
     """
 
     def __init__(self, env: Any, fault: Fault) -> None:
@@ -108,7 +111,7 @@ class FaultyEnvironment:
 
 
 class TestLmdbStore(StoreConformance):
-    """The kit. A crash is a copy of the file as it is at that instant."""
+    """The conformance suite on LMDB. A crash is simulated by copying the open database file."""
 
     @pytest.fixture(autouse=True)
     def _in(self, tmp_path: Path) -> Iterator[None]:
@@ -144,19 +147,16 @@ class TestLmdbStore(StoreConformance):
         store._database._env = FaultyEnvironment(store._database._env, fault)
 
 
-# ---- opening
-
-
 @pytest.fixture
 def made(tmp_path: Path) -> Path:
-    """A closed store with one record."""
+    """Return a closed store with one record."""
     with LmdbStore(tmp_path / "s", KIT_SCHEMA, owner="directory/0", shard=2) as store:
         store.commit([("small", 1, Small(1))])
     return tmp_path / "s"
 
 
 def state_of(folder: Path) -> dict[str, str]:
-    """Each file's digest, without the lock files, whose content means nothing."""
+    """Return each file's digest, except for lock files, whose content is irrelevant."""
     if not folder.is_dir():
         return {}
     files = [
@@ -168,8 +168,9 @@ def state_of(folder: Path) -> dict[str, str]:
 
 
 def refusal(path: Path, kind: type[StoreError], **how: Any) -> StoreError:
-    """Opening must be refused, with nothing changed, not even by a lock file of ours where there
-    was none.
+    """Check that opening `path` raises `kind` and changes nothing, and return the error.
+
+    The attempt must not even leave a new lock file behind.
     """
     before, had_lock = state_of(path), (path / "pinfold.lock").exists()
     with pytest.raises(kind) as raised:
@@ -283,11 +284,8 @@ def test_permissions_are_said(made: Path) -> None:
         os.chmod(made, 0o700)
 
 
-# ---- one writer
-
-
 def test_a_second_writer_in_this_process_is_refused_by_any_path(made: Path) -> None:
-    """C90."""
+    """The store's folder is also tried through a symlink and a relative path (case C90)."""
     link = made.parent / "link"
     link.symlink_to(made)
     with LmdbStore(made, KIT_SCHEMA) as store:
@@ -324,15 +322,12 @@ def test_a_deposed_writer_s_failed_claim_changes_nothing(made: Path) -> None:
         assert store.term == 9
 
 
-# ---- growth
-
-
 def rows(start: int, count: int) -> list[tuple[str, int, Small]]:
     return [("small", n, Small(n, "", bytes(1000))) for n in range(start, start + count)]
 
 
 def test_the_map_grows_as_far_as_its_limit_and_no_commit_is_half_done(tmp_path: Path) -> None:
-    """C88."""
+    """A commit beyond the limit is refused as a whole (case C88)."""
     with LmdbStore(tmp_path / "s", KIT_SCHEMA, map_bytes=65536, map_bytes_max=1 << 20) as store:
         assert store.commit(rows(0, 200)) is Outcome.DONE
         assert store.commit(rows(200, 2000)) is Outcome.NOT_DONE
@@ -356,14 +351,15 @@ def test_a_scan_that_is_in_the_way_of_growth_is_ended_and_says_so(tmp_path: Path
 
 
 def in_a_child(call: Callable[[], object]) -> str:
-    """The name of what a call raises in a forked child; "nothing" if it does not."""
+    """Return the name of the exception that `call` raises in a forked child, or "nothing"."""
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:
         said = "nothing"
         try:
             call()
-        except BaseException as error:  # noqa: BLE001  nothing may leave the child but its name
+        # The child must only report the name, never unwind into pytest.
+        except BaseException as error:  # noqa: BLE001
             said = type(error).__name__
         os.write(writer, said.encode())
         os._exit(0)
@@ -377,8 +373,10 @@ def in_a_child(call: Callable[[], object]) -> str:
 def test_a_handle_is_of_no_use_in_a_forked_child_and_the_child_s_close_does_not_close_it(
     tmp_path: Path,
 ) -> None:
-    """LMDB's locks and reader slots belong to the process that opened it: a child that used them
-    would break its parent's.
+    """Closing the handle in the child must not close it for the parent.
+
+    LMDB's locks and reader slots belong to the process that opened the store. A child that used
+    them would break its parent's.
     """
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         store.commit(rows(0, 1))
@@ -396,7 +394,7 @@ def test_a_handle_is_of_no_use_in_a_forked_child_and_the_child_s_close_does_not_
 def test_scans_that_were_dropped_hold_nothing(tmp_path: Path) -> None:
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         store.commit(rows(0, 300))
-        for _ in range(200):  # more than LMDB has reader slots
+        for _ in range(200):  # more scans than LMDB has reader slots
             next(store.scan())
         half = store.scan()
         next(half)
@@ -408,6 +406,7 @@ def test_scans_that_were_dropped_hold_nothing(tmp_path: Path) -> None:
 def test_a_reader_that_was_killed_does_not_make_the_file_grow_for_ever(
     made: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Otherwise the dead reader's snapshot would make the file grow without bound."""
     monkeypatch.setattr(lmdb_database, "READER_CHECK_COMMITS", 3)
     with LmdbStore(made, KIT_SCHEMA) as store:
         store.commit(rows(10, 600))
@@ -420,9 +419,6 @@ def test_a_reader_that_was_killed_does_not_make_the_file_grow_for_ever(
         for number in range(3):
             store.commit(rows(number, 1))
         assert str(reader.pid) not in store._database._env.readers()
-
-
-# ---- backup
 
 
 def test_a_backup_is_a_store_in_the_state_of_one_instant(made: Path) -> None:

@@ -1,4 +1,4 @@
-"""The reference store: it passes the kit, and does on command what disks do."""
+"""Tests of the in-memory reference store: the conformance suite and its simulated disk faults."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from pinfold.testing.records import Small
 
 
 class TestMemoryStore(MemoryStoreKit):
-    """The kit over the store that the bad ones are made from."""
+    """The conformance suite on the store that the faulty stores derive from."""
 
 
 def small(*numbers: int) -> list[tuple[str, int, Small]]:

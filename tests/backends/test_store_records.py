@@ -1,4 +1,4 @@
-"""Keys and records as bytes: exact, ordered, checked going in and coming out."""
+"""Tests of the encoding of keys and records: exact, order-preserving and validated both ways."""
 
 import ast
 import os
@@ -125,9 +125,6 @@ def test_damaged_keys_are_named(key: bytes) -> None:
         decoded(key, b"")
 
 
-# ---- versions
-
-
 @define
 class Old:
     value: int
@@ -186,9 +183,6 @@ def test_a_record_of_a_later_version_is_refused() -> None:
         decoded(key, writer.encode_value(key, "small", Old(5)), RecordCodec({"small": Old}))
 
 
-# ---- what does not fit
-
-
 def test_a_record_that_is_too_large_is_refused() -> None:
     with pytest.raises(StoreUnfit, match="the limit is"):
         encoded("small", 1, Small(1, "", bytes(RECORD_BYTES_MAX)))
@@ -225,10 +219,10 @@ def test_a_value_is_msgpack_of_version_and_plain_form() -> None:
 @pytest.mark.parametrize(
     ("missing", "module"),
     [
-        ("msgspec", "records"),
-        ("msgspec", "lmdb"),
-        ("lmdb", "lmdb"),
-        ("msgspec", "memory"),
+        ("msgspec", "metadata.records"),
+        ("msgspec", "metadata.lmdb"),
+        ("lmdb", "metadata.lmdb"),
+        ("msgspec", "metadata.memory"),
         ("lmdb", "base"),
     ],
 )
@@ -244,7 +238,7 @@ def test_a_missing_library_is_one_sentence_that_names_the_extra(missing: str, mo
         env=environment,
     )
     last = run.stderr.strip().splitlines()[-1] if run.stderr else ""
-    if module in ("memory", "base"):
+    if module in ("metadata.memory", "base"):
         assert run.returncode == 0, last
     else:
         assert "StoreLibraryMissing" in last
@@ -252,7 +246,7 @@ def test_a_missing_library_is_one_sentence_that_names_the_extra(missing: str, mo
 
 
 def test_rows_are_read_by_their_own_table_in_any_order() -> None:
-    """Those that follow one of their kind are read in a shorter way."""
+    """A record that follows another of the same table is decoded on a fast path."""
     rows = [
         ("small", b"a", Small(1)),
         ("facts", "f", (1, "x")),

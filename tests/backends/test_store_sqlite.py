@@ -1,6 +1,6 @@
-"""The example store passes the suite.
+"""Tests that the example SQLite store passes the conformance suite.
 
-Without syncs or transactions it fails, although its `crash` hook only reopens it.
+Without syncs or transactions the store must fail, although its `crash` hook only reopens it.
 """
 
 import sqlite3

@@ -1,4 +1,4 @@
-"""A bucket as the shared store, on a real S3 server."""
+"""Tests of an S3 bucket as the shared store, on a real S3 server."""
 
 import json
 import os
@@ -54,6 +54,7 @@ def url():
 
 @contextmanager
 def frozen(server):
+    """Stop the server process for the duration of the `with` block."""
     server.send_signal(signal.SIGSTOP)
     os.waitpid(server.pid, os.WUNTRACED)
     try:
@@ -182,6 +183,7 @@ def test_misconfiguration_gives_a_clear_error(changed, name, message, monkeypatc
 def test_a_cluster_survives_a_frozen_bucket_and_a_new_cluster_serves_its_groups(
     url, server, tmp_path, capfd, monkeypatch
 ):
+    """A new cluster that is restored from the bucket alone then serves the same groups."""
     monkeypatch.chdir(tmp_path)
     values = {
         "stores": f"cold={url},1TiB,zstd",
@@ -207,7 +209,7 @@ def test_a_cluster_survives_a_frozen_bucket_and_a_new_cluster_serves_its_groups(
         )
 
     def is_reported():
-        read(range(4, 12))  # twice the DRAM, so most come from the SSD
+        read(range(4, 12))  # twice the DRAM capacity, so most groups are read from the SSD
         return "store cold is slow or hung" in str(cache.status())
 
     with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
@@ -215,7 +217,7 @@ def test_a_cluster_survives_a_frozen_bucket_and_a_new_cluster_serves_its_groups(
             cache.put_cache(key(number), data[number], node="n1")
             if number < 4:
                 cache.move_cache(key(number), "cold")
-        until(lambda: is_stored(range(4)), "only the bucket has them")
+        until(lambda: is_stored(range(4)), "the groups are only in the bucket")
         with frozen(server):
             for number in (4, 11):
                 cache.move_cache(key(number), "cold")

@@ -1,4 +1,4 @@
-"""The DRAM slab, and the checksums that all tiers share."""
+"""Tests of the DRAM tier, and of the checksums that all tiers share."""
 
 import os
 import sys
@@ -25,7 +25,7 @@ from pinfold.transport.queues import build_payload_frames, copy_if_borrowed, par
 
 
 class TestDramTier(TierConformance):
-    """The slab obeys every law, with the default checksum."""
+    """The conformance suite on the DRAM tier, with the default checksum."""
 
     slots = 64
     tier = Tier.DRAM
@@ -39,7 +39,7 @@ class TestDramTier(TierConformance):
 
 
 class TestDramTierWithXxh3(TestDramTier):
-    """And with the fast one."""
+    """The conformance suite on the DRAM tier, with the faster xxh3 checksum."""
 
     checksum = "xxh3"
 
@@ -83,7 +83,7 @@ def test_what_does_not_fit_the_slab_is_refused(made: Sample, sentence: str) -> N
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_does_not_keep_the_slab() -> None:
     tier = DramTier(4)
-    tier._prefault_thread.join()  # it has the memory, too
+    tier._prefault_thread.join()  # this thread also holds a reference to the slab's memory
     inode = os.fstat(tier.shared_fd).st_ino
     child = os.fork()
     if child == 0:
@@ -102,7 +102,7 @@ def test_a_slab_without_slots_is_refused() -> None:
     [((0, 4),), ((3, 1), (0, 3)), ((1, 2), (5, 1), (3, 1)), ((7, 1), (5, 1), (3, 1), (1, 1))],
 )
 def test_blocks_lie_in_any_slots(runs: Runs) -> None:
-    """One after the other, each from the beginning of a slot, together or in pieces."""
+    """Blocks are stored in order, each from the start of a slot, contiguously or in pieces."""
     tier, one = DramTier(8), make_sample(1, (5_000, 100, 4_096), tier=Tier.DRAM)
     one = evolve(one, instance=evolve(one.instance, slots=runs))
     TierConformance.put(tier, one)
@@ -132,9 +132,6 @@ def test_phantom_bytes_have_the_same_manifest_as_real_ones() -> None:
     expect_error(TierRefused, tier.write, one.instance, one.spec, (0,), (), ())
     tier.release(one.instance)
     assert tier.copies() == ()
-
-
-# ---- checksums
 
 
 def test_checksums_fit_63_bits_and_differ_by_algorithm() -> None:
@@ -176,7 +173,7 @@ def test_runs_keep_the_order_and_the_bound(
 
 
 def test_copies_can_be_sent_from_where_they_are() -> None:
-    """Once, and only all that was copied, in its order."""
+    """Loaded blocks are sent without another copy only once, and only all together and in order."""
     tier, one = DramTier(4), make_sample(1, (100, 4_096, 60), slots=(0, 1, 2), tier=Tier.DRAM)
     TierConformance.put(tier, one)
     _, data = tier.load(one.instance, one.spec, (0, 1, 2))

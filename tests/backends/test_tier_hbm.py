@@ -1,5 +1,6 @@
-"""The HBM tier on the CPU (`make gpu`: on a device): the laws of all tiers, late copies, a device
-that never signals.
+"""Tests of the HBM tier: the conformance suite, delayed copies and a device that hangs.
+
+They run on the CPU, or on a GPU with `make gpu`.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ class TestHbmTier(TierConformance):
 
 
 class Late(CpuCopyEngine):
-    """Copies when it is let."""
+    """A copy engine that defers its copies until `held` is cleared."""
 
     def __init__(self) -> None:
         self.waiting: list[Callable[[], Any]] = []
@@ -76,7 +77,7 @@ def test_blocks_larger_than_pinned_memory_go_through_in_parts(
 
 
 def test_a_copy_that_has_begun_holds_its_slots_whoever_gives_it_up() -> None:
-    """The release waits in line, so that nobody else gets the slots under a late copy."""
+    """The release is queued behind the copy, so that its slots are not reused while it runs."""
     engine = Late()
     tier, one = HbmTier(8, engine=lambda: engine, device="cpu"), sample(1)
     work = ThreadedExecutor({Tier.HBM: tier})
@@ -109,10 +110,10 @@ def test_a_device_that_never_signals_is_lost_with_all_that_it_had() -> None:
     assert "copy timed out after 0.05 s" in str(
         expect_error(TierLost, tier.load, one.instance, one.spec, (0,))
     )
-    assert told == ["a device copy timed out after 0.05 s"], "once"
+    assert told == ["a device copy timed out after 0.05 s"], "the loss is reported once"
     tier.close()
     engine.held = False
-    assert engine.query(), "what the late copy touches is still there"
+    assert engine.query(), "the delayed copy's buffers must still be allocated"
 
 
 def test_a_tier_that_does_not_wait_for_its_device_is_found_out(
@@ -151,7 +152,8 @@ def test_both_directions_and_many_threads_at_once() -> None:
                 TierConformance.put(tier, one)
                 TierConformance.assert_readable(tier, one)
                 tier.release(one.instance)
-        except BaseException as error:  # noqa: BLE001  told below
+        # The main thread asserts that there were no errors.
+        except BaseException as error:  # noqa: BLE001
             wrong.append(error)
 
     threads = [Thread(target=go, args=(one,)) for one in samples]

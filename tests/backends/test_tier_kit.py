@@ -1,4 +1,4 @@
-"""The kit itself: every known-bad tier fails the test that was made for it, and no other."""
+"""Tests of the tier conformance suite: each faulty tier fails exactly its expected test."""
 
 import subprocess
 import sys
@@ -13,11 +13,11 @@ from pinfold.testing.tiers import FolderTierConformance, list_suite_tests, run_k
 
 
 class TestMemoryTier(MemoryTierKit):
-    """The tier on which the bad ones in memory are built obeys every law."""
+    """The conformance suite on the tier that the faulty in-memory tiers derive from."""
 
 
 class TestATierWithALayoutOfItsOwn(FolderTierConformance):
-    """What is asked of every folder says nothing of the files in it."""
+    """The folder conformance suite makes no assumption about the files inside the folder."""
 
     exclusive = True
 

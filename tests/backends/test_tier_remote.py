@@ -1,4 +1,6 @@
-"""The remote store: one directory, several processes, nobody in charge but the steward."""
+"""Tests of a shared store in a folder that several processes use, with only a steward to clean
+up.
+"""
 
 import subprocess
 import sys
@@ -24,7 +26,7 @@ put, write, assert_readable = (
 
 
 class TestRemoteDirectoryStore(FileTierConformance):
-    """The store obeys every law; its directory is shared."""
+    """The conformance suite on a store in a shared folder."""
 
     tier = Tier.REMOTE_SSD
 
@@ -58,7 +60,7 @@ def test_what_a_dead_writer_left_is_named_and_can_be_released(tmp_path: Path) ->
     one = make_sample(1)
     write(writer, one, (0,))
     writer.close()
-    # Opening deletes nothing.
+    # Opening the store deletes nothing.
     assert RemoteDirectoryStore(tmp_path / "store").copies() == (one.copy,)
     assert steward.scan().found == ()
     steward.release(one.instance)
@@ -69,6 +71,8 @@ def test_what_a_dead_writer_left_is_named_and_can_be_released(tmp_path: Path) ->
 def test_a_steward_neither_names_nor_releases_what_another_version_has_published(
     mine: int, other: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The steward neither lists nor deletes such objects."""
+
     def use(version: int) -> None:
         for module in (blockfile, filetier):
             monkeypatch.setattr(module, "VERSION", version)

@@ -1,4 +1,4 @@
-"""The SSD tier: its format, and what crashes, damage, full disks and other processes do to it."""
+"""Tests of the SSD tier: its file format, crashes, corruption, full disks and other processes."""
 
 import errno
 import hashlib
@@ -29,19 +29,17 @@ put, write, assert_readable = (
 
 
 class TestSsdTier(SsdTierKit):
-    """The SSD tier obeys every law."""
+    """The conformance suite on the SSD tier."""
 
 
 class TestSsdTierWithXxh3(SsdTierKit):
     checksum = "xxh3"
 
 
-# ---- the format
-
-
 def test_the_format_is_the_one_that_version_2_names() -> None:
-    """If this fails, a file written yesterday can't be read today: raise VERSION, and say what
-    becomes of old files.
+    """A failure means that existing files have become unreadable.
+
+    If the change is intended, raise `VERSION` and document what happens to old files.
     """
     one = make_sample(7)
     header = blockfile.encode_header(one.copy, one.spec, one.checksums, one.manifest)
@@ -100,7 +98,8 @@ def test_every_turned_bit_of_a_file_is_found(tmp_path: Path) -> None:
         report = tier.scan()
         assert report.found == (), f"byte {at}"
         assert len(report.damaged) + len(report.refused) == 1
-        assert bool(report.refused) == (at in (8, 9)), f"byte {at}"  # the version
+        # Bytes 8 and 9 hold the version.
+        assert bool(report.refused) == (at in (8, 9)), f"byte {at}"
     path.write_bytes(whole)
     assert len(tier.scan().found) == 1
     tier.close()
@@ -117,7 +116,8 @@ def test_every_length_but_the_right_one_is_found(tmp_path: Path) -> None:
         report = tier.scan()
         assert (report.found, len(report.damaged)) == ((), 1), length
     tier.close()
-    assert SsdTier(tmp_path / "t").copies() == (one.copy,)  # opening does not need whole files
+    # A damaged file does not prevent opening.
+    assert SsdTier(tmp_path / "t").copies() == (one.copy,)
 
 
 def test_another_format_version_is_refused_with_a_sentence_and_kept(tmp_path: Path) -> None:
@@ -153,9 +153,6 @@ def test_another_copys_file_under_this_name_is_not_read(tmp_path: Path) -> None:
     expect_error(TierCorrupt, tier.load, two.instance, two.spec, (0,))
     assert "contains a different copy, c0.1.0" in tier.scan().damaged[0].sentence
     tier.close()
-
-
-# ---- room and failures
 
 
 def test_room_is_counted_over_the_life_of_the_directory(tmp_path: Path) -> None:
@@ -213,7 +210,7 @@ def test_a_failing_call_is_a_typed_error_and_nothing_is_published(
 
 
 def open_files(folder: Path) -> list[str]:
-    """What this process has open in a folder."""
+    """Return the paths in `folder` that this process has open."""
     open_ = [os.readlink(fd.path) for fd in os.scandir("/proc/self/fd") if os.path.lexists(fd.path)]
     return [name for name in open_ if name.startswith(f"{folder}{os.sep}")]
 
@@ -339,8 +336,6 @@ def test_a_group_of_no_blocks_is_kept_too(tmp_path: Path) -> None:
     tier.close()
 
 
-# ---- the process dies
-
 CHILD = """
 import os, signal, sys
 from pathlib import Path
@@ -350,7 +345,7 @@ from pinfold.testing.samples import make_sample
 
 last, steps = int(sys.argv[2]), 0
 
-def dying(name):
+def make_killable_step(name):
     real = getattr(Files, name)
     def step(self, *args):
         global steps
@@ -361,7 +356,7 @@ def dying(name):
     return step
 
 for name in ("create", "write", "opened", "sync", "rename", "sync_directory"):
-    setattr(Files, name, dying(name))
+    setattr(Files, name, make_killable_step(name))
 
 tier = SsdTier(Path(sys.argv[1]))
 one = make_sample(2)
@@ -384,7 +379,7 @@ def test_a_process_killed_at_any_step_leaves_whole_copies_or_none(tmp_path: Path
         command = [sys.executable, "-c", CHILD, str(directory), str(len(outcomes))]
         child = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         assert child.returncode in (0, -signal.SIGKILL), child.stderr
-        tier = SsdTier(directory)  # the lock has ended with its holder
+        tier = SsdTier(directory)  # the lock was released when its holder exited
         report = tier.scan()
         assert report.damaged == ()
         assert [each.copy for each in report.found] == list(tier.copies())
@@ -396,6 +391,7 @@ def test_a_process_killed_at_any_step_leaves_whole_copies_or_none(tmp_path: Path
         outcomes.append((len(report.found), report.removed))
         tier.close()
     tier.close()
-    # create, 4 writes, read back, header, sync, rename: a part file, once it is there; then the
-    # sync of the directory
+    # A kill before `create` leaves nothing. A kill before any of the next eight steps (4 writes,
+    # read-back, header, sync, rename) leaves a part file. A kill before the directory sync leaves
+    # the published copy.
     assert outcomes == [(1, ())] + [(1, ("c0.2.0.part",))] * 8 + [(2, ())]
