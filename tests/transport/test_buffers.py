@@ -1,4 +1,4 @@
-"""Copies into the caller's memory are exact at every alignment."""
+"""Tests that copies into the caller's memory are exact at every alignment."""
 
 import mmap
 import random

@@ -1,4 +1,4 @@
-"""The wire form: every message survives it, and nothing else gets through."""
+"""Tests of the message codec: every message round-trips, and any other input is rejected."""
 
 import array
 import sys
@@ -69,16 +69,13 @@ any_message = st.one_of([messages(kind) for kind in TYPES.values()])
 
 
 def as_bytes(message: Any) -> Any:
-    """The message with its payload as bytes, for comparison."""
+    """Return the message with its payload as bytes, for comparison."""
     name = PAYLOAD_FIELDS[type(message)]
     return (
         attrs.evolve(message, **{name: tuple(map(bytes, getattr(message, name)))})
         if name
         else message
     )
-
-
-# ---- round trips
 
 
 @pytest.mark.parametrize("kind", TYPES.values(), ids=TYPES)
@@ -121,7 +118,8 @@ def test_large_blocks_and_single_ones_are_not_copied_on_either_side() -> None:
     assert isinstance(frames[1], memoryview)
     assert isinstance(frames[2], memoryview)
     _, message = decode_message(frames)
-    large[0] = single[0] = ord("z")  # seen through every view, so there is one piece of memory
+    # The views see this change only if they share the buffers' memory.
+    large[0] = single[0] = ord("z")
     assert message.data[0][0] == message.data[1][0] == ord("z")
     assert all(view.readonly for view in message.data)
 
@@ -158,9 +156,6 @@ def test_a_parcel_has_so_many_messages_and_no_more() -> None:
         split_batch(pack_batch([one] * 4), limits=SMALL)
 
 
-# ---- what is refused
-
-
 @pytest.mark.parametrize(
     "value",
     [
@@ -178,6 +173,7 @@ def test_a_value_that_cannot_travel_is_the_senders_own_error(value: Any) -> None
 
 
 def head_of(tag: str, source: str, store: str, groups: Any, plain: Any, *more: Any) -> bytes:
+    """Encode a head frame from raw envelope fields, without validating them."""
     return pack_batch(
         [
             msgspec.msgpack.encode(
@@ -300,7 +296,7 @@ def test_a_mutated_message_is_decoded_or_refused_and_never_crashes(
         return
     assert type(got) in TYPES.values()
     assert isinstance(source, str)
-    encode_message(got, source)  # whatever was let in is whole
+    encode_message(got, source)  # any accepted message must be valid enough to encode
 
 
 leaves = (
@@ -342,9 +338,6 @@ def test_an_order_keeps_the_class_of_its_body() -> None:
     assert decode_message(encode_message(order, "directory/0")) == ("directory/0", order)
 
 
-# ---- landing
-
-
 def test_landing_copies_blocks_one_after_the_other() -> None:
     target = bytearray(10)
     assert copy_blocks([b"ab", memoryview(b"xcdx")[1:3], b""], target, 3) == 4
@@ -374,7 +367,7 @@ def test_landing_lets_other_threads_run() -> None:
     interval = sys.getswitchinterval()
     thread = threading.Thread(target=tick)
     thread.start()
-    sys.setswitchinterval(10)  # the lock is handed over where it is given up, and nowhere else
+    sys.setswitchinterval(10)  # switch threads only where the GIL is released explicitly
     try:
         before = ticks[0]
         for _ in range(5):
@@ -397,7 +390,7 @@ def test_memory_of_frames_is_used_again_when_nobody_looks_at_them_any_more() -> 
     other[:] = b"b" * len(other)
     assert bytes(part) == b"aaaaa"
     del part
-    assert spots.acquire(1 << 20)[:1] == b"a"  # the same memory
+    assert spots.acquire(1 << 20)[:1] == b"a"  # the first buffer's memory is reused
     many = [spots.acquire(1 << 20) for _ in range(8)]
     del many, other
     assert spots._free_bytes == 2 << 20

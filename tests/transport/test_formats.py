@@ -1,4 +1,4 @@
-"""Released messages and records change only compatibly.
+"""Tests that released message and record types change only in compatible ways.
 
 `released_schema.json` describes protocol 8 and record format 6.
 """
@@ -68,5 +68,5 @@ def test_released_types_only_grow(category):
                 else [member for member in current[name] if member in released]
             )
             assert kept == released, (
-                f"{name} changed incompatibly: append new fields with `plain.added(default)`"
+                f"{name} changed incompatibly: append new fields with `plain.added_field(default)`"
             )

@@ -1,4 +1,4 @@
-"""The in-process wire: as faulty as asked, the same on every run, and nothing unaccounted for."""
+"""Tests of the in-process transport: configured faults, determinism and message accounting."""
 
 import itertools
 import os
@@ -24,13 +24,14 @@ def stat(number: int) -> requests.NodeStat:
 
 
 def pair(**options: Any) -> tuple[InprocWire, Port]:
-    """A wire with peers `a` and `b`, and the port of `a`."""
+    """Return a transport with peers `a` and `b`, and the port of `a`."""
     wire = InprocWire(**options)
     wire.port("b")
     return wire, wire.port("a")
 
 
 def balanced(wire: InprocWire) -> bool:
+    """Return whether the counters account for every message that was sent or duplicated."""
     c = wire.counters
     return (
         c.sent + c.duplicated
@@ -39,6 +40,7 @@ def balanced(wire: InprocWire) -> bool:
 
 
 def tokens(wire: InprocWire, now_ms: int = 10**9) -> list[int]:
+    """Deliver all messages that are due by `now_ms`, and return their tokens."""
     return [int(delivery.message.token) for delivery in wire.deliver_until(now_ms)]
 
 
@@ -123,7 +125,7 @@ def test_a_partition_loses_what_is_sent_and_what_is_on_its_way_until_it_heals() 
     a.send("c", stat(3))
     assert tokens(wire, 50) == [3]
     assert wire.counters.cut == 2
-    assert a.unreachable() == []  # a partition tells nobody
+    assert a.unreachable() == []  # a partition is not reported to the sender
     wire.heal("a", "b")
     a.send("b", stat(4))
     assert tokens(wire, 100) == [4]
@@ -243,7 +245,7 @@ for number in range(400):
     wire.now_ms = number
     source, target = names[number % 4], names[(number * 7 + 1) % 4]
     ports[source].send(target, NodeStat(source, str(number)))
-for d in wire.due(10_000):
+for d in wire.deliver_until(10_000):
     print(d.at_ms, d.source, d.target, d.message.token)
 print(wire.counters)
 """
@@ -266,7 +268,8 @@ def test_the_same_seed_gives_the_same_run_under_any_hash_seed() -> None:
 
     runs = {run(hash_seed) for hash_seed in ("0", "1", "4242")}
     assert len(runs) == 1
-    # A golden line: other versions of Python, and later versions of this wire, must draw the same.
+    # Golden output: other Python versions and later versions of this transport must draw the same
+    # random numbers.
     assert runs.pop().splitlines()[:3] == GOLDEN
 
 

@@ -1,5 +1,6 @@
-"""What a packer does is what the plain form says, for every type that travels or is stored; also
-for what was spoilt.
+"""Tests that `Packer` matches the plain form for every message and record type.
+
+The two must also agree on mutated input.
 """
 
 from collections.abc import Iterator
@@ -21,7 +22,7 @@ from tests.support.strategies import any_value
 
 @define(frozen=True)
 class Frozen:
-    """Its fields can't be set from outside."""
+    """A class whose fields cannot be assigned after construction."""
 
     ratio: float | None
     pairs: tuple[tuple[Tier, float], ...]
@@ -36,7 +37,7 @@ def _even(_: Any, __: Any, value: int) -> None:
 
 @define
 class Picky:
-    """Its constructor has a say."""
+    """A class whose constructor validates its field."""
 
     even: int = field(validator=_even)
 
@@ -64,7 +65,7 @@ WRONG = (
 
 
 def spoilt(plain: Any) -> Iterator[Any]:
-    """`plain` with one thing changed, at each place and in each way."""
+    """Yield every variant of `plain` with one element replaced, removed or appended."""
     yield from WRONG
     if isinstance(plain, list | tuple):
         yield [*plain, None]
@@ -74,7 +75,10 @@ def spoilt(plain: Any) -> Iterator[Any]:
 
 
 def said(decode: Any, data: Any) -> str:
-    """As text, which tells an enum from its number, and a named tuple from any."""
+    """Return the repr of the decoded value, or "refused".
+
+    Unlike equality, a repr distinguishes an enum from its number and a named tuple from a tuple.
+    """
     try:
         return repr(decode(data))
     except PlainError:

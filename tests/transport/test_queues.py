@@ -1,5 +1,6 @@
-"""The tables behind the wires, without sockets: outboxes, seats, assemblies, and the states of a
-connection.
+"""Tests of the transport's data structures, without sockets.
+
+They cover outboxes, the table of inbound connections, message assembly and link states.
 """
 
 from typing import Any
@@ -45,9 +46,6 @@ LIMITS = Limits(
     parcel_bytes=100,
     parcel_messages_max=3,
 )
-
-
-# ---- outboxes
 
 
 @given(
@@ -106,7 +104,7 @@ def test_small_messages_leave_together_up_to_a_size_and_a_number() -> None:
     box.flush(lambda shot: shots.append([len(one) for one in split_batch(shot)]) or True)
     assert shots == [[40, 40], [40, 1, 1], [1], [200], [1]]
     assert box.put(b"x", [], 1)
-    assert not box.has_frames  # it may still get company
+    assert not box.has_frames  # the batch stays open for more messages
 
 
 def test_a_part_label_is_recognised_and_nothing_else_is() -> None:
@@ -120,9 +118,6 @@ def test_a_part_label_is_recognised_and_nothing_else_is() -> None:
     for foreign in (pack_part_header(1, 1)[:-1], b"PP\x63" + pack_part_header(1, 1)[3:]):
         with pytest.raises(BadBytes):
             parse_payload_frame(memoryview(foreign))
-
-
-# ---- seats
 
 
 def test_an_identity_has_one_connection_and_a_connection_one_identity() -> None:
@@ -155,10 +150,8 @@ def test_seats_are_given_away_only_when_their_connection_is_gone() -> None:
     assert len(seats) == 3
 
 
-# ---- assemblies
-
-
 def framed(*data: bytes) -> tuple[Envelope, list[bytes]]:
+    """Return the envelope and the payload frames of a write of `data`."""
     message = requests.Write(Peer("a"), "t", CopyId(0, 1, 0), (), (), data)
     envelope, payload = encode_envelope(message, "a", store="", limits=LIMITS, number=9)
     return decode_envelope(envelope, limits=LIMITS), [
@@ -220,9 +213,6 @@ def test_incomplete_messages_are_bounded_in_bytes_and_in_time() -> None:
         assembler.begin_message("f", "a", framed(b"x" * KIB)[0], 0)
 
 
-# ---- connections
-
-
 def link() -> Link:
     return Link(Peer("tcp://x"), LIMITS, QueuedTotal(), 0)
 
@@ -252,7 +242,8 @@ def test_a_server_that_falls_silent_is_greeted_and_given_up_only_if_it_does_not_
     assert it.on_welcome("1", 0)
     it.on_activity(50)
     assert it.take_due_hello("me", 50 + LIMITS.heartbeat_ms - 1) is None
-    # This process stood still for a long time: nothing was asked, so nobody has failed to answer.
+    # This process stalled for a long time. It sent no Hello, so the server has not failed to
+    # respond.
     late = 50 + 10 * LIMITS.heartbeat_timeout_ms
     assert it.detect_timeout(late) is None
     assert it.take_due_hello("me", late) == Hello("me", "1")
@@ -261,7 +252,7 @@ def test_a_server_that_falls_silent_is_greeted_and_given_up_only_if_it_does_not_
     assert it.detect_timeout(late + LIMITS.heartbeat_timeout_ms) is None
     again = late + 2 * LIMITS.heartbeat_timeout_ms
     assert it.take_due_hello("me", again) == Hello("me", "1")
-    # The first may have found no room.
+    # The Hello is repeated, because a full queue may have dropped the first.
     assert it.take_due_hello("me", again + LIMITS.heartbeat_ms) == Hello("me", "1")
     assert it.detect_timeout(again + LIMITS.heartbeat_timeout_ms) is LinkState.SILENT
 
@@ -288,7 +279,7 @@ def test_a_taken_identity_is_borne_for_a_while_and_other_rejections_are_not() ->
     it = link()
     it.on_connected("1", 0)
     taken = Reject("1", "IdentityTaken", "")
-    # An answer to something older.
+    # A rejection of an older handshake is ignored.
     assert it.on_reject(attrs.evolve(taken, nonce="0"), 1_000) is None
     assert it.on_reject(taken, 10) is None
     assert it.is_usable
@@ -296,5 +287,5 @@ def test_a_taken_identity_is_borne_for_a_while_and_other_rejections_are_not() ->
     assert it.on_reject(taken, 59) is None
     assert it.on_reject(taken, 60) is LinkState.REJECTED
     assert it.on_welcome("1", 70)
-    assert it.on_reject(taken, 1_000) is None  # patience starts anew
+    assert it.on_reject(taken, 1_000) is None  # the grace period starts again
     assert it.on_reject(Reject("", "WrongStore", ""), 1_001) is LinkState.REJECTED

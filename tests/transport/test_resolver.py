@@ -1,4 +1,4 @@
-"""Host names are resolved off the I/O thread, and again when the server is lost.
+"""Tests that host names are resolved off the I/O thread, and again when the server is lost.
 
 No name server is queried.
 """
@@ -22,6 +22,7 @@ def delivers(client, endpoint, server):
 
 
 def test_slow_lookup_stalls_no_other_peer_and_a_moved_name_is_followed(monkeypatch):
+    """A slow lookup stalls no other peer, and the client follows a name that moves."""
     answered, hosts = threading.Event(), ["127.0.0.2"]
 
     def getaddrinfo(*_):

@@ -1,4 +1,4 @@
-"""Runs of writes: lent buffers, destinations chosen by the receiver, and shared regions."""
+"""Tests of write runs: borrowed buffers, receiver-chosen destinations and shared memory regions."""
 
 import os
 from pathlib import Path
@@ -31,6 +31,7 @@ def write(token, *data):
 
 
 def pipe_of(client, server):
+    """Connect the client to the server, and return its direct socket."""
     client.send(server.address, stat())
     run(client, server, until=arrived(1))
     return client._links[server.address][0].direct
@@ -78,7 +79,7 @@ def test_a_sink_without_space_holds_the_sender_back_and_loses_nothing(server, cl
     sent = write(1, os.urandom(MIB) * 32)
     client.lend(server.address, sent)
     assert run(client, server, until=lambda _: len(asked) > 20) == []
-    assert client._links[server.address][0].direct.unsent_bytes > 0
+    assert client._links[server.address][0].direct.unsent > 0
     server.sink = allocate_private_buffers
     assert run(client, server, until=arrived(1)) == [("client/a", sent)]
 

@@ -1,6 +1,4 @@
-"""Who goes the short way between processes on one machine, and who does not: then ZeroMQ carries
-on.
-"""
+"""Tests of when peers use a direct Unix or TCP socket, and of the fallback to ZeroMQ."""
 
 import errno
 import socket
@@ -37,7 +35,9 @@ from tests.support.zmq_harness import (
 def test_whoever_uses_another_address_is_not_led_around_what_stands_there(
     wires: Callable[..., Any],
 ) -> None:
-    """A proxy that injects faults, a tunnel: it was put there to be gone through."""
+    """A different address may be a tunnel or a fault-injecting proxy, which must not be
+    bypassed.
+    """
     server, client, other = (
         wires(ServerWire),
         wires(ClientWire, "client/a"),
@@ -67,7 +67,7 @@ def test_a_client_without_a_descriptor_goes_the_long_way(
 def test_a_server_without_a_descriptor_sends_everybody_the_long_way(
     server: ServerWire, client: ClientWire
 ) -> None:
-    """And it does not turn in circles over who waits at its door."""
+    """The server also must not busy-poll the connections that it cannot accept."""
 
     class Full:
         def __init__(self, listener: Any) -> None:
@@ -84,7 +84,7 @@ def test_a_server_without_a_descriptor_sends_everybody_the_long_way(
     end = time.monotonic() + WAIT_S
     got: list[Any] = []
     while not got:
-        assert time.monotonic() < end, "what goes the short way is never read"
+        assert time.monotonic() < end, "the message was never received"
         client.send(server.address, stat(1))
         client.poll(2)
         got = server.poll(2)
@@ -103,7 +103,7 @@ def test_where_only_zeromq_s_port_is_open_all_goes_there_and_nothing_is_lost(
     with ExitStack() as stack:
         if wall == "refuses":
             server._tcp_listener.close()
-        else:  # nobody accepts, and the kernel has no room for more who wait
+        else:  # nothing accepts connections, and the listen backlog is full
             server._tcp_listener.listen(0)
             for _ in range(4):
                 waiting = stack.enter_context(socket.socket())
@@ -131,7 +131,7 @@ def test_a_server_that_comes_back_without_a_wall_is_reached_past_zeromq(
     run(client, server, until=arrived(1))
     ((link, dealer),) = client._links.values()
     assert link.direct is None
-    dealer.host = "192.0.2.1"  # where its name led before
+    dealer.host = "192.0.2.1"  # the address that the server's name resolved to earlier
     server.close()
     run(client, until=lambda _: link.state is LinkState.DOWN)
     server = wires(ServerWire, server.address)
@@ -143,7 +143,7 @@ def test_a_server_that_comes_back_without_a_wall_is_reached_past_zeromq(
 def test_a_caller_may_change_its_blocks_as_soon_as_they_were_taken(
     server: ServerWire, client: ClientWire
 ) -> None:
-    """What the kernel has no room for is copied."""
+    """The part that does not fit into the kernel's socket buffer is copied."""
     client.send(server.address, stat())
     run(client, server, until=arrived(1))
     lent = [bytearray(b"a" * (8 << 20)) for _ in range(3)]
@@ -155,8 +155,9 @@ def test_a_caller_may_change_its_blocks_as_soon_as_they_were_taken(
 
 
 class Cut:
-    """A socket behind a firewall that has begun to swallow all: what is sent goes nowhere, and the
-    kernel repeats it in vain.
+    """A socket behind a firewall that has started to drop all packets.
+
+    Sent data is lost, and the kernel reports unsuccessful retransmissions.
     """
 
     def __init__(self, there: socket.socket) -> None:
@@ -180,9 +181,9 @@ class Cut:
 def test_when_a_wall_rises_in_the_middle_both_ends_go_on_by_zeromq(
     wires: Callable[..., Any],
 ) -> None:
-    """A firewall is closed, or has forgotten a connection that was silent for long.
+    """A firewall closes the direct port, or drops the state of a long-idle connection.
 
-    Greetings still pass it.
+    ZeroMQ's handshake still gets through.
     """
     server, client = wires(ServerWire), wires(ClientWire, "client/a")
     client.send(server.address, stat(1))
@@ -223,7 +224,7 @@ def is_open(port: int) -> bool:
 def test_a_connection_on_which_nothing_comes_back_is_given_up_for_a_new_one(
     wires: Callable[..., Any],
 ) -> None:
-    """After a cut of a minute, TCP would try the old one again in a minute."""
+    """After a one-minute partition, TCP would wait another minute to retry the old connection."""
     client = wires(ClientWire, "client/a", limits=FAST)
     with zmq.Context() as context, context.socket(zmq.ROUTER) as mute:
         mute.setsockopt(zmq.LINGER, 0)
@@ -231,12 +232,12 @@ def test_a_connection_on_which_nothing_comes_back_is_given_up_for_a_new_one(
         address = f"tcp://127.0.0.1:{port}"
         client.send(address, stat(1))
         run(client, until=lambda _: client.unreachable())
-        mute.unbind(address)  # what is connected stays so
+        mute.unbind(address)  # established connections stay open
         while is_open(port):
             time.sleep(0.01)
         server = wires(ServerWire, address)
         got: list[Any] = []
-        while not got:  # a machine that stands still for half a second loses this connection, too
+        while not got:  # a host that stalls for half a second loses the new connection too
             client.send(address, stat(2))
             client.poll(10)
             got += server.poll(10)
@@ -245,14 +246,14 @@ def test_a_connection_on_which_nothing_comes_back_is_given_up_for_a_new_one(
 
 @pytest.mark.parametrize("wires", ["far", "walled"], indirect=True)
 def test_ipv6_goes_both_ways(wires: Callable[..., Any], client: ClientWire) -> None:
-    """An address in brackets.
+    """The address is in brackets.
 
-    ZeroMQ has to be told, and the port beside it has to listen there as well.
+    ZeroMQ needs its IPv6 option, and the direct TCP port must also listen on IPv6.
     """
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
-        pytest.skip("this machine has no IPv6")
+        pytest.skip("this host has no IPv6")
     server = wires(ServerWire, "tcp://[::1]:0")
     client.send(server.address, stat(1))
     assert run(client, server, until=arrived(1)) == [("client/a", stat(1))]

@@ -1,5 +1,6 @@
-"""The ZeroMQ wire under hostile peers, two of one name, foreign threads, forks and shutdown: nobody
-steals, nothing crashes.
+"""Tests of the ZeroMQ transport with hostile peers, duplicate identities, threads and forks.
+
+They also cover shutdown. No peer may take over another's identity, and nothing may crash.
 """
 
 import os
@@ -44,9 +45,6 @@ from tests.support.zmq_harness import (
 ROOT = Path(__file__).resolve().parents[2]
 
 
-# ---- who is who
-
-
 def test_a_second_client_of_one_identity_is_refused_and_the_first_goes_on(
     server: ServerWire, wires: Callable[..., Any]
 ) -> None:
@@ -86,13 +84,13 @@ def test_a_peer_of_another_store_is_refused_and_told_so(wires: Callable[..., Any
     (problem,) = stranger.take_problems()
     assert problem.kind == "WrongStore"
     assert "pinfold restore" in problem.detail, (
-        "the way on, for whoever has lost the directory's disk"
+        "the error must give the remedy for a lost directory disk"
     )
     assert [event.peer for event in stranger.unreachable()] == [server.address]
     assert server.counters.problems == {"WrongStore": 1}
     newcomer.send(server.address, stat(2))
     assert run(server, newcomer, until=arrived(1)) == [("client/n", stat(2))]
-    # From the welcome, so that a swap of stores is noticed later.
+    # The client learns the store ID from the Welcome, so that it can detect a replaced store.
     assert newcomer.store_id == "store-1"
 
 
@@ -141,12 +139,12 @@ def test_the_same_life_of_a_client_takes_over_from_its_own_older_connection(
     with ExitStack() as stack:
         context = stack.enter_context(zmq.Context())
         dealers = []
-        # The older connection looks alive for as long as nobody has noticed that it is cut.
+        # The older connection looks alive until its failure is detected.
         for number in range(2):
             dealer = stack.enter_context(context.socket(zmq.DEALER))
             dealer.setsockopt(zmq.LINGER, 0)
             dealer.setsockopt(zmq.RCVTIMEO, 2_000)
-            dealer.setsockopt(zmq.ROUTING_ID, b"one and the same life")
+            dealer.setsockopt(zmq.ROUTING_ID, b"same client process")
             dealer.connect(server.address)
             dealer.send(encode_message(stat(number), "client/a")[0])
             assert run(server, until=arrived(1)) == [("client/a", stat(number))]
@@ -158,11 +156,8 @@ def test_the_same_life_of_a_client_takes_over_from_its_own_older_connection(
     assert server.counters.rejections == 0
 
 
-# ---- broken and hostile peers
-
-
 class Marker:
-    """Unpickling it would make a file."""
+    """An object that creates a file when it is unpickled."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -197,8 +192,8 @@ def test_malformed_frames_are_counted_and_the_server_serves_on(
             dealer.send_multipart(frames)
         run(server, until=lambda _: sum(server.counters.problems.values()) == len(bad))
         assert set(server.counters.problems) == {"BadBytes"}
-        # parts that belong to nothing, a part of a wrong size, a message broken off by another, and
-        # one with a word in between
+        # Send an orphan payload frame, a frame of the wrong size, a message that another head
+        # interrupts, and a message with an unrelated message between its frames.
         dealer.send(pack_part_header(1, 9) + b"x")
         dealer.send(head)
         dealer.send(pack_part_header(1, 1) + b"too short")
@@ -287,9 +282,6 @@ def test_an_answer_that_is_too_large_is_a_problem_and_not_the_end_of_the_server(
         server.send("client/a", object())
 
 
-# ---- threads, forks, ends
-
-
 def test_only_the_owner_touches_the_sockets_and_others_post(
     server: ServerWire, client: ClientWire
 ) -> None:
@@ -337,10 +329,10 @@ def test_every_socket_has_a_bounded_linger_from_the_start(server: ServerWire) ->
         assert ours.getsockopt(zmq.LINGER) == PATIENT.linger_ms
         assert 0 < ours.getsockopt(zmq.SNDHWM) <= PATIENT.socket_frames
         assert ours.getsockopt(zmq.MAXMSGSIZE) == PATIENT.frame_bytes_max + PART_HEADER_BYTES
-        # With a finite receive queue they end the process.
+        # With a bounded receive queue, ZeroMQ's heartbeats can abort the process.
         assert ours.getsockopt(zmq.HEARTBEAT_IVL) == 0
         assert ours.getsockopt(zmq.TCP_MAXRT) == PATIENT.untaken_ms
-    # Nothing stale reaches a server that comes back.
+    # A restarted server must not receive stale queued messages.
     assert dealer.socket.getsockopt(zmq.IMMEDIATE) == 1
 
 
@@ -350,7 +342,7 @@ def test_close_ends_in_time_whatever_is_queued_and_tells_what_did_not_leave(
     with socket.socket() as hole, socket.socket() as other:
         for listener in (hole, other):
             listener.bind(("127.0.0.1", 0))
-            listener.listen()  # connects, and never says a word
+            listener.listen()  # accepts connections but never responds
         client = wires(ClientWire, "client/a", limits=attrs.evolve(PATIENT, connect_ms=60_000))
         for listener in (hole, other):
             for number in range(10):
@@ -417,7 +409,12 @@ client.send(server.address, NodeStat("x", "1"))
 while not server.poll(5): client.poll(5)
 child = os.fork()
 if child == 0:
-    for call in (lambda: server.poll(0), lambda: client.send(server.address, 1), client.wake, lambda: client.post("a", 1)):
+    for call in (
+        lambda: server.poll(0),
+        lambda: client.send(server.address, 1),
+        client.wake,
+        lambda: client.post("a", 1),
+    ):
         try: call()
         except MisuseError as error: assert "fork" in str(error)
         else: sys.exit(3)
@@ -438,7 +435,7 @@ got = []
 while not got: client.poll(5); got = server.poll(5)
 assert got == [("client/parent", NodeStat("x", "4"))], got
 client.close(); server.close()
-print("whole")
+print("survived")
 """
 
 
@@ -453,4 +450,4 @@ def test_a_forked_child_is_refused_and_harms_nobody() -> None:
         timeout=30,
         check=False,
     )
-    assert (result.returncode, result.stdout) == (0, "whole\n"), result.stderr
+    assert (result.returncode, result.stdout) == (0, "survived\n"), result.stderr

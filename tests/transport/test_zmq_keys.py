@@ -1,6 +1,4 @@
-"""The ZeroMQ wire with keys: who may come, who may say to be whom, and what becomes of a key that
-is withdrawn.
-"""
+"""Tests of authentication in the ZeroMQ transport: allowlists, identities and revoked keys."""
 
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -21,19 +19,24 @@ SOON = attrs.evolve(PATIENT, guests_ms=20)
 
 
 class Cluster:
-    """A server that reads its list, and as many clients as a test wants."""
+    """A server that reloads its allowlist from `roles`, and a factory for its clients."""
 
     def __init__(self, wires: Callable[..., Any], **how: Any) -> None:
         self.wires = wires
         self.roles: dict[str, str] = {}
         self.key = generate_key_pair()
         self.server: ServerWire = wires(
-            ServerWire, key=self.key, guests=Allowlist(lambda: dict(self.roles)), limits=SOON, **how
+            ServerWire,
+            key=self.key,
+            allowlist=Allowlist(lambda: dict(self.roles)),
+            limits=SOON,
+            **how,
         )
 
     def client(
         self, name: str = "client/a", role: str = "client:a", key: KeyPair | None = None
     ) -> ClientWire:
+        """Add a key to the allowlist, and return a client that uses it."""
         key = key or generate_key_pair()
         self.roles[key.public] = role
         run(self.server, until=lambda _: key.public in self.server._allowlist.roles)
@@ -47,6 +50,7 @@ def cluster_fixture(wires: Callable[..., Any]) -> Cluster:
 
 
 def refused(wire: Any) -> Callable[[Any], Any]:
+    """Return a predicate that holds once `wire` has rejected an unknown key."""
     return lambda _: wire.counters.problems.get("UnknownKey")
 
 
@@ -72,7 +76,7 @@ def test_a_stranger_is_turned_away_counted_and_leaves_nothing(
     assert "the server rejected the access key" in client.take_problems()[0].detail
     assert (len(server._inbound), server._links, server.counters.received) == (0, {}, 0)
     run(client, server, until=lambda _: not server._router._unidentified)
-    # An operator lets it in: the next message finds the way.
+    # Once an operator adds the key to the allowlist, the next message is delivered.
     cluster.roles[stranger.public] = "client:x"
     run(server, until=lambda _: stranger.public in server._allowlist.roles)
     client.send(server.address, stat())
@@ -161,7 +165,7 @@ def test_a_node_asks_its_directory_for_the_list(
 ) -> None:
     directory, key = cluster.server, generate_key_pair()
     node = wires(
-        ServerWire, key=key, guests=Allowlist(directories=[directory.address]), limits=SOON
+        ServerWire, key=key, allowlist=Allowlist(directories=[directory.address]), limits=SOON
     )
     cluster.roles[key.public] = "node:n1"
     run(directory, until=lambda _: key.public in directory._allowlist.roles)
@@ -186,7 +190,7 @@ def test_a_node_lets_a_new_key_wait_until_its_directory_has_told_of_it(
     cluster.roles[key.public] = "node:n1"
     patient = attrs.evolve(SOON, guests_wait_ms=8_000)
     node = wires(
-        ServerWire, key=key, guests=Allowlist(directories=[directory.address]), limits=patient
+        ServerWire, key=key, allowlist=Allowlist(directories=[directory.address]), limits=patient
     )
     node.send(directory.address, stat())
     run(node, directory, until=arrived(1))
@@ -202,7 +206,7 @@ def test_a_node_does_not_wait_for_ever_for_what_its_directory_says_of_a_key(
 ) -> None:
     key, client = generate_key_pair(), cluster.client()
     node = wires(
-        ServerWire, key=key, guests=Allowlist(directories=[cluster.server.address]), limits=SOON
+        ServerWire, key=key, allowlist=Allowlist(directories=[cluster.server.address]), limits=SOON
     )
     client.send(node.address, stat())
     run(client, node, until=refused(node))
@@ -212,7 +216,7 @@ def test_a_node_does_not_wait_for_ever_for_what_its_directory_says_of_a_key(
 def test_servers_with_other_keys_know_a_client_by_other_routes(
     cluster: Cluster, wires: Callable[..., Any]
 ) -> None:
-    """Whoever knows a route speaks for its owner."""
+    """A peer that knows a client's routing ID could impersonate that client."""
     client, other = cluster.client(), Cluster(wires)
     other.roles = cluster.roles
     for server in (cluster.server, other.server):

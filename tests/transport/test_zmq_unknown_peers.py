@@ -1,5 +1,6 @@
-"""The ZeroMQ wire under peers that never greet, ask too much, take no answers, or die in the
-middle: others are served on.
+"""Tests that the ZeroMQ transport keeps serving other peers while one misbehaves.
+
+Such a peer skips the handshake, requests too much, stops reading, or dies during a transfer.
 """
 
 import os
@@ -71,7 +72,7 @@ def test_who_says_nothing_at_length_is_cut_off_and_others_are_served(
     assert door is not None
     with socket.socket(door.family, socket.SOCK_STREAM) as stranger:
         stranger.connect(door.getsockname())
-        stranger.sendall(bytes(2**16))  # pieces of no bytes, thousands of them
+        stranger.sendall(bytes(2**16))  # thousands of empty frames
         client.send(server.address, stat())
         assert run(client, server, until=arrived(1)) == [("client/a", stat())]
         stranger.settimeout(WAIT_S)
@@ -90,7 +91,7 @@ def test_a_turn_ends_by_time_however_much_waits(
     )
     for number in range(50):
         client.send(server.address, stat(number))
-        client.poll(0)  # or all would leave together
+        client.poll(0)  # without this flush, all messages would be sent in one batch
     assert 1 <= len(server.poll(1_000)) <= 1 + PATIENT.turn_ms // 10
 
 
@@ -115,7 +116,7 @@ def test_clients_that_take_no_answers_share_one_bound_and_whoever_takes_them_is_
                 server.send(f"client/{client}", blocks(number, bytes(2 * MIB)))
         assert server.counters.abandoned > 0
         assert server._queued_total.bytes <= 256 * MIB
-        assert resident_bytes() - before < 400 * MIB  # 800 MiB were asked for
+        assert resident_bytes() - before < 400 * MIB  # the responses total 800 MiB
         assert {event.peer for event in server.unreachable()} <= {
             f"client/{number}" for number in range(4)
         }
@@ -169,10 +170,10 @@ def test_who_greeted_before_we_looked_is_no_stranger(wires: Callable[..., Any]) 
     )
     client.send(server.address, stat(0))
     for _ in range(20):
-        client.poll(5)  # its greeting waits beside the news of its connection
+        client.poll(5)  # the server will see the Hello and the connection event in the same poll
     run(client, server, until=arrived(1))
     end = time.monotonic() + 0.5
-    while time.monotonic() < end:  # who is answered greets no more
+    while time.monotonic() < end:  # a client that receives responses sends no further Hello
         client.send(server.address, stat(1))
         run(client, server, until=arrived(1))
         server.send("client/a", let_go(1))
@@ -188,7 +189,7 @@ def test_what_is_left_of_a_connection_that_was_made_anew_is_nobody_else(
     run(client, server, until=arrived(1))
     before = server.counters.greetings
     with ExitStack() as stack:
-        # Its route is made up by ZeroMQ, as that of an old connection is.
+        # ZeroMQ generates this socket's routing ID, as it does for a replaced connection.
         rest = raw_dealer(stack, server.address)
         for name in ("client/a", "client/b"):
             rest.send(encode_message(Hello(name, "1"), name)[0])
@@ -266,7 +267,7 @@ from attrs import evolve
 from pinfold.core.requests import LetGo
 from pinfold.transport.base import LIMITS
 from pinfold.transport.base import MIB
-from pinfold.transport.codec import encode
+from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello
 from pinfold.transport.zmq import ServerWire
 with ServerWire(limits=evolve(LIMITS, socket_frames=4)) as server:
@@ -274,25 +275,26 @@ with ServerWire(limits=evolve(LIMITS, socket_frames=4)) as server:
     peer = context.socket(zmq.DEALER)
     peer.setsockopt(zmq.RCVHWM, 1)
     peer.connect(server.address)
-    peer.send(encode(Hello("client/x", "1"), "client/x")[0])
+    peer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
     while not server.counters.greetings: server.poll(10)
     for number in range(100): server.send("client/x", LetGo("n", "t" * 100_000, number))
     for _ in range(40): peer.send(b"more than the server's queue takes")
     time.sleep(0.3)
-    context.destroy(0)  # it has not read what was sent to it, so the connection breaks: that is how a killed process leaves
-    time.sleep(1.5)  # the first heartbeat of ZeroMQ on the broken connection would end this process
+    # Closing with unread data resets the connection, as when a process is killed.
+    context.destroy(0)
+    time.sleep(1.5)  # a ZeroMQ heartbeat on the broken connection would abort this process
     server.poll(10)
-print("whole")
+print("survived")
 """
 
 
 @pytest.mark.processes
 def test_a_peer_that_dies_while_our_queue_is_full_does_not_take_us_along() -> None:
-    assert run_script(DIES_WITH_FULL_QUEUES) == "whole\n"
+    assert run_script(DIES_WITH_FULL_QUEUES) == "survived\n"
 
 
 def test_no_socket_has_heartbeats_of_zeromq(server: ServerWire, client: ClientWire) -> None:
-    """They are what ended the process above."""
+    """ZeroMQ's heartbeats can abort the process when a peer dies while the queue is full."""
     client.send(server.address, stat())
     ((_, dealer),) = client._links.values()
     assert [ends.socket.getsockopt(zmq.HEARTBEAT_IVL) for ends in (server._router, dealer)] == [

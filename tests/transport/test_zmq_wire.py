@@ -1,6 +1,4 @@
-"""The ZeroMQ wire over real sockets on the loopback: nothing hangs, and nothing is lost without a
-word.
-"""
+"""Tests of the ZeroMQ transport on loopback sockets: nothing hangs, and every loss is reported."""
 
 import errno
 import os
@@ -43,9 +41,6 @@ from tests.support.zmq_harness import (
 ROOT = Path(__file__).resolve().parents[2]
 
 
-# ---- the good days
-
-
 def test_a_question_and_its_answer(server: ServerWire, client: ClientWire) -> None:
     client.send(server.address, stat(7))
     assert run(client, server, until=arrived(1)) == [("client/a", stat(7))]
@@ -72,7 +67,7 @@ def test_a_server_is_known_by_the_endpoint_that_was_given_for_it(wires: Callable
     endpoint = directory.address.replace("127.0.0.1", "localhost")
     node.send(endpoint, stat(1))
     assert run(node, directory, until=arrived(1)) == [(node.address, stat(1))]
-    # Over a connection of its own, on which it calls itself by its address.
+    # The directory replies on its own connection, where it identifies itself by its address.
     directory.send(node.address, stat(2))
     assert run(directory, node, until=arrived(1)) == [(endpoint, stat(2))]
 
@@ -107,7 +102,7 @@ def test_payloads_arrive_whole_as_views_and_messages_keep_their_order(
 def test_a_large_message_arrives_though_nothing_follows_it(
     server: ServerWire, client: ClientWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # So that the kernel takes the last piece in parts.
+    # Use a small buffer, so that the kernel accepts the last frame in several parts.
     monkeypatch.setattr(direct, "_BUFFER_BYTES", 64 * KIB)
     client.send(server.address, stat(1))
     run(client, server, until=arrived(1))
@@ -151,7 +146,7 @@ def test_a_poll_comes_back_for_fds_and_for_a_wake_and_when_its_time_is_over(
         assert server.ready_fds == (reading,)
         assert server.poll(0) == []
         assert server.ready_fds == ()
-        for _ in range(20):  # a knock just before, or while, the loop goes to sleep is not lost
+        for _ in range(20):  # a wakeup just before or during the poll must not be lost
             thread = threading.Thread(target=server.wake)
             thread.start()
             assert server.poll(60_000) == []
@@ -169,14 +164,11 @@ def test_what_arrives_while_we_send_is_read_without_another_word(
     run(client, server, until=arrived(1))
     for number in range(100):
         say(client, server.address, stat(number))
-        # Sends of our own must not swallow the sign that something waits.
+        # Sending must not consume the socket's readiness notification.
         say(server, "client/a", let_go(number))
     time.sleep(0.1)
     assert len(run(server, until=arrived(100))) == 100
     assert len(run(client, until=arrived(100))) == 100
-
-
-# ---- peers that are away
 
 
 def free_port() -> int:
@@ -195,7 +187,7 @@ def test_a_server_that_is_not_there_is_unreachable_until_it_comes(
     assert time.monotonic() - started < 2
     assert [event.peer for event in client.unreachable()] == [address]
     assert client.counters.abandoned == 1
-    client.send(address, stat(2))  # refused at once: nothing is kept for a peer that is away
+    client.send(address, stat(2))  # refused at once: nothing is queued for an unreachable peer
     assert [event.peer for event in client.unreachable()] == [address]
     assert client.counters.refused_unreachable == 1
     server = wires(ServerWire, address)
@@ -216,7 +208,7 @@ def test_clients_that_are_unknown_or_have_left_are_unreachable(
     server.send("client/never", let_go(1))
     assert [event.peer for event in server.unreachable()] == ["client/never"]
     client = wires(ClientWire, "client/a")
-    client.send("client/b", stat(1))  # a client can't reach a client
+    client.send("client/b", stat(1))  # a client cannot reach another client
     assert [event.peer for event in client.unreachable()] == ["client/b"]
     client.send(server.address, stat(1))
     run(client, server, until=arrived(1))
@@ -240,7 +232,7 @@ def test_a_server_that_comes_back_at_its_address_is_found_again(
     assert [event.peer for event in client.unreachable()] == [first.address]
     end = time.monotonic() + WAIT_S
     second = None
-    while second is None:  # ZeroMQ gives an address back in a thread of its own
+    while second is None:  # ZeroMQ releases an address asynchronously, in its own thread
         with suppress(CannotBind):
             second = wires(ServerWire, first.address)
         assert time.monotonic() < end
@@ -259,6 +251,7 @@ def test_a_server_that_comes_back_at_its_address_is_found_again(
 def test_a_slow_client_costs_others_nothing_and_nothing_accepted_is_lost(
     wires: Callable[..., Any],
 ) -> None:
+    """Messages beyond the outbox limit are refused. Every accepted message is delivered."""
     limits = attrs.evolve(PATIENT, socket_frames=4, outbox_messages_max=20)
     server = wires(ServerWire, limits=limits)
     slow, quick = (
@@ -271,7 +264,7 @@ def test_a_slow_client_costs_others_nothing_and_nothing_accepted_is_lost(
     data = bytes(MIB)
     accepted: list[str] = []
     started = time.monotonic()
-    for number in range(100):  # nobody reads at the other end
+    for number in range(100):  # the slow client reads nothing meanwhile
         before = server.counters.accepted
         server.send("client/slow", blocks(number, data))
         if server.counters.accepted > before:
@@ -345,7 +338,7 @@ def test_a_paused_or_killed_server_process_is_noticed_and_its_return_too(
         assert process.stdout is not None
         address = process.stdout.readline().strip()
         ask_until_answered()
-        # The kernel goes on accepting for it: only heartbeats can tell.
+        # The kernel still accepts data for a stopped process, so only heartbeats detect the pause.
         process.send_signal(signal.SIGSTOP)
         client.unreachable()
         wait_until_unreachable()
@@ -363,9 +356,6 @@ def test_a_paused_or_killed_server_process_is_noticed_and_its_return_too(
         process.wait()
         assert process.stdout is not None
         process.stdout.close()
-
-
-# ---- addresses and bounds
 
 
 def test_addresses_that_cannot_be_served_are_refused_with_a_sentence(server: ServerWire) -> None:
