@@ -1,5 +1,6 @@
-"""The loop of a client library, turned by hand on a clock of its own: what callers and peers do
-between two steps.
+"""Tests of the client loop: what callers and peers can do between two iterations.
+
+Each test runs the iterations itself, on a virtual clock.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ GROUP = PUT.spec.group
 
 
 class World:
-    """A loop, its wire and its clock, before a small cluster that has one group.
+    """A client loop with a fake transport and clock, connected to a fake cluster with one group.
 
-    A poll waits only in the clock.
+    A poll advances the virtual clock instead of blocking.
     """
 
     def __init__(self, **config: Any) -> None:
@@ -47,6 +48,7 @@ class World:
         self.finish(self.loop.submit(PUT))
 
     def finish(self, future: Future[Any]) -> Any:
+        """Run the loop until `future` is done, and return its result."""
         while not future.done():
             assert self.now < 600_000
             self.loop.run_once()
@@ -95,12 +97,13 @@ def test_an_answer_that_comes_just_as_its_caller_gives_up_is_given_back() -> Non
 def test_a_new_client_hears_at_once_that_its_directory_is_of_another_version_and_an_old_one_waits() -> (
     None
 ):
+    """A client that has connected before keeps waiting, because a node may still serve its call."""
     world = World()
     world.silent = True
     world.problems = [Problem(DIRECTORY, "WrongVersion", "they need the same pinfold")]
     known = world.loop.submit(Do(c.Ref(GROUP)))
     world.loop.run_once()
-    assert not known.done()  # a node may answer it
+    assert not known.done()  # a node may still serve this call
     world.loop = ClientLoop(config_of(), lambda: world.now)
     world.loop.attach_wire(world)
     new = world.loop.submit(Do(c.Ref(GROUP)))
@@ -149,7 +152,7 @@ def test_what_an_unwanted_answer_has_brought_is_given_back_also_on_the_way_out(
 
 
 def test_nobody_is_told_of_what_cannot_be_given_back_any_more() -> None:
-    """The session's end releases it."""
+    """Closing the session releases the hold instead."""
     world = World()
     pinned = world.finish(world.loop.submit(Do(c.Pin(GROUP))))
     world.loop.shut_down()
@@ -157,7 +160,7 @@ def test_nobody_is_told_of_what_cannot_be_given_back_any_more() -> None:
 
 
 def test_only_the_directory_can_speak_for_the_directory() -> None:
-    """Or a node could say which bytes are right."""
+    """Otherwise a node could forge the metadata that the client verifies data against."""
     world = World()
     world.speaker = Peer("node/n1")
     future = world.loop.submit(Do(c.Pin(GROUP)))
@@ -172,7 +175,9 @@ def test_whatever_a_caller_does_is_due_and_wakes_a_loop_that_waits() -> None:
     world = World()
     world.woken, world.silent = 0, True
     future = world.loop.submit(Do(c.Ref(GROUP)))
-    assert (world.woken, world.loop.next_wakeup_ms) == (0, 0), "it is up, and looks before it waits"
+    assert (world.woken, world.loop.next_wakeup_ms) == (0, 0), (
+        "an awake loop checks its inbox before it waits"
+    )
     world.on_poll = lambda _: world.loop.submit(Do(c.Ref(GROUP))) and None
     world.loop.run_once()
     assert world.woken == 1

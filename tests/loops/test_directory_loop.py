@@ -1,5 +1,6 @@
-"""The loop of a directory, turned by hand on a clock of its own: what happens when nothing arrives,
-and when terms end.
+"""Tests of the directory loop: timers without input, failed commits and new terms.
+
+Each test runs the iterations itself, on a virtual clock.
 """
 
 from __future__ import annotations
@@ -43,7 +44,10 @@ CREATE = (
 
 
 class World:
-    """A loop, and what is around it: a poll without a message lets its whole time pass."""
+    """A directory loop with a fake host, transport and store.
+
+    A poll without a message advances the clock by its full timeout.
+    """
 
     stop_reason, fds, ready_fds = "", (), ()
 
@@ -70,6 +74,7 @@ class World:
         return self.store
 
     def turn(self, *arrived: tuple[Peer, Any]) -> None:
+        """Deliver the given `(source, message)` pairs, and run one loop iteration."""
         self.arrived += arrived
         assert self.loop.run_once() is None
 
@@ -149,6 +154,7 @@ def test_a_directory_whose_disk_was_full_looks_who_has_the_store_before_it_goes_
 
 
 def test_a_commit_of_unknown_end_on_the_way_back_from_a_full_disk_ends_that_term_too() -> None:
+    """The commit with the unknown outcome is the one that starts a new term after a full disk."""
     world = World()
     world.store.inject(*[Fault.REFUSED] * Driver.COMMIT_TRIES, Fault.UNKNOWN_LOST)
     world.problems = [Problem(A, "BadBytes", "no message")]
@@ -176,7 +182,10 @@ def test_a_hold_that_was_not_committed_is_not_told_of() -> None:
 def test_a_directory_that_could_not_write_its_new_term_takes_no_change_after_it_has_answered_a_query() -> (
     None
 ):
-    """The simulator found it: a new group had been the try whether there is room."""
+    """A Create probes the full store, and both its commit and the next term's commit fail.
+
+    Answering a query in between must not make the directory accept changes again.
+    """
     world = World()
     world.turn(OPENING)
     refused = [Fault.REFUSED] * Driver.COMMIT_TRIES

@@ -1,4 +1,4 @@
-"""Tenant isolation on the real loops in simulated time, with shipped defaults.
+"""Tests of tenant isolation on the real loops, in simulated time and with the default settings.
 
 A node moves 1 MiB per millisecond.
 """
@@ -23,7 +23,7 @@ MIB = 2**20
 
 
 class Copying(InlineExecutor):
-    """Blocks the node's loop, as DRAM and sockets do."""
+    """An executor that blocks the node's loop while it copies, as DRAM and socket copies do."""
 
     next_ms = None
 
@@ -71,6 +71,7 @@ class Cluster(simulator.World):
         self.call(client, then, op, timeout_ms)
 
     def do(self, op, client="admin"):
+        """Run one operation to completion, and return its result."""
         outcomes = []
         self.begin(client, op, outcomes.append)
         while not outcomes:
@@ -86,11 +87,11 @@ class Cluster(simulator.World):
         return PutGroup(c.Spec(group_id(key), key, (MIB,) * mib), (0,) * mib, node=node)
 
     def stored(self, tenant, mib):
-        """One group on each node."""
+        """Store one group on each node, and return the group IDs."""
         return [self.do(self.put(tenant, mib, node)).group for node in self.shape.names]
 
     def load(self, name, make, *, connections=1, depth=1, pause_ms=0, timeout_ms=0):
-        """Closed-loop callers. Returns the growing list of the latencies of successful calls."""
+        """Start closed-loop callers. Return a growing list of the latencies of successful calls."""
         latencies = []
 
         def call(client):
@@ -108,10 +109,12 @@ class Cluster(simulator.World):
         return latencies
 
     def rate(self, calls, seconds=10):
-        """Calls per second after a warm-up. Meanwhile nothing may look like a fault."""
+        """Return calls per second after a warm-up, and check that no fault is detected
+        meanwhile.
+        """
         self.advance(2_000)
         before = len(calls)
-        # Which is idle.
+        # The admin client is idle, so its session may end.
         sessions = {
             each.id for each in self.directory.state.sessions.values() if each.client != "admin"
         }
@@ -126,7 +129,7 @@ class Cluster(simulator.World):
 
 
 def beside_a_writer(seconds, connections, **limits):
-    """The reader's p99 in ms, and the writer's MiB/s."""
+    """Run a reader next to a bulk writer. Return the reader's p99 in ms and the writer's MiB/s."""
     cluster = Cluster()
     groups = cluster.stored("chat", 8)
     cluster.limit("train", **limits)

@@ -1,4 +1,4 @@
-"""Which address of a highly available directory gets each message."""
+"""Tests of how `LeaderWire` routes messages among the addresses of a highly available directory."""
 
 from pinfold.core.events import PeerReturned, PeerUnreachable
 from pinfold.core.orders import RegisterAgain
@@ -22,6 +22,7 @@ class Network:
         return [PeerUnreachable(peer) for peer in self.lost]
 
     def request(self, message="request"):
+        """Send a message to the directory, and return the addresses that it was sent to."""
         self.targets = ""
         self.wire.send("a", message)
         return self.targets
@@ -57,6 +58,7 @@ def test_an_unanswered_heartbeat_is_repeated_to_the_standbys():
 
 
 def test_only_the_loss_of_all_addresses_counts_and_any_return_resets_all_breakers():
+    """The return of any one address resets the circuit breakers of all addresses."""
     network = Network()
     network.lost = "b"
     assert network.wire.unreachable() == []

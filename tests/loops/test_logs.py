@@ -1,4 +1,4 @@
-"""Log lines: one event each, with the names of what it is about, on stderr."""
+"""Tests of structured logging: one event per line on stderr, with the IDs that it concerns."""
 
 import errno
 import io
@@ -69,8 +69,8 @@ def test_a_line_below_the_level_is_not_told_and_a_long_value_is_cut() -> None:
 def test_a_closed_stream_ends_nothing() -> None:
     stream, log = lines("json")
     stream.close()
-    log.info("nobody hears")
-    log.info("still nobody")
+    log.info("dropped")
+    log.info("also dropped")
 
 
 def test_a_disk_that_is_full_for_a_while_costs_the_lines_of_that_while() -> None:
@@ -84,11 +84,11 @@ def test_a_disk_that_is_full_for_a_while_costs_the_lines_of_that_while() -> None
 
     log = make_log("node")
     log.stream = stream = Full()
-    log.info("nobody hears")
+    log.info("dropped")
     stream.full = False
-    log.info("is heard again")
-    assert stream.getvalue().endswith("is heard again\n")
-    assert "nobody" not in stream.getvalue()
+    log.info("written again")
+    assert stream.getvalue().endswith("written again\n")
+    assert "dropped" not in stream.getvalue()
 
 
 def test_what_a_peer_can_cause_at_will_does_not_fill_the_log() -> None:

@@ -1,4 +1,4 @@
-"""The order of traffic classes and tenants in a node's queues."""
+"""Tests of how a node's queues order traffic classes and tenants."""
 
 from contextlib import closing
 from threading import Event
@@ -53,6 +53,7 @@ def isolation(node):
 
 
 def test_background_requests_go_by_class_one_slice_at_a_time_until_overdue(isolation):
+    """Each call serves one slice, in class order, until the remaining requests are overdue."""
     requests = [
         Read("a", "1", LOW, (0,)),
         Read("n2", "2", HIGH, (0,), True),
@@ -71,7 +72,7 @@ def test_only_a_tenants_own_reads_use_its_limit(isolation):
 
 
 def test_sockets_are_served_by_priority(node, isolation):
-    intake = FlowControl(node, wire := SimpleNamespace(unsent=dict), None)
+    intake = FlowControl(node, wire := SimpleNamespace(unsent_bytes=dict), None)
     intake.isolation = isolation
     for copy in reversed(COPIES):
         intake.enqueue_read(str(copy), Read(str(copy), "t", copy, (0,)))
@@ -105,7 +106,8 @@ def test_storage_io_ranks_by_class_and_then_by_tenant(node, isolation):
 
 def test_workers_take_the_earliest_deadline_and_bulk_writes_wait_for_reads():
     disk, opened = MemoryTier(), Event()
-    disk.release = lambda _instance: opened.wait(20)  # shares the read queue
+    # A release shares the read queue, so this blocks the reads.
+    disk.release = lambda _instance: opened.wait(20)
     with closing(ThreadedExecutor({Tier.SSD: disk}, workers=1)) as work:
         work.urgency = lambda job: (60_000 * job.job, job.job == 9)
         for job, copy in ((0, 10), (4, 11), (3, 12), (5, 13), (1, 13)):

@@ -1,4 +1,4 @@
-"""What each role may say, at a directory and at a node (`pinfold/loops/roles.py`)."""
+"""Tests of which messages each role may send to a directory or node (`pinfold/loops/roles.py`)."""
 
 from typing import Any
 
@@ -38,6 +38,7 @@ def test_reports_come_from_the_node_itself(roles: Roles) -> None:
 def test_a_client_is_heard_for_its_tenant_an_admin_for_all_and_a_node_not_at_all(
     roles: Roles,
 ) -> None:
+    """A client's query is limited to its tenant, an admin's is not, and a node's is dropped."""
     asked = commands.Status(Peer("c"), "t")
     assert roles.authorize_at_directory(WHO["client:a"], asked) == ForTenant("a", asked)
     assert roles.authorize_at_directory(WHO["admin"], asked) is asked

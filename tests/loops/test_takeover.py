@@ -1,5 +1,6 @@
-"""Model checking of two directory loops on one store: every interleaving of their store
-operations.
+"""Model checking of a takeover: two directory loops share one store.
+
+Every interleaving of their store operations is tried.
 """
 
 from concurrent.futures import ThreadPoolExecutor
@@ -24,9 +25,9 @@ EMPTY = MemoryStore(RECORD_TYPES)
 
 
 class Process:
-    """A loop's host, transport and store.
+    """The host, transport and store of one directory loop.
 
-    It stops before each store operation until it is scheduled.
+    Its thread pauses before each store operation until the test schedules it.
     """
 
     stop_reason, fds, ready_fds = "", (), ()
@@ -83,9 +84,10 @@ class Process:
     ids=str,
 )
 def test_no_interleaving_loses_a_commit_repeats_an_id_or_reinstates_a_deposed_leader(faults):
-    """With `faults` None both start at once.
+    """No interleaving loses a commit, repeats a session ID or reinstates a superseded leader.
 
-    Otherwise one leads, and its next commits meet the faults.
+    If `faults` is None, both directories start at once. Otherwise one already leads, and the faults
+    are injected into its next commits.
     """
     schedules, endings = [()], set()
     with ThreadPoolExecutor(2) as pool:

@@ -1,4 +1,4 @@
-"""A timeout says what the call was waiting for, not the name of an internal step."""
+"""Tests that a timeout message describes what the call waited for, not an internal step name."""
 
 import re
 from pathlib import Path
@@ -23,8 +23,10 @@ def test_every_step_has_a_description():
         ("timed out in step ask", "timed out while waiting for a response to the query"),
         (
             "cancelled by the caller in step do; it may have taken effect",
-            "cancelled by the caller while waiting for the directory to confirm the command; "
-            "it may have taken effect",
+            (
+                "cancelled by the caller while waiting for the directory to confirm the command; "
+                "it may have taken effect"
+            ),
         ),
         ("no response was ever received from a", "no response was ever received from a"),
     ],
