@@ -1,6 +1,7 @@
-"""Write the fixture of `test_released.py`.
+"""Record the fixture of `test_released.py`.
 
-Run it with the released pinfold: `PYTHONPATH=RELEASE python -P record.py ARCHIVE`.
+Run this script with release 0.2 (0eaf924): `PYTHONPATH=RELEASE python -P record.py ARCHIVE`. It
+must use that release's import paths and names.
 """
 
 import json
@@ -14,8 +15,6 @@ from pinfold.backends.lmdb import LmdbStore
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.core.ids import Tier
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from pinfold.transport.codec import encode_envelope, pack_batch
-from pinfold.transport.queues import build_payload_frames, copy_if_borrowed
 from pinfold.transport.zmq import ClientWire
 
 GROUPS = 6
@@ -23,6 +22,7 @@ VALUES = {"node.dram": "8MiB", "node.ssd": "64MiB", "node.share": "false"}
 
 
 def group(number):
+    """Return the key and the blocks of a test group."""
     key = pinfold.Key(
         f"tenant-{number % 2}", "model", "revision", pinfold.Layout(), f"prefix-{number}", 2
     )
@@ -30,20 +30,20 @@ def group(number):
 
 
 def record_client(cluster):
-    """The frames that a client sends for one call of each common kind, with the role of their
-    receiver.
+    """Return the frames that a client sends for one call of each common kind.
+
+    Each message is paired with the role of its receiver.
     """
+    # These names exist only in the release, and the tests import this module without it.
+    from pinfold.transport.codec import compose, parcel
+    from pinfold.transport.queues import labelled, owned
+
     sent = []
 
     class Recorder(ClientWire):
         def send(self, target, message):
-            envelope, payload = encode_envelope(
-                message, self.name, store=self.store_id, limits=self.limits
-            )
-            frames = [
-                pack_batch([envelope]),
-                *map(copy_if_borrowed, build_payload_frames(payload, 1)),
-            ]
+            envelope, payload = compose(message, self.name, store=self.store_id, limits=self.limits)
+            frames = [parcel([envelope]), *map(owned, labelled(payload, 1))]
             sent.append(
                 [
                     "directory" if target == cluster.endpoint else "node",
@@ -90,6 +90,7 @@ def main(archive):
 
 
 def anonymous(member):
+    """Remove the owner's IDs and names from an archive member."""
     member.uid = member.gid = 0
     member.uname = member.gname = ""
     return member

@@ -1,5 +1,7 @@
-"""Write the fixture of `test_first_release.py`: `PYTHONPATH=RELEASE python -P record_first.py
-ARCHIVE`, with release 49e3df2.
+"""Record the fixture of `test_first_release.py`.
+
+Run this script with release 0.1 (49e3df2): `PYTHONPATH=RELEASE python -P record_first.py ARCHIVE`.
+It must use that release's import paths and names.
 """
 
 import sys

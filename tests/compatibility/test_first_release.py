@@ -1,4 +1,7 @@
-"""Data and programs of the first release, 49e3df2. `record_first.py` wrote the fixture."""
+"""Tests that the data, settings and programs of release 0.1 (49e3df2) still work.
+
+`record_first.py` recorded the fixture.
+"""
 
 import subprocess
 import sys

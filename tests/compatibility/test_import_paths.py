@@ -1,4 +1,4 @@
-"""Every module path of a release still imports. `released_modules.txt` lists them."""
+"""Tests that every released module path still imports. `released_modules.txt` lists the paths."""
 
 import subprocess
 import sys

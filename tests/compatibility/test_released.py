@@ -1,6 +1,6 @@
-"""Data and client messages of release 0eaf924 (record format 6, protocol 8) still work.
+"""Tests that the data and client messages of release 0.2 (0eaf924) still work.
 
-`record.py` wrote the fixture.
+That release has record format 6 and protocol 8. `record.py` recorded the fixture.
 """
 
 import json
@@ -15,7 +15,7 @@ import pytest
 import zmq
 
 import pinfold
-from pinfold.backends.lmdb import FILE_KEY, LmdbStore
+from pinfold.backends.metadata.lmdb import FILE_KEY, LmdbStore
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.base import LIMITS
@@ -44,7 +44,7 @@ def data(tmp_path):
         lmdb.open(str(tmp_path / "directory"), lib_version=0) as env,
         env.begin(write=True) as transaction,
     ):
-        # The inode stamp, by which an unpacked store would count as a copy.
+        # Delete the recorded inode. Otherwise the unpacked store would be refused as a copy.
         assert transaction.delete(FILE_KEY)
     return tmp_path
 
@@ -97,7 +97,7 @@ def test_a_store_is_migrated_by_its_writer_and_not_by_a_reader(data):
 
 KILLED = """
 import os, sys
-from pinfold.backends.lmdb import Database, LmdbStore
+from pinfold.backends.metadata.lmdb import Database, LmdbStore
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 
 class Fatal(dict):
@@ -122,7 +122,7 @@ def test_a_crash_during_the_migration_leaves_the_old_store(data):
 
 
 def responses(dealer):
-    """Decode what a server sends, and check that it is protocol 8 to the byte."""
+    """Yield a server's decoded responses, and check that each is byte-exact protocol 8."""
     dealer.setsockopt(zmq.RCVTIMEO, 20_000)
     while True:
         frame = dealer.recv()
@@ -157,7 +157,7 @@ def test_a_recorded_protocol_8_client_is_served(data):
         for role, (head, *parts) in json.loads((data / "client.json").read_text()):
             envelope = msgspec.msgpack.decode(split_batch(bytes.fromhex(head))[0])
             tag, fields = envelope[5]
-            # The IDs that this cluster has assigned replace the recorded ones.
+            # Replace the recorded IDs with those that this cluster has assigned.
             if tag in ("Command", "CloseSession"):
                 fields[1 if tag == "Command" else 2] = got["SessionOpened"].session
             if tag in ("Write", "Read") and "Created" in got:

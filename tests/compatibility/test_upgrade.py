@@ -1,4 +1,4 @@
-"""The procedures of docs/operations/upgrades.md, under a client that keeps running."""
+"""Tests of the procedures in docs/operations/upgrades.md, while a client keeps running."""
 
 import json
 import os
@@ -17,7 +17,8 @@ ENGINE = """
 import itertools, select, sys, pinfold
 
 def group(number):
-    return pinfold.Key("t", "m", "r", pinfold.Layout(), str(number), 1), [number.to_bytes(4) * 65536]
+    key = pinfold.Key("t", "m", "r", pinfold.Layout(), str(number), 1)
+    return key, [number.to_bytes(4) * 65536]
 
 with pinfold.connect(sys.argv[1], timeout_ms=60_000, lease_ms=120_000) as cache:
     cache.put_many(map(group, range(100)))
@@ -41,6 +42,7 @@ with pinfold.connect(sys.argv[1], timeout_ms=60_000, lease_ms=120_000) as cache:
 
 @contextmanager
 def python(tree, *words):
+    """Run a Python process that imports pinfold from the source tree `tree`."""
     command, environment = (
         [sys.executable, "-P", *map(str, words)],
         {**os.environ, "PYTHONPATH": str(tree)},
@@ -59,7 +61,7 @@ def test_a_loaded_cluster_of_0eaf924_upgrades_under_its_client(tmp_path):
         ["git", "archive", "0eaf924"], cwd=ROOT, capture_output=True, check=False
     )
     if archive.returncode:
-        pytest.skip("release 0eaf924 is not in this checkout's git history")
+        pytest.skip("release 0.2 (0eaf924) is not in this checkout's git history")
     subprocess.run(["tar", "-xC", tmp_path], input=archive.stdout, check=True)
     up = (
         "-m",
