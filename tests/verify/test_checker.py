@@ -1,6 +1,4 @@
-"""The explorer: small worlds are complete and fine, seeded faults are found by the shortest way,
-and what is planted is seen.
-"""
+"""Tests of the model checker: its search, small worlds, and mutant detection."""
 
 from __future__ import annotations
 
@@ -36,12 +34,11 @@ from pinfold.verify.mutants import MUTANTS, planted
 ROOT = Path(__file__).resolve().parents[2]
 
 
-# ---- the search itself, on graphs of numbers
-
-
 class Graph:
-    """`steps[state]`: `(state, fault)`; `bad` breaks an invariant, `rest` is where nothing is left
-    to do.
+    """A world whose states are integers.
+
+    `steps[state]` lists `(successor, is_fault)` pairs. State `bad` violates an invariant, and the
+    states in `quiescent` have no work left.
     """
 
     def __init__(
@@ -69,9 +66,11 @@ class Graph:
         return "" if state[0] in self.rest else "not at rest"
 
     def shown(self, state: State) -> State:
+        """Return the state as the checker should display it."""
         return state
 
     def told(self, label: Label) -> str:
+        """Return the description of a step."""
         return str(label[0][0])
 
 
@@ -98,7 +97,7 @@ def test_the_shortest_way_to_a_broken_invariant_is_told() -> None:
 
 def test_a_state_from_which_nothing_goes_on_is_a_deadlock() -> None:
     found = explore(Graph({0: [(1, False)], 1: [(2, True)], 2: []}, rest=(2,)))
-    assert found.outcome is CheckOutcome.DEADLOCK, "a fault is no way on"
+    assert found.outcome is CheckOutcome.DEADLOCK, "a fault does not count as progress"
     assert len(found.path) == 1
 
 
@@ -142,7 +141,7 @@ def test_a_livelock_that_grows_is_named() -> None:
         states_max=50,
     )
     assert (paid.outcome, paid.what) == (CheckOutcome.INCOMPLETE, ""), (
-        "what faults pay for has an end"
+        "a cycle that needs faults is bounded by their budget"
     )
 
 
@@ -177,8 +176,6 @@ def test_what_is_kept_in_arrays_says_what_plain_sets_say(seed: int) -> None:
         assert (found.states, found.transitions) == (len(seen), sum(len(steps[at]) for at in seen))
         assert found.quiescent == len(seen & set(rest))
 
-
-# ---- worlds
 
 TINY = """
 about = "One group is written and evicted."
@@ -314,7 +311,7 @@ def test_a_seeded_fault_is_found_by_the_shortest_way(
 )
 def test_each_world_finds_the_mutants_that_it_names(world: str, mutant: str) -> None:
     checked = check_world(load_world(world), mutant=mutant, states_max=20_000)
-    assert checked.outcome in ("SAFETY", "DEADLOCK", "LIVENESS"), f"{mutant} lives"
+    assert checked.outcome in ("SAFETY", "DEADLOCK", "LIVENESS"), f"{mutant} survived"
     assert checked.transcript[-1].startswith(checked.outcome)
 
 
@@ -344,7 +341,7 @@ def test_a_seeded_fault_is_put_back() -> None:
 def test_each_mutant_is_named_by_a_world_and_each_world_says_what_it_is_for() -> None:
     named = {mutant for name in world_names() for mutant in load_world(name).kills}
     assert named == {name for name, mutant in MUTANTS.items() if mutant.family != "loop"}, (
-        "no explorer turns loops"
+        "only event-loop mutants need no world: the model checker runs no event loops"
     )
     for name in world_names():
         assert len(load_world(name).about) > 20
@@ -394,8 +391,8 @@ def test_rows_and_guards_that_were_gone_through_are_noted() -> None:
 
 
 def symmetries(file: WorldFile) -> int:
-    """In how many ways nodes and groups can be renamed, and clients exchanged, with the world's
-    file as it was.
+    """Count the renamings of nodes and groups, and swaps of clients, that leave a world
+    unchanged.
     """
     shapes = {node.name: evolve(node, name="") for node in file.nodes} | {
         g.name: evolve(g, name="") for g in file.groups
@@ -421,6 +418,7 @@ def symmetries(file: WorldFile) -> int:
 
 
 def test_no_world_has_a_symmetry_that_would_pay() -> None:
+    """Symmetry reduction would therefore save nothing."""
     twins = TINY.replace("a = [", 'z = ["create g at n1"]\nb = ["create g at n1"]\na = [')
     assert symmetries(parse_world("twins", twins)) > 1
     two_rooms = TINY.replace("[groups.g]", "[nodes.n2]\ndram = 1\n[nodes.n3]\ndram = 1\n[groups.g]")

@@ -1,6 +1,4 @@
-"""The worlds that run the real client detect bugs in it, which worlds of scripted clients cannot
-reach.
-"""
+"""The worlds that run the real client detect client bugs that scripted clients cannot reach."""
 
 import pytest
 
@@ -16,13 +14,13 @@ MUTANTS = {
         "client_put_cancelled",
         "failed definitely",
         WILL_HAPPEN,
-        lambda turn, record: record.step != "await" and WILL_HAPPEN(turn, record),
+        lambda ctx, record: record.step != "await" and WILL_HAPPEN(ctx, record),
     ),
     "a late response keeps its pin": (
         "client_put_cancelled",
         "leaked",
         holds.undo_answer,
-        lambda turn, answer: None,
+        lambda ctx, response: None,
     ),
     "a cancelled put surely failed": (
         "client_put_cancelled",
@@ -34,8 +32,8 @@ MUTANTS = {
         "client_put",
         "succeeded before",
         put._on_write_ended,
-        lambda turn, record, _: put._complete_put(
-            turn, record, record.copy, True, Completion(record.call, "", None)
+        lambda ctx, record, _: put._complete_put(
+            ctx, record, record.copy, True, Completion(record.call, "", None)
         ),
     ),
     "a stale route is final": (
@@ -48,7 +46,7 @@ MUTANTS = {
         "client_session_loss",
         "not reported",
         session.mark_holds_lost,
-        lambda turn, _: turn.state.holds.clear(),
+        lambda ctx, _: ctx.state.holds.clear(),
     ),
 }
 

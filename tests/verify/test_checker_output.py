@@ -1,6 +1,4 @@
-"""What `pinfold check` says and writes: counterexamples as transcripts and traces, exit codes, and
-bad input in a sentence.
-"""
+"""Output of `pinfold check`: counterexample transcripts and traces, exit codes, and errors."""
 
 from __future__ import annotations
 
@@ -28,8 +26,9 @@ INTEGER = re.compile(r"-?(0|[1-9]\d*)")
 
 
 def check_value(value: Any) -> None:
-    """An expression of the Informal Trace Format (ADR-015): no plain number, and no key of a record
-    begins with `#`.
+    """Assert that `value` is an expression of the Informal Trace Format (ITF, ADR-015).
+
+    The format has no plain numbers, and no record key may begin with `#`.
     """
     if isinstance(value, bool | str):
         return
@@ -37,14 +36,14 @@ def check_value(value: Any) -> None:
         for one in value:
             check_value(one)
         return
-    assert isinstance(value, dict), f"{value!r} is nothing that the format has"
+    assert isinstance(value, dict), f"{value!r} is not a valid ITF value"
     if "#bigint" in value:
         assert INTEGER.fullmatch(str(value["#bigint"]))
         assert isinstance(value["#bigint"], str)
         assert len(value) == 1
     elif "#map" in value:
         keys = [json.dumps(key) for key, _ in value["#map"]]
-        assert len(keys) == len(set(keys)), "a map has each key once"
+        assert len(keys) == len(set(keys)), "map keys must be unique"
         for key, one in value["#map"]:
             check_value(key)
             check_value(one)
@@ -125,12 +124,12 @@ def test_a_circle_is_a_trace_with_the_state_that_comes_again() -> None:
         world = World(load_world("lost_messages"))
         search = explore(PackedWorld(world))
         assert counterexample.build_itf_trace(world, search) == checked.itf, (
-            "two runs tell the same"
+            "two runs must give the same trace"
         )
 
 
 def script(checked: WorldResult) -> list[str]:
-    """The steps of the scenario, without its frame."""
+    """Return the steps of the counterexample's scenario, without header, output or final `rest`."""
     lines, is_script = [], True
     for line in checked.scenario.splitlines():
         is_script = line != "----" and (is_script or not line)
@@ -143,8 +142,10 @@ def script(checked: WorldResult) -> list[str]:
 def test_a_fault_of_the_machines_themselves_is_told_up_to_its_last_step_whose_outcome_is_open() -> (
     None
 ):
-    """Nobody knows yet what right machines do there: the story breaks until they are cured, and is
-    then recorded.
+    """A counterexample of a real bug records no output for its last step.
+
+    The correct output is not known yet. The scenario fails until the bug is fixed, and can then be
+    recorded.
     """
     with planted("two_owners"):
         checked = check_world(load_world("deposed_directory"))
@@ -160,7 +161,7 @@ def test_a_fault_of_the_machines_themselves_is_told_up_to_its_last_step_whose_ou
 
 
 def test_each_step_of_a_world_has_a_line_of_its_own() -> None:
-    """A line names one step: no two that lead elsewhere read alike."""
+    """Two steps that lead to different states never have the same scenario line."""
     for name in ("move_crash_directory", "ssd_survives", "deposed_directory", "store_garbage"):
         world = World(load_world(name))
         seen, work = {world.initial()}, [world.initial()]
@@ -173,9 +174,6 @@ def test_each_step_of_a_world_has_a_line_of_its_own() -> None:
                 if after not in seen:
                     seen.add(after)
                     work.append(after)
-
-
-# ---- the command
 
 
 def test_counterexamples_are_written_to_files_and_are_in_the_json(

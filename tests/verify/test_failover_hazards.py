@@ -1,4 +1,4 @@
-"""Simulator faults, scheduled so that each meets a hazard of failover (specs/failure_model.md)."""
+"""Simulator faults, each scheduled to hit one failover hazard (specs/failure_model.md)."""
 
 import pytest
 
@@ -51,6 +51,7 @@ def test_a_deposed_leader_answers_no_query():
 
 
 def test_a_deposed_leader_that_trusts_its_lease_ends_no_newer_session():
+    """The deposed leader still believes that its lease is valid."""
     run, world = with_a_group()
     world.store.leased_term = world.store.term
     fault_actions.depose(run, LONG)

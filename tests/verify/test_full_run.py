@@ -1,6 +1,4 @@
-"""The deep run of the explorer: kept verdicts, what makes them stale, the page it writes, and what
-worlds have gone through.
-"""
+"""The model checker's deep run: saved results, their invalidation, the results page, and topics."""
 
 from __future__ import annotations
 
@@ -88,7 +86,8 @@ def test_another_world_bound_or_code_is_another_question(
 ) -> None:
     kept = kept_of(tmp_path, small)
     text = (
-        'about = "A world to be told from others."\n[nodes.n1]\ndram = 1\n[groups.g]\n[clients]\n'
+        'about = "A world that differs from the shipped one."\n[nodes.n1]\ndram = 1\n[groups.g]\n'
+        "[clients]\n"
         'a = ["create g at n1"]\n'
     )
     file = parse_world("reader_dies", text)
@@ -179,7 +178,7 @@ def test_each_named_mutant_is_looked_for_and_one_that_lives_is_told(tmp_path: Pa
         ("two_owners", True),
     ]
     assert "killed by" in format_mutant_result(found[0])
-    assert "LIVES" in format_mutant_result(found[1])
+    assert "SURVIVED" in format_mutant_result(found[1])
 
 
 @pytest.mark.parametrize(
@@ -215,7 +214,9 @@ def test_what_a_world_has_gone_through_is_said_and_nothing_else(
         ("drop", "loss"),
         ("early", "early timers"),
     ):
-        assert topic not in gone or file.budget(fault), "what no budget allows was gone through"
+        assert topic not in gone or file.budget(fault), (
+            "a fault without a budget was reported as covered"
+        )
     assert topics <= gone
     assert gone <= set(TOPICS)
     assert not gone & {
@@ -227,7 +228,7 @@ def test_what_a_world_has_gone_through_is_said_and_nothing_else(
 
 
 def test_whatever_a_whole_run_went_through_no_topic_is_left_out() -> None:
-    """`make explore` says what is missing; these few worlds, seen in part, show that nothing is."""
+    """`make explore` lists uncovered topics. Partial searches of these worlds cover them all."""
     shown = (
         "client_dies",
         "deposed_directory",
@@ -258,14 +259,16 @@ def test_whatever_a_whole_run_went_through_no_topic_is_left_out() -> None:
     ],
 )
 def test_a_failed_write_or_lost_owner_beside_a_pinned_copy_is_no_eviction(world, states):
+    """A failed write or a lost owner next to a pinned copy must not count as an eviction."""
     checked = check_world(load_world(world), states_max=states)
     assert checked.states > states, checked.what
 
 
 def test_workers_end_with_whoever_started_them() -> None:
-    """Also where that one was killed: else a run that was given up goes on for hours."""
+    """Workers exit even if the parent is killed; otherwise an abandoned run continues for hours."""
     script = (
-        "import os, time\nfrom pinfold.verify.workers import workers\npool = workers(1)\n"
+        "import os, time\nfrom pinfold.verify.workers import make_worker_pool\n"
+        "pool = make_worker_pool(1)\n"
         "print(pool.submit(os.getpid).result(), flush=True)\npool.submit(time.sleep, 60)\n"
         "time.sleep(60)\n"
     )
@@ -275,4 +278,4 @@ def test_workers_end_with_whoever_started_them() -> None:
         assert starter.stdout is not None
         worker = Path("/proc", starter.stdout.readline().strip(), "stat")
         starter.kill()
-        until(lambda: not worker.exists() or ") Z " in worker.read_text(), "the worker has ended")
+        until(lambda: not worker.exists() or ") Z " in worker.read_text(), "the worker has exited")

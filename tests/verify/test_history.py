@@ -1,6 +1,4 @@
-"""Histories: what could have happened is accepted, what could not is refused with the smallest part
-that shows it.
-"""
+"""The history checker accepts valid histories, and rejects others with a minimal counterexample."""
 
 from __future__ import annotations
 
@@ -98,9 +96,6 @@ def test_another_sessions_hold_is_unknown_to_a_release() -> None:
     assert judged(took, evolve(denied, session=4), complete=True).status == "ok"
 
 
-# ---- what is accepted
-
-
 def test_a_pin_a_look_and_a_release_are_a_history() -> None:
     verdict = judged(
         pin((1, 4), 12, 7),
@@ -150,13 +145,14 @@ def test_clients_with_clocks_of_their_own_are_judged_by_their_own_order() -> Non
 
 
 def test_a_deposed_directory_may_answer_a_query_but_not_in_a_client_that_knows_better() -> None:
+    """A deposed directory may answer a query, but not a command or a client that saw a newer
+    term.
+    """
     stale = look((5, 6), 12, 7, client="c")
     assert judged(look((1, 2), 14, 7, term=2), stale).status == "ok"
     assert judged(look((1, 2), 14, 7, term=2), evolve(stale, client="b")).status == "violated"
     assert judged(look((1, 2), 14, 7, term=2), evolve(stale, number=9)).status == "violated"
 
-
-# ---- what is refused
 
 PLANTED: dict[str, tuple[str, list[Op], tuple[int, ...], dict[str, Any]]] = {
     "stale read": (
@@ -268,23 +264,25 @@ def test_a_planted_fault_is_refused_with_the_smallest_part_that_shows_it(name: s
     found = next(violation for violation in verdict.violations if violation.rule == rule)
     assert tuple(sorted(op.line for op in found.ops)) == lines
     history = History(list(found.ops), header.get("clock", "common"), header.get("complete", False))
-    assert check_history(history).status == "violated", "the part alone shows it"
+    assert check_history(history).status == "violated", (
+        "the counterexample alone must violate the rule"
+    )
     for op in found.ops:
         fewer = evolve(history, ops=[one for one in found.ops if one is not op])
         assert rule not in {one.rule for one in check_history(fewer).violations}, (
-            "and no part of the part does"
+            "the counterexample is not minimal"
         )
 
 
 def test_a_pin_holds_off_evicts_unless_something_may_have_given_it_up() -> None:
+    """A forced drain, or an operation missing from an incomplete history, may have ended the
+    pin.
+    """
     ops = [pin((1, 2), 12, 7), evict((3, 4), 14), release((5, 6), 15, "h3.12.0")]
     assert judged(*ops, complete=True).status == "violated"
     assert judged(*ops).status == "ok"
     drain = Op("b", "drain", 2, 3, "ok", session=4, number=1, term=1, revision=13, pinned_too=True)
     assert judged(*ops, drain, complete=True).status == "ok"
-
-
-# ---- all orders
 
 
 def test_answers_without_a_revision_are_searched_and_a_bound_that_is_met_is_said() -> None:
@@ -316,8 +314,8 @@ BY_SORTING = [rule for rule in RULES if rule.__name__ in ORDERED]
 
 @st.composite
 def small_histories(draw: st.DrawFn) -> History:
-    """A run of up to eight operations on one group as it may have been, and then up to two of its
-    numbers changed.
+    """Generate a valid history of up to eight operations on one group, then alter up to two
+    fields.
     """
     ops: list[Op] = []
     revision, epoch, now = 5, 5, 0
@@ -428,12 +426,9 @@ def test_sorting_and_trying_all_orders_agree(history: History) -> None:
 
 
 def test_both_words_were_said_often() -> None:
-    """Runs after the one above."""
+    """Both verdicts occur often in `test_sorting_and_trying_all_orders_agree`, which runs first."""
     if sum(WORDS.values()):
         assert min(WORDS.values()) > 50, WORDS
-
-
-# ---- files
 
 
 def test_a_file_gives_back_what_was_saved(tmp_path: Path) -> None:

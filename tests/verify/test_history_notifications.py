@@ -1,4 +1,4 @@
-"""A history of what a directory has promised to tell unasked."""
+"""Recording of notifications that the directory sends unasked, as promised by a `Create`."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ GROUP, SPEC = id_of("A"), spec_of("A")
 
 
 def test_what_was_promised_with_a_create_may_be_told_before_it_is_asked_for() -> None:
-    """The answer has left before the question: it may be older than what others knew when the
-    question was asked.
+    """The response may be sent before the `Await`, so it may be older than state that other clients
+    saw before the `Await`.
     """
     await_ = c.Await(Peer("client/a"), "t1", "readable", GROUP)
     create = c.Command(Peer("client/a"), SessionId(1), 1, 1, c.Create(SPEC, promise="t1"))

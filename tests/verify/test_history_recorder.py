@@ -1,6 +1,4 @@
-"""A recorder at the client machines of a real cluster: what really happens is a history that
-checks, and a lie in it is found.
-"""
+"""The history recorder on an embedded cluster: real histories pass, and corrupted ones fail."""
 
 from __future__ import annotations
 
@@ -42,9 +40,9 @@ SPECS = [spec(f"g{at}") for at in range(4)]
 
 
 class Run:
-    """A cluster, three clients that do what a seed says, and a recorder.
+    """An embedded cluster with a recorder and three clients that make seeded random calls.
 
-    Nodes and the directory crash and come back.
+    Nodes and the directory crash and restart.
     """
 
     def __init__(self, seed: int, faults: Faults = ROUGH) -> None:
@@ -95,7 +93,7 @@ class Run:
             self.collect()
 
     def one(self) -> None:
-        """One thing that somebody does."""
+        """Make one random call from a random client, or crash a process."""
         random, group = self.random, self.random.choice(SPECS)
         client = random.choice([client for client in CLIENTS if client in self.cluster.members])
         kind = random.randrange(20)
@@ -148,7 +146,7 @@ class Run:
             self.add(client, 100 + self.count)
 
     def collect(self) -> None:
-        """Keep the holds that answers have brought."""
+        """Collect the holds from the responses received so far."""
         for client in CLIENTS:
             member = self.cluster.members.get(client)
             if member is None:
@@ -175,7 +173,7 @@ class Run:
 
 @pytest.fixture(scope="module")
 def real() -> History:
-    """Long enough for everything to happen often, whatever order the machines' messages come in."""
+    """A history long enough to contain every operation often, in any message order."""
     run = Run(11)
     run.go(2_400)
     return run.history()
@@ -205,7 +203,7 @@ def test_the_same_seed_gives_the_same_history() -> None:
 
 
 def test_a_history_may_be_taken_piece_by_piece() -> None:
-    """For runs that are too long to be kept in memory."""
+    """Runs that are too long to keep in memory need this."""
     pieces, whole = Run(5), Run(5)
     taken = []
     for _ in range(3):
@@ -238,7 +236,9 @@ def test_recording_changes_nothing() -> None:
 
 
 def test_a_late_command_of_an_earlier_life_is_not_applied() -> None:
-    """It is never answered, and arrives when the next life has resumed the name."""
+    """The command gets no response, and arrives after the next process has resumed the session
+    name.
+    """
     cluster = EmbeddedCluster(EmbeddedConfig(nodes=("n1",)))
     cluster.advance(500)
     recorder = Recorder()
@@ -289,7 +289,7 @@ def test_the_history_has_everything_that_happened(real: History) -> None:
         "await",
         "open",
     } <= ok
-    assert {op.term for op in real.ops} > {1, 2}, "directories have come and gone"
+    assert {op.term for op in real.ops} > {1, 2}, "the directory must have restarted several times"
     assert all(is_checkable_by_sorting(op) for op in real.ops)
     assert check_history(real).status == "ok"
     searched = {op.group for op in real.ops if op.group}
@@ -302,9 +302,6 @@ def changed_to(history: History, **fields: Any) -> History:
     return evolve(history, **fields)
 
 
-# ---- lies in a real history
-
-
 def pick(history: History, wanted: Callable[[Op], bool]) -> tuple[int, Op]:
     found = [(at, op) for at, op in enumerate(history.ops) if wanted(op)]
     assert found, "the run is too short for this fault"
@@ -312,9 +309,7 @@ def pick(history: History, wanted: Callable[[Op], bool]) -> tuple[int, Op]:
 
 
 def stale_read(history: History) -> History:
-    """A query is answered from the state of long ago, which somebody had seen pass before it was
-    asked.
-    """
+    """Answer a query from a state that a client had seen superseded before the query began."""
 
     def passed(op: Op) -> bool:
         known = (
@@ -327,7 +322,7 @@ def stale_read(history: History) -> History:
 
 
 def old_epoch(history: History) -> History:
-    """A pin is answered with an epoch that others had seen pass."""
+    """Answer a pin with an epoch that other clients had seen superseded."""
 
     def seen(op: Op) -> bool:
         return any(
@@ -339,7 +334,7 @@ def old_epoch(history: History) -> History:
 
 
 def lost_hold(history: History) -> History:
-    """A release that was done is told that there was no such hold."""
+    """Answer a successful release with `UnknownHold`."""
     at, op = pick(
         history,
         lambda op: op.op in ("unpin", "unref") and op.outcome == "ok" and takers(history, op) != [],
@@ -348,7 +343,7 @@ def lost_hold(history: History) -> History:
 
 
 def double_release(history: History) -> History:
-    """A hold is released once more, by another number, and that is answered as done."""
+    """Release a hold again under another sequence number, successfully."""
     at, op = pick(history, lambda op: op.op in ("unpin", "unref") and op.outcome == "ok")
     last = max(one.revision for one in history.ops) + 1
     end = max(one.returned or 0 for one in history.ops)
@@ -361,13 +356,13 @@ def double_release(history: History) -> History:
 
 
 def double_effect(history: History) -> History:
-    """A command that was repeated is applied a second time."""
+    """Apply a repeated command a second time."""
     at, op = pick(history, lambda op: op.op == "ref" and op.outcome == "ok")
     return replaced(history, at, op, evolve(op, revision=op.revision + 1))
 
 
 def forked_directory(history: History) -> History:
-    """Two directories give out one revision."""
+    """Give two commands the same revision, as two active directories would."""
     at, op = pick(history, lambda op: op.op == "pin" and op.outcome == "ok")
     other = next(
         one
@@ -381,7 +376,7 @@ def forked_directory(history: History) -> History:
 
 
 def evict_under_a_ref(history: History) -> History:
-    """A group is evicted while somebody refers to it."""
+    """Evict a group while a client holds a ref on it."""
     ends = {
         one.hold: one.revision for one in history.ops if one.op == "unref" and one.outcome == "ok"
     }
@@ -408,7 +403,7 @@ def evict_under_a_ref(history: History) -> History:
 
 
 def wrong_bytes(history: History) -> History:
-    """A block is read as other bytes than somebody else has written or read."""
+    """Make a read return other bytes than another operation wrote or read."""
     seen = Counter(op.copy for op in history.ops if op.content and op.outcome == "ok")
     at, op = pick(history, lambda op: op.op == "read" and op.content != {} and seen[op.copy] > 1)
     return replaced(
@@ -419,7 +414,7 @@ def wrong_bytes(history: History) -> History:
 
 
 def term_goes_back(history: History) -> History:
-    """A directory that had been replaced still makes changes."""
+    """Attribute a change to a superseded directory."""
     at, op = pick(history, lambda op: op.effect and op.term > 1)
     return replaced(history, at, evolve(op, term=op.term - 1))
 
@@ -462,12 +457,9 @@ def test_a_lie_in_a_real_history_is_found(
     assert all(1 <= len(violation.ops) <= 3 for violation in found)
 
 
-# ---- lies of a real directory
-
-
 def test_a_directory_that_forgets_a_hold_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The machine itself is at fault here, not the file: it drops a hold, and says later that there
-    never was one.
+    """The bug is in the directory, not the history: it drops a hold and later denies that it
+    existed.
     """
     run = Run(2, Faults())
     for at, group in enumerate(SPECS[:2]):
@@ -503,7 +495,9 @@ def test_a_directory_that_answers_from_an_old_record_is_found() -> None:
 
 
 def test_a_refusal_that_does_not_say_whether_it_happened_is_written_down_as_unknown() -> None:
-    """A repeated release whose first answer was lost is told that the session is over."""
+    """A repeated release whose first response was lost gets `SessionEnded`, which hides its
+    outcome.
+    """
     for reason, outcome in (("SessionEnded", "unknown"), ("AlreadyDone", "refused")):
         recorder = Recorder()
         recorder.on_request(

@@ -1,5 +1,6 @@
-"""All rows, checks, reasons and events are reached by tests that run here, or it is argued why not
-(specs/coverage.md).
+"""Tests reach every transition, precondition, refusal reason and event of the state machines.
+
+specs/coverage.md justifies each exception.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def test_everything_is_reached_or_argued(
 ) -> None:
     missed = [item for item in items(kind) if item not in tested[kind] and not argument(item)]
     assert missed == [], (
-        "no test reaches these, and tests/support/machine_coverage.py does not say why nobody can"
+        "no test reaches these, and tests/support/machine_coverage.py gives no reason"
     )
 
 
@@ -49,7 +50,7 @@ def test_what_is_argued_is_reached_by_nobody(
         for item in items(kind)
         if argument(item) and (item in tested[kind] or told[item][0] != "-")
     ]
-    assert wrong == [], "it is argued that nobody can reach these"
+    assert wrong == [], "these are declared unreachable, but were reached"
 
 
 @pytest.mark.parametrize("kind", KINDS)

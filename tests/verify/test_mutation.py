@@ -1,6 +1,4 @@
-"""The mutation tool (tests/mutation): which mutants are made, and that each of the four outcomes is
-told from the others.
-"""
+"""The mutation tool (tests/mutation): mutant generation and the four outcomes of a trial."""
 
 from __future__ import annotations
 
@@ -17,12 +15,12 @@ from tests.mutation.mutants import IMPORT_TIME, Mutant, mutants_of
 ROOT = Path(__file__).resolve().parents[2]
 
 SOURCE = '''\
-"""What it says here is not mutated."""
+"""Docstrings are not mutated."""
 LIMIT: int = 3
 
-def add(turn, n: int = 1) -> int:
-    if turn.open:
-        turn.send(n)
+def add(ctx, n: int = 1) -> int:
+    if ctx.open:
+        ctx.send(n)
     return n + LIMIT
 
 
@@ -41,8 +39,8 @@ def changes(source: str) -> dict[str, list[str]]:
 
 def test_mutants_are_small_changes_of_what_the_code_does() -> None:
     assert changes(SOURCE) == {
-        IMPORT_TIME: ["LIMIT: int = None", "LIMIT: int = 4", "def add(turn, n: int = 2) -> int:"],
-        "add": ["if not turn.open:", "pass", "turn.send(None)", "return n - LIMIT"],
+        IMPORT_TIME: ["LIMIT: int = None", "LIMIT: int = 4", "def add(ctx, n: int = 2) -> int:"],
+        "add": ["if not ctx.open:", "pass", "ctx.send(None)", "return n - LIMIT"],
         "Box.take": ["return self.full"],
     }
 
@@ -113,7 +111,8 @@ def body(tests, session):
         found[f"{done.key.function}: {done.key.change}"] = trial.outcome_of(done)
 
 session = trial.Session(trial.Calls(root, ["toy.py"]), root / "kept.json", body)
-code = pytest.main(["-q", "-p", "no:cacheprovider", "-c", str(root / "pytest.ini"), str(root)], plugins=[session])
+args = ["-q", "-p", "no:cacheprovider", "-c", str(root / "pytest.ini"), str(root)]
+code = pytest.main(args, plugins=[session])
 assert code == 0, code
 print(json.dumps(found))
 """
@@ -167,7 +166,8 @@ from tests.mutation.trial import outcome_of
 root = Path(sys.argv[1])
 sys.path.insert(0, str(root))
 path = root / "toy_limit.py"
-jobs = (fresh_job(one, "toy_limit", path, [str(root)]) for one in mutants_of("toy_limit.py", path.read_text()))
+mutants = mutants_of("toy_limit.py", path.read_text())
+jobs = (fresh_job(each, "toy_limit", path, [str(root)]) for each in mutants)
 print(json.dumps([(done.key.change, outcome_of(done)[0]) for done in run_all(jobs, 1)]))
 """
     assert run_script(script, tmp_path) == [
@@ -197,7 +197,9 @@ def test_the_modules_and_tests_of_the_configuration_are_there() -> None:
 
 
 def test_the_guards_of_the_shells_are_where_their_edits_say() -> None:
-    """`make mutants` tries them; this one is for whoever has moved a line."""
+    """`make mutants` runs the guards. This test quickly detects a guard whose source line
+    changed.
+    """
     kits = "".join(path.read_text() for path in (ROOT / "pinfold/testing").glob("*.py"))
     for guard in guards().values():
         compile(guard.taken_out().source, guard.file, "exec")
@@ -212,9 +214,9 @@ from pathlib import Path
 from tests.mutation import guards
 
 guards.LISTED = Path(sys.argv[1]) / "guards.toml"
-with redirect_stdout(io.StringIO()) as said:
-    codes = [guards.main([]), guards.main(["noticed"]), guards.main(["nobody"])]
-print(json.dumps([codes, said.getvalue().splitlines()]))
+with redirect_stdout(io.StringIO()) as output:
+    codes = [guards.main([]), guards.main(["noticed"]), guards.main(["unknown"])]
+print(json.dumps([codes, output.getvalue().splitlines()]))
 """
 GUARD = """
 [[guard]]

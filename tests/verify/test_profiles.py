@@ -1,4 +1,4 @@
-"""How far Hypothesis goes: the two profiles of `tests/conftest.py`, and what each is for."""
+"""The two Hypothesis profiles of `tests/conftest.py`: `ci` and `nightly`."""
 
 from pathlib import Path
 

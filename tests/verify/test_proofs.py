@@ -1,8 +1,6 @@
-"""The list of obligations is complete, the contract files are what the table says, and a sample of
-them is settled here.
+"""The proof obligations are complete, the contracts match the table, and a sample is proved.
 
-`make prove` settles all of them; `tests/verify/test_proofs_view.py` ties what is proved to the real
-records.
+`make prove` proves all of them. `tests/verify/test_proofs_view.py` ties the proofs to real records.
 """
 
 from __future__ import annotations
@@ -35,9 +33,6 @@ from proofs.view import REQUIRED_PRECONDITIONS
 ROOT = Path(__file__).resolve().parents[2]
 
 
-# ---- the list
-
-
 def test_every_row_has_an_obligation_for_every_invariant_that_applies() -> None:
     listed = {(one.transition, one.invariant) for one in ob.all_obligations()}
     assert len(listed) == len(ob.all_obligations())
@@ -55,12 +50,11 @@ def test_every_obligation_has_its_contracts_and_every_contract_its_function() ->
     }
     assert len({one.function for one in ob.all_contracts()}) == len(ob.all_contracts())
     for one in ob.all_contracts():
-        text = inspect.getsource(getattr(functions, one.function))  # as CrossHair reads it
+        # CrossHair reads the source text.
+        text = inspect.getsource(getattr(functions, one.function))
         assert text.count("    pre: ") == 2
-        assert (
-            f"    post: {f'check({chr(34)}{one.breaks}{chr(34)}, ' if one.breaks else 'holds('}"
-            in text
-        )
+        call = f'invariant_holds("{one.breaks}", ' if one.breaks else "postcondition("
+        assert f"    post: {call}" in text
 
 
 def test_the_list_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
@@ -72,9 +66,6 @@ def test_the_list_is_printed(capsys: pytest.CaptureFixture[str]) -> None:
 def test_the_invariants_are_those_of_the_design() -> None:
     assert set(EXISTENTIAL) <= set(UNIVERSAL)
     assert set(INVARIANT_IDS) - set(INVARIANTS) == {"TABLE"}
-
-
-# ---- the canaries
 
 
 def test_each_state_and_each_invariant_has_a_canary() -> None:
@@ -96,9 +87,6 @@ def test_each_check_on_which_a_proof_rests_is_left_out_by_a_canary() -> None:
         if check not in canary.transition.checks
     }
     assert left_out == REQUIRED_PRECONDITIONS
-
-
-# ---- the verdict
 
 
 def said(contract: ob.Contract, verdict: str, invariant: str = "") -> ContractResult:
@@ -137,9 +125,6 @@ def test_a_verdict_names_what_is_refuted_what_resists_and_what_survives() -> Non
     assert "SURVIVED" in "\n".join(format_report(survived))
 
 
-# ---- a sample
-
-
 def test_a_sample_is_confirmed_over_all_paths_and_its_canaries_are_refuted() -> None:
     command = [
         sys.executable,
@@ -161,7 +146,7 @@ def test_a_sample_is_confirmed_over_all_paths_and_its_canaries_are_refuted() -> 
     assert report["canaries"] >= 4
 
 
-@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # CrossHair looks at every class there is
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # CrossHair inspects every class
 def test_a_contract_that_fails_is_settled_invariant_by_invariant() -> None:
     canary = next(one for one in ob.all_contracts() if one.breaks == "COPY-1")
     assert analyze_contract(canary).verdict == "refuted"

@@ -1,10 +1,10 @@
-"""The proofs speak of views; these tests tie the views to real records, the real `ledger` and the
-real invariants.
+"""The proofs reason about views; these tests tie views to real records, `ledger` and invariants.
 
-What is proved of every view is then true of every record: a record that the invariants allow shows
-only views that the preconditions admit; a step of the ledger is the step of each view; and whatever
-the directory's invariants would complain of on the record after a step, some view's postcondition
-complains of too.
+A result proved for every view then holds for every record, because:
+
+- A record that satisfies the invariants has only views that satisfy the preconditions.
+- A transition in the ledger is the same transition in each view.
+- If the resulting record violates an invariant, some view violates its postcondition.
 """
 
 from __future__ import annotations
@@ -56,14 +56,14 @@ from tests.support.record_views import (
 
 BY_STATE = {state: [row for row in TRANSITIONS if row.state is state] for state in State}
 TAKES = (On.PIN, On.CREATE)
-"""Rows after which the door takes a PIN on the copy concerned."""
+"""Events after whose transition `step()` takes a pin on the affected copy."""
 
 Chosen = tuple[Transition, Record, Copy, dict[str, Any], Facts]
 
 
 @st.composite
 def steps(draw: st.DrawFn) -> Chosen:
-    """A row, a record in its state, a copy that the row may concern, and the facts."""
+    """Generate a transition, a record in its source state, an eligible copy, and the facts."""
     row = draw(st.sampled_from(TRANSITIONS))
     record = draw(records(row.state))
     able = subjects(row, record)
@@ -76,7 +76,7 @@ def steps(draw: st.DrawFn) -> Chosen:
 
 
 def apply(row: Transition, record: Record, c: Copy, k: Facts) -> Record:
-    """The real ledger's step, on a state of its own."""
+    """Apply a transition with the real ledger, on a copy of the record's state."""
     after = Record(record.state.copy())
     turn = after.turn()
     turn.next_revision()
@@ -166,14 +166,14 @@ def test_a_step_of_the_ledger_is_the_step_of_each_view_and_keeps_every_invariant
 
 
 class Witness:
-    """Stands at the ledger's door and shows each step that really happens to the proofs."""
+    """Wraps `ledger.apply_transition` and checks each real transition against the proofs' views."""
 
     def __init__(self) -> None:
         self.met: dict[str, int] = {}
         self.change = ledger.apply_transition
 
     def __call__(self, turn: StepContext, g: Group, row: Transition, c: Copy, k: Facts) -> None:
-        # A first `Create` has no record yet: it is the base of the induction.
+        # A first `Create` has no record yet: it is the base case of the induction.
         if g.id in turn.state.groups:
             record = Record(turn.state, g.id)
             for v, shown in views(row, record, c, k):
@@ -194,20 +194,17 @@ class Witness:
 def test_what_happens_in_a_directory_among_honest_nodes_is_what_the_proofs_speak_of(
     world: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The preconditions claim what callers make sure of.
-
-    Here are the real callers, in all that they do in a long walk.
+    """The preconditions state what callers guarantee. A long random walk checks the real
+    callers.
     """
     witness = Witness()
     monkeypatch.setattr(ledger, "apply_transition", witness)
     walk = Walk(7, **WORLDS[world])
-    walk.run(3_000)  # a node that was restarted is away for a lease, and little happens meanwhile
+    # Many steps, because a restarted node is unreachable for a lease and little happens meanwhile.
+    walk.run(3_000)
     walk.settle()
     assert sum(witness.met.values()) > 100, witness.met
     assert len(witness.met) > 15, witness.met
-
-
-# ---- what the record's own checks see, a view sees
 
 
 KINDS = (
@@ -228,7 +225,7 @@ KINDS = (
 
 @st.composite
 def spoiled(draw: st.DrawFn) -> tuple[Chosen, Record]:
-    """A step, and its result with one thing wrong, as a faulty row might leave it."""
+    """Generate a transition and its result with one error, as a buggy transition might leave it."""
     chosen = draw(steps())
     row, record, c, _, k = chosen
     assume(all(check.predicate(record.group, c, k) for check in row.checks))
@@ -300,17 +297,14 @@ def test_whatever_the_invariants_complain_of_on_a_record_some_view_complains_of(
 
 
 def test_the_faults_were_many() -> None:
-    """Runs after the one above, and counts what it has met."""
+    """The preceding test, which must run first, has to see enough violations to be meaningful."""
     if SEEN["faults"]:
         assert SEEN["faults"] > 100
 
 
-# ---- the beginning
-
-
 def test_a_record_begins_where_the_proofs_begin() -> None:
-    """The base of the induction: a group that was never created has no copies and is EVICTED, and
-    its view is admitted.
+    """Base case of the induction: a group that was never created is EVICTED and has no copies, and
+    its view satisfies the precondition.
     """
     record = record_of(Group(SPEC.group, SPEC), (), {}, 0)
     row = next(row for row in TRANSITIONS if row.name == "EVICTED/CREATE")
@@ -321,14 +315,13 @@ def test_a_record_begins_where_the_proofs_begin() -> None:
 
 
 def test_a_directory_gives_one_copy_id_per_revision() -> None:
-    """`RevisionId` tells ids apart by revision alone; so no two copies of a directory may share
-    one.
+    """`RevisionId` compares copy IDs by revision alone, so no two copies may share a revision.
 
-    Each takes the next revision.
+    Each new copy takes the next revision.
     """
     made = [
         node
-        for module in ("creating", "moving")
+        for module in ("handlers.creation", "records.migration")
         for node in ast.walk(
             ast.parse(
                 inspect.getsource(__import__(f"pinfold.core.directory.{module}", fromlist=["x"]))
@@ -340,18 +333,16 @@ def test_a_directory_gives_one_copy_id_per_revision() -> None:
     ]
     assert len(made) == 2
     assert [list(map(ast.unparse, call.args[1:])) for call in made] == [
-        ["turn.revision + 1", last] for last in ("0", "ordinal")
+        ["ctx.revision + 1", last] for last in ("0", "ordinal")
     ]
 
 
-# ---- what rows look into
-
 CONSTANT = {"spec", "reason", "cause", "writer", "node", "tier"}
-"""Fields that have one value in all views, because rows only hand them on."""
+"""Fields that are constant across views, because transitions only pass them on."""
 
 
 def test_rows_decide_by_nothing_but_what_the_views_vary() -> None:
-    """No branch, comparison or boolean of a row has a field in it that a view keeps constant."""
+    """No branch, comparison or boolean expression of a transition uses a field in `CONSTANT`."""
     functions: set[Any] = {row.body for row in TRANSITIONS} | {
         row.others for row in TRANSITIONS if row.others
     }
@@ -372,9 +363,6 @@ def test_rows_decide_by_nothing_but_what_the_views_vary() -> None:
             if isinstance(inner, ast.Attribute)
         }
         assert not asked & CONSTANT, (function.__name__, asked & CONSTANT)
-
-
-# ---- logic without branches
 
 
 @pytest.mark.parametrize("a", [True, False])

@@ -1,5 +1,5 @@
-"""The simulator: seeds of every profile come to rest, faults really happen, a seed is a run, seeded
-faults are found and told.
+"""The simulator: quiescence under every profile, fault counts, determinism, and mutant
+detection.
 """
 
 from __future__ import annotations
@@ -55,9 +55,6 @@ def fine(outcome: SimulationResult) -> SimulationResult:
     return outcome
 
 
-# ---- seeds
-
-
 @pytest.mark.parametrize("profile", PROFILES)
 def test_seeds_of_each_profile_come_to_rest_and_all_its_faults_happen(profile: str) -> None:
     seeds = (5, 6, 7) if profile == "storm" else (5,)
@@ -99,28 +96,27 @@ def test_a_promise_that_nothing_keeps_is_a_failed_run(monkeypatch: pytest.Monkey
 def test_what_a_start_has_found_is_durable_even_if_its_own_first_commit_fails(
     seed: int, profile: str
 ) -> None:
-    """A commit of unknown outcome had happened; the start that found it wrote its leases, and that
-    failed too.
+    """A commit with unknown outcome took effect. The restarted directory loaded it, and its own
+    first commit, of the leases, failed too.
     """
     fine(run_plan(make_plan(seed, steps=150, profile=profile)))
 
 
 def test_a_guard_that_was_let_go_is_not_had_again_by_a_late_second_answer() -> None:
-    """The engine lets go; `Guarded` comes once more before `Let` arrives; then the node may move
-    the bytes.
+    """The engine releases a guard, and a duplicate `Guarded` arrives before `Let` reaches the node.
+
+    The node may then move the bytes.
     """
     fine(run_plan(make_plan(144, steps=400, profile="mixed")))
 
 
 def test_content_that_a_rebuild_adopts_first_is_not_therefore_newer():
-    """A client reads the adopted copy while a node that has not registered yet holds a newer
-    one.
-    """
+    """A client reads the adopted copy while an unregistered node holds a newer one."""
     fine(simulate(112, steps=150, profile="shipped"))
 
 
 def test_disks_of_others_are_taken_out_at_the_end_of_a_run_at_the_latest() -> None:
-    """Two nodes had them, and started over and over again."""
+    """Regression test: two nodes with foreign disks restarted endlessly."""
     disks = (
         ("put", (1, 5, 3, 0, 3)),
         ("wait", (300,)),
@@ -138,22 +134,19 @@ def test_seconds_of_virtual_time_bound_a_run_too() -> None:
     assert fine(simulate(4, profile="calm", seconds=6)).actions > outcome.actions
 
 
-# ---- a seed is a run
-
-
 def test_two_processes_under_two_hash_seeds_have_one_digest() -> None:
     wanted = make_plan(5, steps=40, profile="network")
     twice = fine(run_twice(wanted))
-    assert twice == run_plan(wanted), "and the same as in this process"
+    assert twice == run_plan(wanted), "the result must also match a run in this process"
 
 
 ORDER_OF_A_SET = """
 from pinfold.verify.simulator import world
-right_instants = world.World._round
-def wrong(self):
+original = world.World._run_due_events
+def run_in_hash_order(self):
     self.members = dict(sorted(self.members.items(), key=lambda item: hash(item[0])))
-    return right_instants(self)
-world.World._round = wrong
+    return original(self)
+world.World._run_due_events = run_in_hash_order
 import sys
 from pinfold.cli import main
 sys.exit(main(sys.argv[1:]))
@@ -191,9 +184,6 @@ def test_first_difference_names_the_line() -> None:
     assert find_first_difference(["a", "b"], ["a"]) == (2, "b", "")
 
 
-# ---- traces and histories
-
-
 def test_trace_and_history_are_written_and_the_history_can_be_judged(tmp_path: Path) -> None:
     def files(folder: Path) -> tuple[list[str], list[str]]:
         folder.mkdir()
@@ -216,7 +206,7 @@ def test_trace_and_history_are_written_and_the_history_can_be_judged(tmp_path: P
 
 
 def test_a_lie_to_a_client_is_found_in_the_history(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two clients are given one hold, which no machine can see."""
+    """Two clients receive the same hold, which no single state machine can detect."""
     from pinfold.verify.history import record
 
     right = record._apply_response
@@ -237,8 +227,6 @@ def test_a_lie_to_a_client_is_found_in_the_history(monkeypatch: pytest.MonkeyPat
     )
 
 
-# ---- seeded faults
-
 FOUND = {
     "orders_under_any_number": "storm",
     "holds_outlive_sessions": "storm",
@@ -247,7 +235,7 @@ FOUND = {
     "commands_apply_twice": "network",
     "answers_are_not_durable": "crashes",
 }
-"""Seeded faults, and the profile in which each dies soon."""
+"""Mutants, each with a profile that detects it quickly."""
 
 SEEDS_MAX = 3
 
@@ -259,7 +247,7 @@ def test_seeded_faults_of_every_family_die_within_a_few_seeds(mutant: str) -> No
         if outcome.wrong:
             assert outcome.verdict in ("violated", "stuck"), outcome.what
             return
-    pytest.fail(f"nothing was noticed in {SEEDS_MAX} seeds", pytrace=False)
+    pytest.fail(f"the mutant survived {SEEDS_MAX} seeds", pytrace=False)
 
 
 def test_the_seeded_faults_are_of_many_families() -> None:
@@ -320,15 +308,12 @@ def test_what_never_comes_to_rest_is_told_as_such() -> None:
     def actions(run: Any) -> Any:
         yield "put", (0, 0, 3, 1, 3)
         yield "wait", (500,)
-        run.submit_call = lambda *_: 0  # nobody gives anything back
+        run.submit_call = lambda *_: 0  # no client can release its holds
 
     failure = run_simulation(1, ClusterShape(seed=1), actions)
     assert isinstance(failure, Failure)
     assert isinstance(failure.error, InvariantViolation)
     assert failure.error.invariant == "LIVE-1"
-
-
-# ---- parts
 
 
 def test_clocks_drift_and_jump() -> None:
@@ -364,11 +349,13 @@ def test_a_fault_counts_when_it_has_happened_and_not_before() -> None:
 
 
 class EndOfTest(Exception):
-    """All was seen."""
+    """Ends a simulation once the test has made all its assertions."""
 
 
 def runs_into(monkeypatch: pytest.MonkeyPatch, what: Callable[[Any], None]) -> str:
-    """What the whole-state check says when `what` has been done to a cluster with a group in it."""
+    """Return the invariant that the full check reports after `corrupt` damages a cluster with one
+    group.
+    """
     monkeypatch.setattr(World, "FULL_CHECK_INTERVAL", 1)
 
     def actions(run: Any) -> Any:
@@ -400,9 +387,6 @@ def test_a_store_that_says_done_and_does_nothing_is_noticed(
         run.on_reply = run.world.on_reply = lambda *_: None
 
     assert runs_into(monkeypatch, lie) == "DUR-1"
-
-
-# ---- the command
 
 
 def test_the_command_runs_seeds_and_says_what_happened(capsys: pytest.CaptureFixture[str]) -> None:
@@ -483,7 +467,7 @@ print(simulate(1, steps=40, profile="shipped").digest)
 
 
 def test_a_cluster_needs_no_heavy_library_and_no_thread() -> None:
-    """As in a browser."""
+    """The simulator must run in a browser."""
     alone = subprocess.run(
         [sys.executable, "-c", ALONE], capture_output=True, text=True, check=False
     )

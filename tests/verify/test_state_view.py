@@ -1,5 +1,5 @@
-"""A state as plain JSON: what may happen happens, what is refused is what the directory refuses,
-and disasters are found.
+"""The JSON view of a model checker state: enabled steps, refusals, and the search for
+violations.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pinfold.verify.mutants import planted
 
 
 def at(shown: dict[str, Any], text: str) -> int:
-    """The place of the step that reads so."""
+    """Return the index of the enabled step with this text."""
     return [step["text"] for step in shown["next"]].index(text)
 
 
@@ -92,7 +92,7 @@ def test_the_way_to_a_disaster_can_be_walked_and_is_as_short_as_the_explorer_say
             state = go(world, state, place)
         broken = look(world, state)["broken"]
         if told.outcome == "LIVENESS":
-            assert broken is None, "no single step is wrong"
+            assert broken is None, "a liveness violation has no single violating step"
         else:
             assert (broken["what"], broken["last"]) == (found["what"], found["last"])
         if told.outcome == "SAFETY":
