@@ -1,6 +1,4 @@
-"""The main job, short: real processes, every fault, and a judgement that would have seen what must
-not be.
-"""
+"""A short demo workload: real processes, every fault, and an audit that detects violations."""
 
 import json
 import os
@@ -28,7 +26,7 @@ from pinfold.workloads.calls import CallResult
 from pinfold.workloads.client import ReplayingClient, WorkerOptions
 from pinfold.workloads.demo import TierCapacities, WorkloadOptions, WorkloadRun
 from pinfold.workloads.faults import FAULT_NAMES, FaultSchedule, Progress
-from pinfold.workloads.generator import GroupTemplate, generate_requests, make_payload
+from pinfold.workloads.generator import generate_requests, make_payload
 from pinfold.workloads.report import FaultRecord, Report, Tally
 from pinfold.workloads.trace import TraceError
 from tests.support.trace_files import write_trace
@@ -65,9 +63,6 @@ def pinfold(*arguments: str, timeout_s: int = 110) -> subprocess.CompletedProces
         timeout=timeout_s,
         check=False,
     )
-
-
-# ---- the whole
 
 
 @pytest.mark.processes
@@ -125,9 +120,6 @@ def test_a_replay_is_the_same_without_faults(tmp_path: Path) -> None:
     assert figures["settings"]["capacity"] == 200
     assert figures["latency_us"]["locate"]["count"] == 25
     assert figures["latency_us"]["put"].keys() >= {"p50", "p99", "p999"}
-
-
-# ---- the command line
 
 
 def test_an_embedded_replay_tells_the_keys_of_a_replay() -> None:
@@ -223,20 +215,18 @@ def test_a_run_that_breaks_off_is_a_violation_and_its_folder_stays(
     run.data.rmdir()
 
 
-# ---- a client
-
-
 class ScriptedCaller:
-    """Answers what a cluster would, or what it must not."""
+    """A fake `Caller` that responds as a cluster would, or with a flipped bit if `corrupt` is
+    set.
+    """
 
     def __init__(self, spoil: bool) -> None:
         self.spoil = spoil
-        self.family = GroupTemplate()
 
-    def count(self, name: str) -> int:
+    def read_counter(self, name: str) -> int:
         return 0
 
-    def calls(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
+    def call_all(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
         return [CallResult(self.answer(op), None, True, 1_000) for op in ops]
 
     def route(self, group: GroupId, place: int) -> Route:
@@ -278,7 +268,9 @@ def test_a_client_compares_every_byte_that_it_is_given(spoil: bool) -> None:
     job = WorkerOptions("", "c", "n1", 0, "", 1, 4, 4_096)
     client = ReplayingClient(job, requests, ScriptedCaller(spoil))  # type: ignore[arg-type]
     [groups] = client.serve_request(0)
-    assert len(groups) == -(-len(requests[0].hash_ids) // 4), "pins on all that was read and put"
+    assert len(groups) == -(-len(requests[0].hash_ids) // 4), (
+        "every group that was read or put must be pinned"
+    )
     assert client.tally.hit_blocks == 8
     assert client.tally.bytes_verified == (7 if spoil else 8) * 4_096
     assert client.tally.wrong_bytes == (4_096 if spoil else 0)
@@ -312,7 +304,7 @@ def test_lookups_and_store_reads_have_their_own_latencies():
 
 def test_a_refusal_that_nothing_explains_is_a_problem() -> None:
     class Refusing(ScriptedCaller):
-        def calls(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
+        def call_all(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
             reason = "LayoutMismatch" if ops and isinstance(ops[0], PutGroup) else "Unreachable"
             return [CallResult(None, Refusal(reason), True, 1_000) for _ in ops]
 
@@ -328,9 +320,6 @@ def test_a_refusal_that_nothing_explains_is_a_problem() -> None:
     assert all("LayoutMismatch" in problem for problem in client.problems)
 
 
-# ---- the plan
-
-
 def test_the_seed_fixes_when_and_whom_the_faults_hit() -> None:
     nodes = ("n1", "n2", "n3")
     assert FaultSchedule.from_seed(3, 900, nodes) == FaultSchedule.from_seed(3, 900, nodes)
@@ -338,7 +327,9 @@ def test_the_seed_fixes_when_and_whom_the_faults_hit() -> None:
     for seed in range(50):
         for requests in (40, 100, 900):
             plan = FaultSchedule.from_seed(seed, requests, nodes)
-            assert list(plan.start_counts) == sorted(set(plan.start_counts)), "one after the other"
+            assert list(plan.start_counts) == sorted(set(plan.start_counts)), (
+                "faults must be sequential"
+            )
             assert 0 < plan.start_counts[0] < plan.start_counts[-1] < requests
             assert plan.victims[0] != plan.victims[1]
 

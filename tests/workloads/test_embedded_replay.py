@@ -1,5 +1,5 @@
-"""`pinfold replay --embedded` counts what an independent cache counts, to the block, and does so
-again for the same input.
+"""`pinfold replay --embedded` is deterministic, and matches an independent cache block for
+block.
 """
 
 import os
@@ -30,7 +30,7 @@ CROWDED = WorkloadShape(sessions=6)
 
 
 def run(requests: Sequence[TraceRequest], **job: int | bool | None) -> Report:
-    """A run that is as it should be."""
+    """Run an embedded replay and assert that it passes."""
     report = EmbeddedRun(EmbeddedOptions(**job), requests).run()  # type: ignore[arg-type]
     assert report.ok, report.problems
     return report
@@ -46,7 +46,7 @@ def counts(report: Report) -> tuple[object, ...]:
 
 
 class ChainCache(ReferenceCache):
-    """Also refuses the rest of a prompt that fills the cache on its own."""
+    """A reference cache that also refuses the rest of a prompt that fills the cache on its own."""
 
     def _put(self, key, parent):
         size, position = key[1], len(self.pinned)
@@ -70,10 +70,11 @@ def expected(
 @pytest.mark.parametrize(
     ("group_blocks", "capacity", "high", "low"),
     [
-        (1, 20, 950, 900),  # less than one prompt: what does not fit beside the pinned is skipped
+        # Below one prompt: groups that do not fit beside pinned ones are skipped.
+        (1, 20, 950, 900),
         (1, 60, 950, 900),
         (2, 25, 900, 500),
-        (3, 40, 300, 200),  # far above its high mark while pins last, relieved when they end
+        (3, 40, 300, 200),  # far above the high watermark until the pins are released
         (4, 10, 950, 900),
         (4, 120, 950, 900),
         (4, 400, 1000, 1000),
@@ -118,7 +119,7 @@ def test_no_capacity_bound_means_no_eviction_and_nothing_skipped() -> None:
 
 
 class PolicyCache(NaiveCache):
-    """The naive cache with another idea of who goes first. A hit or a write is one use."""
+    """The naive cache with a choice of eviction policy. A hit or a write counts as one use."""
 
     def __init__(self, policy: str, capacity: int) -> None:
         super().__init__(capacity, 950, 900)
@@ -138,7 +139,7 @@ class PolicyCache(NaiveCache):
         scores = {
             "fifo": lambda key: (self.made[key],),
             "lfu": lambda key: (self.uses[key], self.there[key][1]),
-            "ttl": lambda key: (self.there[key][1],),  # nothing here has a time to live
+            "ttl": lambda key: (self.there[key][1],),  # no group here has a TTL
         }
         return min(keys, key=scores[self.policy])
 
@@ -173,7 +174,7 @@ def test_the_same_run_has_the_same_digest_under_any_hash_seed() -> None:
     code = (
         "from pinfold.workloads.embedded import *; from pinfold.workloads.generator import *;"
         "job = EmbeddedOptions(group_blocks=2, capacity=60, with_bytes=True, block_bytes=256);"
-        "print(EmbeddedRun(job, generate(7, 25)).run().settings['digest'])"
+        "print(EmbeddedRun(job, generate_requests(7, 25)).run().settings['digest'])"
     )
     said = [
         subprocess.run(
@@ -197,9 +198,6 @@ def test_another_workload_has_another_digest() -> None:
         for seed in (1, 2)
     )
     assert one != other
-
-
-# ---- the public traces
 
 
 @pytest.mark.traces

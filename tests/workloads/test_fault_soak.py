@@ -47,7 +47,7 @@ def test_fault_kinds(capsys):
 @pytest.mark.processes
 def test_soak_with_a_hung_store():
     report = FaultSoak(WorkloadOptions("soak", minutes=0.1), print, ["hung-store"]).run()
-    # Timing needs a quiet host.
+    # Ignore latency problems: timing is reliable only on an idle host.
     assert [problem for problem in report.problems if "latency rose" not in problem] == []
     assert "shared" in report.service[0]["named"]
     assert report.evictions > 0

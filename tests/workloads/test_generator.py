@@ -1,4 +1,4 @@
-"""The built-in workload, the grouping of blocks, and the bytes of a block."""
+"""The built-in workload generator, the grouping of blocks, and block payloads."""
 
 import os
 import subprocess
@@ -28,8 +28,6 @@ SMALL = WorkloadShape(
     sessions=3, system_prompts=2, user_tokens_max=900, turns_max=4, context_max=9_000
 )
 
-# ---- requests
-
 
 @given(st.integers(0, 2**64), st.integers(0, 60))
 def test_a_seed_gives_a_well_formed_trace_and_always_the_same(seed: int, requests: int) -> None:
@@ -37,7 +35,7 @@ def test_a_seed_gives_a_well_formed_trace_and_always_the_same(seed: int, request
     assert len(made) == requests
     assert made == list(generate_requests(seed, requests, SMALL))
     assert made == [parse_request(to_line(one).encode(), "f", 1) for one in made], (
-        "the strict reader takes it"
+        "the strict trace parser must accept every request"
     )
     assert all(early.timestamp_ms <= late.timestamp_ms for early, late in pairwise(made))
 
@@ -80,7 +78,7 @@ def test_the_default_shape_shares_about_as_much_as_conversations_do() -> None:
         blocks += len(ids)
         seen.update(ids)
     assert 0.3 < hits / blocks < 0.9
-    assert len(seen) > 3_000, "more than a memory that is meant to be too small"
+    assert len(seen) > 3_000, "the working set must exceed a deliberately small cache"
 
 
 def test_seeds_differ_and_so_do_prompts() -> None:
@@ -91,9 +89,10 @@ def test_seeds_differ_and_so_do_prompts() -> None:
 
 def test_another_process_makes_the_same_whatever_its_hash_seed() -> None:
     code = (
-        "from hashlib import sha256; from pinfold.workloads.trace import to_line; from "
-        "pinfold.workloads.generator import *;d = sha256(''.join(to_line(r) for r in generate(7, "
-        "300)).encode());d.update(payload(b'g' * 16, 3, 5000));print(d.hexdigest())"
+        "from hashlib import sha256; from pinfold.workloads.trace import to_line;"
+        "from pinfold.workloads.generator import *;"
+        "d = sha256(''.join(to_line(r) for r in generate_requests(7, 300)).encode());"
+        "d.update(make_payload(b'g' * 16, 3, 5000)); print(d.hexdigest())"
     )
     said = [
         subprocess.run(
@@ -107,7 +106,7 @@ def test_another_process_makes_the_same_whatever_its_hash_seed() -> None:
         ).stdout.strip()
         for seed in ("0", "4711")
     ]
-    # The figure is written down: a seed in a report must mean the same workload after an upgrade.
+    # The digest is fixed: a seed in a report must give the same workload after an upgrade.
     assert said == ["d33e77a89125f48921d402019a942adf752e4da29bf1f7d021038b47e3a0d77b"] * 2
 
 
@@ -124,9 +123,6 @@ def test_draws_stay_in_their_bounds_and_reach_both_ends() -> None:
 def test_a_shape_without_sessions_is_refused() -> None:
     with pytest.raises(ValueError, match="sessions must be at least 1, got 0"):
         WorkloadShape(sessions=0)
-
-
-# ---- groups
 
 
 def test_blocks_are_grouped_from_the_front_and_the_tail_is_its_own_group() -> None:
@@ -156,7 +152,7 @@ def test_members_know_their_parents_and_a_group_is_known_by_last_id_and_length()
             *(member.group for member in found[:-1]),
         ]
         assert len({member.group[:2] for member in found}) == 1, (
-            "the groups of a chain lie in one shard"
+            "the groups of a chain must be in one shard"
         )
         for member in found:
             assert member.group == group_id(member.key)
@@ -170,8 +166,6 @@ def test_members_know_their_parents_and_a_group_is_known_by_last_id_and_length()
     assert group_id(family.make_key(one)) != group_id(family.make_key(split_chunks((2,), 1)[0]))
     assert group_id(family.make_key(one)) != group_id(GroupTemplate(tenant="u").make_key(one))
 
-
-# ---- bytes
 
 G, H = GroupId(b"g" * 16), GroupId(b"h" * 16)
 

@@ -1,6 +1,4 @@
-"""Usefulness as a property: a full cluster with default settings gives about the usable hits of one
-ideal LRU cache.
-"""
+"""A full cluster with default settings gives about as many usable hits as one ideal LRU cache."""
 
 from itertools import count, islice
 from random import Random
@@ -22,9 +20,7 @@ def prompt(name, length=8):
 
 
 def conversations(head=(), active=24):
-    """An endless stream in which each conversation grows by three chunks per turn, for four
-    turns.
-    """
+    """Yield prompts endlessly. Each conversation grows by three chunks per turn, for four turns."""
     chance, names = Random(1), count(active)
     turns = [[name, 0] for name in range(active)]
     while True:
@@ -77,7 +73,8 @@ def partition_node(cluster):
     cluster.members["node/n1"] = member
 
 
-EVENTS = {  # the event, and the share of the ideal hits that the requests right after it must reach
+# Each event, with the fraction of the ideal hits required of the requests right after it.
+EVENTS = {
     "lost node": (lose_node, 0.8),
     "restarted node": (lambda cluster: cluster.restart_node("n1"), 0.8),
     "smaller node": (shrink_node, 0.8),
@@ -115,7 +112,7 @@ def test_losing_one_node_of_four_costs_about_a_quarter(head):
         sum(max(0, cluster.usable_prefix_length(chain, lost) - len(head)) for chain in chains)
         for lost in ("", *FOUR)
     ]
-    assert left[0] >= 380, "nearly everything that takes space is usable"
+    assert left[0] >= 380, "nearly all cached chunks must be usable"
     assert min(left[1:]) >= 0.65 * left[0]
 
 

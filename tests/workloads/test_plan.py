@@ -9,8 +9,9 @@ from pinfold.cli.root import run
 
 @pytest.fixture
 def trace(tmp_path):
-    """Four prompts, each requested five times in turn: two chunks of 256 tokens and a partial one,
-    in 16-token blocks.
+    """Four prompts, requested round-robin five times each.
+
+    Each has two chunks of 256 tokens and a partial one, in 16-token blocks.
     """
     path = tmp_path / "trace.jsonl"
     prompts = [{"input_length": 760, "hash_ids": [100 + number, *range(47)]} for number in range(4)]

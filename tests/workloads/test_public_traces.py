@@ -1,6 +1,4 @@
-"""The public traces are those that the expected figures were counted on, and a run can insist on
-them.
-"""
+"""The public traces match the expected counts, and `--require-traces` makes them mandatory."""
 
 import json
 import os

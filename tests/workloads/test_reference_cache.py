@@ -1,6 +1,4 @@
-"""How the model that judges the replay is known to be right: public figures, and a slower cache
-that is the definition.
-"""
+"""The replay's reference cache matches published hit counts and a slower, naive implementation."""
 
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -15,9 +13,7 @@ from tests.support.reference_cache import Prefix, ReferenceCache, replay
 
 
 class NaiveCache:
-    """The same rules, each decision made from nothing but a list of what is there:
-    `[key, parent, last touch]`.
-    """
+    """The reference cache's rules, decided only from a table of key to `(parent, last access)`."""
 
     def __init__(self, capacity: int, high: int, low: int) -> None:
         self.capacity, self.high, self.low = capacity, high, low
@@ -112,8 +108,8 @@ def test_it_counts_what_the_definition_counts(
 def test_it_does_so_for_any_chains_even_if_they_end_early(
     seed: int, n: int, capacity: int, marks: tuple[int, int]
 ) -> None:
-    # A prompt that is the beginning of an earlier one touches a parent after its children, as
-    # conversations rarely do.
+    # A prompt that is a prefix of an earlier one accesses a parent after its children, which is
+    # rare in conversations.
     draw = RandomStream(seed)
     paths = [[draw.below(2) for _ in range(draw.below(8))] for _ in range(60)]
     names: dict[tuple[int, ...], int] = {}
@@ -127,7 +123,7 @@ def test_it_does_so_for_any_chains_even_if_they_end_early(
 def test_a_parent_goes_only_when_no_leaf_is_left() -> None:
     cache = ReferenceCache(capacity=4, high=1000, low=1000)
     cache.request([1, 2, 3], 1)
-    cache.request([4, 5], 1)  # 3 goes for 5, though 1 was touched before it
+    cache.request([4, 5], 1)  # 5 evicts the leaf 3, although 1 is older
     assert list(cache.present) == [(1, 1), (2, 1), (4, 1), (5, 1)]
     assert cache.request([1, 2, 3], 1) == 2
     assert (cache.evictions, cache.skipped) == (2, 0)
@@ -155,5 +151,5 @@ def test_without_a_bound_it_counts_the_published_figures(
     assert {n: replay(chains, n).hit_blocks for n in figures} == figures
     distinct = len(set().union(*chains))
     assert replay(chains, 4, capacity=4 * distinct).hit_blocks == figures[4], (
-        "a bound that is never reached"
+        "a capacity that is never reached must not change the hits"
     )

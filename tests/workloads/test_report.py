@@ -1,6 +1,4 @@
-"""The report: figures that add up, percentiles that are right, JSON with fixed keys, HTML that
-needs nothing else.
-"""
+"""The workload report: totals, percentiles, JSON with fixed keys, and self-contained HTML."""
 
 import json
 import re
@@ -95,9 +93,6 @@ def a_report() -> Report:
     )
 
 
-# ---- latency
-
-
 @given(times, st.integers(0, 1000))
 def test_a_percentile_is_within_a_hundredth_of_the_exact_one(
     values: list[int], per_mille: int
@@ -148,9 +143,6 @@ def test_the_histogram_stays_small_however_different_the_times() -> None:
     assert len(made.to_plain()[-1]) < 7_500
 
 
-# ---- figures
-
-
 def test_tallies_add_up_and_survive_json() -> None:
     one, other = a_report().tally, a_report().tally
     other.record_refusal("Pinned")
@@ -182,7 +174,7 @@ def test_json_says_what_happened() -> None:
     assert figures["hit_rate"] == pytest.approx(sum(figures["hit_rate_by_tier"].values()))
     assert figures["ops_per_s"] == 16.0
     assert figures["recovery_s"] == {"kill node": 2.25}, (
-        "the longest of a name; what was not measured is not there"
+        "each fault name must have its longest recovery, and unmeasured faults must be omitted"
     )
     assert list(figures["latency_us"]) == ["create", "read"]
     assert {"p50", "p99", "p999"} <= set(figures["latency_us"]["read"])
@@ -204,11 +196,8 @@ def test_one_thing_that_must_not_happen_fails_the_run(field: str) -> None:
     assert "Failed." in report.to_html()
 
 
-# ---- the page
-
-
 class Reader(HTMLParser):
-    """Checks that tags nest, and collects the text and whatever the page would load."""
+    """Checks that tags nest, and collects a page's text and external resources."""
 
     VOID = ("meta", "br", "link", "img")
 
@@ -310,7 +299,7 @@ def test_one_sample_or_one_value_is_a_chart_too() -> None:
 
 
 def places(chart: str) -> list[list[tuple[float, float]]]:
-    """The points of each line of a chart, as drawn."""
+    """Return the drawn points of each line in a chart."""
     return [
         [(float(x), float(y)) for x, y in (pair.split(",") for pair in points.split())]
         for points in re.findall(r'<polyline points="([^"]*)"', chart)
@@ -325,8 +314,8 @@ def test_lines_are_drawn_to_scale() -> None:
     assert (x0, x2) == (plot.LEFT, plot.WIDTH - plot.RIGHT)
     assert x1 == pytest.approx((x0 + x2) / 2)
     assert y1 == pytest.approx((y0 + y2) / 2)
-    assert y0 > y2, "up is more"
-    for step, lines in ((2, [14, 4, 29]), (10, [2, 5])):  # a line with few points has dots, too
+    assert y0 > y2, "larger values must be drawn higher"
+    for step, lines in ((2, [14, 4, 29]), (10, [2, 5])):  # a line with few points also has dots
         gap = [(at, float("nan") if at in (0, 30, 40) else 1.0) for at in range(0, 100, step)]
         assert [
             len(line)

@@ -1,6 +1,4 @@
-"""The soak: what may be lost and what may not, whether memory is flat, and a short run with real
-processes.
-"""
+"""The soak test: permitted data loss, resource growth, and a short run with real processes."""
 
 import json
 import re
@@ -45,11 +43,8 @@ def test_a_short_soak_loses_nothing_but_by_a_rule_and_its_history_could_have_hap
     assert sum(map(int, judged)) > 1_000
 
 
-# ---- what may be lost
-
-
 def state_of(*groups: Sequence[Copy]) -> DirectoryState:
-    """Groups 0, 1, ... with these copies."""
+    """Return a directory state in which groups 0, 1, ... have these copies."""
     state = DirectoryState(Meta("store", 0, 1, 1, 99, 0))
     for number, copies in enumerate(groups):
         name = GroupId(bytes([number]) * 16)
@@ -68,11 +63,12 @@ def test_at_risk_is_what_was_in_the_memory_of_the_dead_node_alone(tmp_path: Path
     for name in ("c0.6.0.blocks", "c0.7.0.part"):
         (tmp_path / "ssd" / name).write_bytes(bytes(2 * 4_096))
     state = state_of(
-        [copy(6, "n1")],  # on its disk
-        [copy(7, "n1")],  # on its way there
-        [copy(8, "n1"), copy(9, "n2", Role.RETIRING)],  # may go back
+        [copy(6, "n1")],  # on n1's SSD
+        [copy(7, "n1")],  # still being flushed to SSD
+        [copy(8, "n1"), copy(9, "n2", Role.RETIRING)],  # the retiring copy can be reinstated
         [copy(10, "n1"), copy(11, "n2", Role.FREEING)],
-        [copy(12, "n1"), copy(4, "n2", Role.RETIRING)],  # other bytes: the group was created anew
+        # n2 has other bytes: the group was recreated.
+        [copy(12, "n1"), copy(4, "n2", Role.RETIRING)],
         [copy(13, "n2")],
     )
     on_disk = scan_disk_copies(tmp_path)
@@ -81,9 +77,9 @@ def test_at_risk_is_what_was_in_the_memory_of_the_dead_node_alone(tmp_path: Path
         1,
         3,
         4,
-    }, "one block and its header fill it"
+    }, "one block and its header fill the SSD"
     assert find_groups_at_risk(state, "n1", on_disk, disk_slots=3) == set(), (
-        "it could have written more down"
+        "the node had SSD space to flush more groups"
     )
 
 
@@ -101,13 +97,11 @@ def test_a_loss_that_no_rule_allows_is_a_violation() -> None:
     assert other.hex() in run.report.problems[0]
 
 
-# ---- the keeper
-
-
 class Cluster:
-    """Answers a keeper.
+    """A fake `Caller` for the hold checker.
 
-    `gone` groups have lost their bytes, `silent` ones can't be read now, `spoilt` ones have others.
+    Groups in `lost` have lost their bytes, those in `unreadable` cannot be read now, and those in
+    `corrupted` return wrong bytes.
     """
 
     def __init__(self) -> None:
@@ -115,9 +109,9 @@ class Cluster:
         self.silent: set[GroupId] = set()
         self.spoilt: set[GroupId] = set()
 
-    def write_down(self) -> None: ...
+    def flush_history(self) -> None: ...
 
-    def calls(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
+    def call_all(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
         return [
             CallResult(value, Refusal("Unreadable") if value is None else None, True, 1)
             for value in map(self.answer, ops)
@@ -179,9 +173,6 @@ def test_a_group_may_be_unreadable_for_a_while_and_no_longer(
     keeper.verify_groups(keeper.refs)
     [problem] = keeper.take_report()["problems"]
     assert problem.startswith("LIVE-1")
-
-
-# ---- memory and open files
 
 
 def samples(memory: Sequence[int], files: Sequence[int]) -> list[dict[str, Usage]]:

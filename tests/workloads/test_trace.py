@@ -1,6 +1,4 @@
-"""The trace reader: what it reads, and one sentence with file and line for everything that it does
-not.
-"""
+"""The trace reader: accepted formats, and one-line errors that name the file and the line."""
 
 import bz2
 import gzip
@@ -105,13 +103,13 @@ def test_a_malformed_line_is_one_sentence_with_file_and_line(tmp_path: Path, cas
     assert len(str(caught.value)) < len(str(path)) + 200
     assert isinstance(caught.value, PinfoldError)
     assert caught.value.exit_code == 2
-    assert len(got) <= 1, "at most the good line before it was given out"
+    assert len(got) <= 1, "only the valid line before the error may be yielded"
 
 
 def test_a_line_without_end_is_not_read_into_memory(tmp_path: Path) -> None:
     path = tmp_path / "trace.jsonl"
     with path.open("wb") as stream:
-        stream.truncate(1 << 40)  # a terabyte of zeros, none of them on disk
+        stream.truncate(1 << 40)  # a sparse terabyte of zeros
     with pytest.raises(TraceError, match="LINE_BYTES_MAX"):
         next(read_trace(path))
 
