@@ -1,4 +1,5 @@
-// The files of the playground under node: what does pinfold say in WebAssembly? One JSON document; tests/project/test_play.py compares.
+// Runs the playground's files in WebAssembly under Node.js and prints the results as JSON.
+// tests/project/test_play.py compares them with native Python's.
 import { readFileSync } from "node:fs";
 import { loadPyodide } from "../../build/play/node_modules/pyodide/pyodide.mjs";
 

@@ -1,4 +1,5 @@
-// The playground in a browser, by hand: node page.mjs ADDRESS CHROMIUM [FOLDER for screenshots]. One JSON document at the end.
+// Drives the playground in a browser and prints what it showed, as JSON.
+// Usage: node page.mjs ADDRESS CHROMIUM [SCREENSHOT_FOLDER]
 import playwright from "../../build/play/node_modules/playwright-core/index.js";
 
 const [address, chromium, folder] = process.argv.slice(2);

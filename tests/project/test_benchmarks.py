@@ -1,5 +1,6 @@
-"""The parts of `make bench` at tiny sizes, without servers of others: our figures come out, and
-what is absent is named.
+"""Each part of `make bench` at a tiny size, without third-party servers.
+
+pinfold's results must be reported, and each missing peer must be named.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ TINY = Size(rounds=2, slice_s=0.01, cycles=64, transfers=1, groups=2_000, churn=
 
 
 def side(name: str, rates: list[int], turns: list[str]) -> Side:
-    """Its slices take a second, and do what `rates` says."""
+    """Return a benchmark side whose slices take one second and report `rates` in order."""
     left = iter(rates)
 
     def work() -> Slice:

@@ -15,8 +15,7 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 
 PACKAGES = ("core", "backends", "transport", "pinfold")
 
-# The standard library as far as the core may use it: nothing that knows the time, the machine, or
-# chance.
+# The standard modules that the core may import. None depends on time, the host or randomness.
 CORE_STDLIB = {
     "__future__",
     "abc",
@@ -37,10 +36,10 @@ CORE_STDLIB = {
     "zlib",
 }
 
-# What the core may not call: answers that differ from run to run, or that reach outside.
+# Built-ins that the core must not call, because they are nondeterministic or have side effects.
 CORE_BANNED_CALLS = {"breakpoint", "eval", "exec", "hash", "id", "input", "open", "print"}
 
-# Heavy library -> the layers in which one module (and no second one) may import it.
+# Each heavy library, with the layers in which a single module may import it.
 HEAVY: dict[str, set[str]] = {
     "click": {"pinfold"},
     "google": {"backends"},
@@ -56,7 +55,7 @@ HEAVY: dict[str, set[str]] = {
     "sglang": {"pinfold"},
     "rich": {"pinfold"},
     "textual": {"pinfold"},
-    "torch": {"backends", "pinfold"},  # there with SGLang, which brings it
+    "torch": {"backends", "pinfold"},  # in pinfold for SGLang, which installs torch
     "transformers": {"pinfold"},
     "vllm": {"pinfold"},
     "xxhash": {"backends"},
@@ -64,11 +63,11 @@ HEAVY: dict[str, set[str]] = {
     "zstandard": {"backends"},
 }
 ENGINES = {"lmcache", "sglang", "vllm"}
-"""They install us, not we them."""
+"""Engines install pinfold, so no extra of pinfold installs them."""
 LIGHT = {"attr", "attrs"}
 
-# A library whose one module is a family: click is the grammar of the command line, and the command
-# line is many commands. What is not in that folder stays free of it.
+# Libraries that several modules may import, with those modules' path prefixes. For example, click
+# is needed by every command in pinfold/cli/, and by nothing outside it.
 FAMILIES = {
     "vllm": "pinfold/engines/vllm/",
     "click": "pinfold/cli/",
@@ -76,7 +75,7 @@ FAMILIES = {
     "torch": ("backends/tiers/hbm.py", "backends/tensors.py", "pinfold/engines/"),
 }
 
-# A distribution whose import name is another one.
+# Distributions whose import name differs from their name.
 IMPORT_NAMES = {
     "pyzmq": "zmq",
     "prometheus-client": "prometheus_client",
@@ -87,7 +86,7 @@ IMPORT_NAMES |= {"grpcio": "grpc", "protobuf": "google"}
 SOURCE_FOLDERS = [*PACKAGES, "proofs", "tests", "examples", "benchmarks"]
 TEXT_SUFFIXES = {".cfg", ".json", ".md", ".py", ".tla", ".toml", ".txt", ".yaml", ".yml"}
 
-# In pieces, so that this file does not find itself.
+# The patterns are split so that they do not match this file.
 UNFINISHED = re.compile(
     "|".join(["TO" + "DO", "FIX" + "ME", r"\bX" + r"XX\b", "NotImplemented" + "Error"])
 )
@@ -101,14 +100,12 @@ INVARIANT_ID = re.compile(
 
 
 def sources(*folders: str) -> list[Path]:
-    """The Python files of these top-level folders, in a stated order, each once (links are not
-    followed).
-    """
+    """Return the Python files in these top-level folders, sorted, without following symlinks."""
     return sorted(
         path
         for folder in folders
         for path in (ROOT / folder).rglob("*.py")
-        if path.resolve() == path  # not through the links in pinfold/
+        if path.resolve() == path  # skip the symlinks in pinfold/
     )
 
 
@@ -186,7 +183,7 @@ def test_each_heavy_library_is_in_an_extra() -> None:
     declared = {
         IMPORT_NAMES.get(found.group(), found.group())
         for extra, lines in extras.items()
-        # Tools and peers are no library of a layer.
+        # These extras hold tools and benchmark peers, not libraries of a layer.
         if extra not in {"all", "bench", "dev", "docs", "prove", "server"}
         for line in lines
         if (found := re.match(r"[\w-]+", line))
@@ -207,7 +204,7 @@ def test_core_calls_nothing_that_differs_from_run_to_run() -> None:
 
 
 def is_set(node: ast.expr) -> bool:
-    """Whether an expression is a set at sight: a display, a comprehension, a call of `set` or
+    """Return whether an expression is a set literal, a set comprehension, or a call of `set` or
     `frozenset`.
     """
     return isinstance(node, ast.Set | ast.SetComp) or (
@@ -279,9 +276,7 @@ def test_each_package_says_what_it_is_and_each_module_too() -> None:
     assert [name(path) for path in sources(*PACKAGES) if not ast.get_docstring(tree(path))] == []
 
 
-def test_the_ids_of_the_invariants_are_the_same_in_the_specs_the_code_and_all_that_quotes_them() -> (
-    None
-):
+def test_invariant_ids_agree_across_specs_and_code() -> None:
     from pinfold.core.invariants import INVARIANTS
 
     coded = set(INVARIANTS)

@@ -1,4 +1,4 @@
-"""The examples do what they say."""
+"""The examples and the code in the docs run as described."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ def test_first_client_example_runs() -> None:
         .partition("```")[0]
     )
     assert "assert " in program
-    exec(program, {})  # noqa: S102  it is our own page
+    exec(program, {})  # noqa: S102  # trusted code from the docs
 
 
 def test_client_example_hits_on_its_second_run(tmp_path: Path) -> None:
-    pytest.importorskip("torch", reason="it keeps tensors, and there is no torch: make torch")
+    pytest.importorskip("torch", reason="the example needs torch: run `make torch`")
     text = (ROOT / "docs" / "client.md").read_text(encoding="utf-8")
     program = "import hashlib" + text.partition("```python\nimport hashlib")[2].partition("```")[
         0
@@ -68,7 +68,9 @@ def test_client_example_hits_on_its_second_run(tmp_path: Path) -> None:
 
 
 class Turns:
-    """A wire on which one Tick arrives, and the flag that ends the loop then."""
+    """A fake transport that delivers one `Tick`. It is also the loop's condition, true only
+    once.
+    """
 
     def __init__(self) -> None:
         self.left = 1
@@ -94,7 +96,7 @@ def test_embedding_example_starts_from_an_empty_or_existing_store() -> None:
             "serving": turns,
             "now": lambda: 1_000,
         }
-        exec(program, names)  # noqa: S102  it is our own page
+        exec(program, names)  # noqa: S102  # trusted code from the docs
         assert store.term == store.load()["meta"]["meta"].term == term
 
 
@@ -102,11 +104,12 @@ def test_the_page_on_backends_says_how_they_are_handed_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setitem(POLICIES, "largest", lru)  # so that the page's is gone afterwards
+    monkeypatch.setitem(POLICIES, "largest", lru)  # removes the page's policy after the test
     text = (ROOT / "docs" / "backends.md").read_text(encoding="utf-8")
     programs = [part.partition("```")[0] for part in text.split("```python\n")[1:]]
     names: dict[str, Any] = {"MyStore": MemoryStore, "MyTier": open_node_disk}
-    exec("\n".join(programs).replace(".run()", "").replace("GiB", "MiB"), names)  # noqa: S102  it is our own page
+    # Trusted code from the docs.
+    exec("\n".join(programs).replace(".run()", "").replace("GiB", "MiB"), names)  # noqa: S102
     assert names["directory"]()._open_store().load()["meta"] == {}
     assert names["node"]()._open_disk(tmp_path / "disk").copies() == ()
     with names["cache"] as cache:

@@ -1,5 +1,5 @@
-"""The course holds what it says: the world of each lesson finds its edit, and its page tells edit
-and story as they are.
+"""The course is accurate: each lesson's world detects its bug, and its page shows the real edit and
+counterexample.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ def blocks(text: str, language: str) -> list[str]:
 
 @pytest.fixture(scope="module")
 def checked() -> dict[str, Any]:
-    """What `pinfold learn --check --json` says, lesson by lesson."""
+    """The output of `pinfold learn --check --json`, by lesson."""
     said = io.StringIO()
     with redirect_stdout(said):
         assert main(["learn", "--check", "--json"]) == 0
@@ -81,7 +81,7 @@ def test_the_table_of_lesson_0_is_the_move_that_the_explorer_tells(checked: dict
 def test_the_code_of_lesson_1_runs_and_shows_the_machine_as_it_is() -> None:
     text, said = page(LESSONS[1]), io.StringIO()
     with redirect_stdout(said):
-        exec("\n".join(blocks(text, "python")), {})  # noqa: S102  the page's own code
+        exec("\n".join(blocks(text, "python")), {})  # noqa: S102  # trusted code from the docs
     assert "message='yes'" in said.getvalue()
     assert said.getvalue().splitlines()[-1] == "FINE 42"
     shown = blocks(text, "text")[0].splitlines()[1:]
@@ -136,7 +136,7 @@ def test_a_lesson_that_is_broken_already_is_not_broken_again(
 ) -> None:
     monkeypatch.setattr("pinfold.verify.course.lessons.edit_status", lambda lesson: ("broken", 1))
     assert main(["learn", "3", "--broken"]) == 1
-    assert "put it back first" in capsys.readouterr().err
+    assert "restore it first" in capsys.readouterr().err
 
 
 def test_the_list_of_lessons_and_bad_input(capsys: pytest.CaptureFixture[str]) -> None:
@@ -153,8 +153,6 @@ def test_the_list_of_lessons_and_bad_input(capsys: pytest.CaptureFixture[str]) -
         assert main(arguments) == 2
         assert capsys.readouterr().err.count("\n") == 1
 
-
-# ---- which checks can be broken
 
 LISTED = {
     check: (world, steps)

@@ -1,6 +1,4 @@
-"""What is built from the tree is what is in the tree, and its bare installation needs attrs
-alone.
-"""
+"""The sdist and the wheel match the source tree, and a bare installation needs only attrs."""
 
 import os
 import re
@@ -25,7 +23,7 @@ LINKS = {path.name: os.readlink(path) for path in (ROOT / "pinfold").iterdir() i
 
 
 def modules() -> set[str]:
-    """Each module of each package, as the path it has once it is installed."""
+    """Return the installed path of every module."""
     linked = {
         f"pinfold/{path.relative_to(ROOT).as_posix()}"
         for name in LINKS
@@ -39,9 +37,7 @@ def modules() -> set[str]:
 
 
 def build(hook: str, source: Path, out: Path) -> Path:
-    """Run one build hook of setuptools in `source`, without a network, and return the file that it
-    made.
-    """
+    """Run a setuptools build hook in `source`, offline, and return the file that it built."""
     out.mkdir()
     call = f"from setuptools.build_meta import {hook} as hook; hook({str(out)!r})"
     run = subprocess.run(
@@ -59,8 +55,8 @@ def build(hook: str, source: Path, out: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The unpacked sdist of a copy of the tree in which each symbolic link is a text file, as in a
-    ZIP file.
+    """The unpacked sdist, built from a copy of the tree whose symlinks are text files, as in a ZIP
+    file.
     """
     tmp = tmp_path_factory.mktemp("packaging")
     tree = tmp / "tree"
@@ -68,7 +64,8 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for file in ("pyproject.toml", "README.md", "LICENSE", "MANIFEST.in"):
         shutil.copy(ROOT / file, tree)
     (tree / "tests").mkdir()
-    shutil.copy(__file__, tree / "tests")  # setuptools would take it, without what it needs
+    # Setuptools would by default include this file, without its helpers.
+    shutil.copy(__file__, tree / "tests")
     for folder in ("pinfold", "specs", *LINKS):
         if folder != "worlds":
             shutil.copytree(
@@ -81,7 +78,7 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
         (tree / "pinfold" / name).unlink()
         (tree / "pinfold" / name).write_text(target)
     with tarfile.open(build("build_sdist", tree, tmp / "sdist")) as archive:
-        # Absent before Python 3.11.4.
+        # `tarfile.data_filter` is absent before Python 3.11.4.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp / "unpacked")
     (unpacked,) = (tmp / "unpacked").iterdir()
@@ -90,7 +87,7 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def wheel(sdist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The wheel that is made from the sdist: the way that most users get it."""
+    """The wheel built from the sdist, which is how most users get it."""
     return build("build_wheel", sdist, tmp_path_factory.mktemp("packaging") / "wheel")
 
 
@@ -239,8 +236,8 @@ def test_each_extra_is_in_all_but_for_the_peers_and_in_the_readme() -> None:
         }
         return {name}.union(*map(reach, inner))
 
-    # Clients of other stores are for `make bench` alone, the site's tools for `make docs`, and a
-    # torch for CUDA has gigabytes.
+    # `all` omits the benchmark peers (`make bench`), the site's tools (`make docs`), and torch,
+    # whose CUDA build takes gigabytes.
     assert reach("all") == set(extras) - {"bench", "docs", "torch", "transformers"}
     rows = set(
         re.findall(r"^\| `(\w+)` \|", (ROOT / "docs" / "install.md").read_text(), re.MULTILINE)

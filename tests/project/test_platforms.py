@@ -1,6 +1,6 @@
-"""Without Linux, the core imports and other entry points fail with one sentence.
+"""Without Linux, the core imports, and other entry points fail with a one-line error.
 
-The other systems are simulated.
+The other operating systems are simulated.
 """
 
 import subprocess
@@ -17,7 +17,9 @@ import pinfold.core
 for module in pkgutil.walk_packages(pinfold.core.__path__, "pinfold.core."):
     importlib.import_module(module.name)
 pinfold.Key("t", "m", "1", pinfold.Layout(), "p", 1)
-for statement in ("pinfold.LocalCache()", "from pinfold import connect", "import pinfold.engines.transformers"):
+for statement in (
+    "pinfold.LocalCache()", "from pinfold import connect", "import pinfold.engines.transformers"
+):
     try:
         exec(statement)
     except ImportError as error:

@@ -1,6 +1,6 @@
-"""The playground: in WebAssembly the machines say the same, and the page can be used.
+"""The playground: the state machines behave the same in WebAssembly, and the page works.
 
-`make play` fetches what this needs.
+`make play` fetches the dependencies.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ FILES_MB_MAX = 15
 
 
 def why_not() -> str:
-    """Why the playground can't be looked at here, or "" if it can."""
+    """Return why the playground cannot be tested here, or "" if it can."""
     built = PLAY / "files" / "pinfold.zip"
     if shutil.which("node") is None:
-        return "there is no node on the PATH"
+        return "node is not on the PATH"
     if not built.is_file():
         return "`make play` has not been run"
     sources = [
@@ -50,7 +50,7 @@ pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
 
 
 def node(script: str, *arguments: str) -> Any:
-    """The last line that a script prints, which is JSON."""
+    """Run a Node.js script and return its last line of output, parsed as JSON."""
     run = subprocess.run(
         ["node", str(HERE / "play" / script), *arguments],
         capture_output=True,
@@ -102,7 +102,7 @@ def address(request) -> Iterator[str]:
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium on the PATH")
+@pytest.mark.skipif(shutil.which("chromium") is None, reason="chromium is not on the PATH")
 def test_a_visitor_clicks_goes_back_sends_an_address_breaks_a_rule_and_finds_a_disaster(
     address: str,
 ) -> None:
@@ -117,7 +117,7 @@ def test_a_visitor_clicks_goes_back_sends_an_address_breaks_a_rule_and_finds_a_d
 
 
 @pytest.mark.processes
-@pytest.mark.skipif(shutil.which("chromium") is None, reason="there is no chromium on the PATH")
+@pytest.mark.skipif(shutil.which("chromium") is None, reason="chromium is not on the PATH")
 @pytest.mark.skipif(not SITE.is_dir(), reason="`make docs` has not been run")
 @pytest.mark.parametrize("address", [SITE], indirect=True, ids=["site"])
 def test_site_renders_diagrams_and_lesson_answers_offline(address):

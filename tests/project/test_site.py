@@ -1,5 +1,5 @@
-"""Every page can be reached: links lead to files that are there, and the site (`make docs`) has
-each page in its menu.
+"""Every page is reachable: links resolve, and the menu of the site (`make docs`) lists each
+page.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""The tour can be typed along: its code runs, and says what the page says it does."""
+"""The code in docs/tour.md runs and prints the output that the page shows."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ TOUR = (Path(__file__).resolve().parents[2] / "docs" / "tour.md").read_text(enco
 def said(code: str) -> list[str]:
     heard = io.StringIO()
     with redirect_stdout(heard):
-        exec(compile(code, "docs/tour.md", "exec"), {"__name__": "tour"})  # noqa: S102  the page's own code
+        # Trusted code from the docs.
+        exec(compile(code, "docs/tour.md", "exec"), {"__name__": "tour"})  # noqa: S102
     return heard.getvalue().splitlines()
 
 
