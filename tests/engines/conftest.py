@@ -1,4 +1,4 @@
-"""What the engines' tests share."""
+"""Fixtures shared by the engine tests."""
 
 from __future__ import annotations
 

@@ -25,19 +25,18 @@ SMALL = {
 
 
 class Engine:
-    """Its public methods are called through a pipe."""
+    """A vLLM engine whose public methods `forked.Remote` calls by name, through a pipe."""
 
     def start(self, model, **options):
         self.llm = LLM(str(model), **SMALL | options)
         self.core = self.llm.llm_engine.engine_core.engine_core
 
     def warm_up(self):
-        """Allocate the buffers between pipeline stages, which nothing else does in eager mode on a
-        CPU.
-        """
+        """Allocate the buffers between pipeline stages, which vLLM omits in eager mode on a CPU."""
         self.llm.collective_rpc("execute_dummy_batch")
 
     def ask(self, prompt, lora=None, salt=None, params=None, tokens=8, settle=True):
+        """Generate greedily from `prompt`. Return the cached token count and the output."""
         extra = params and {"kv_transfer_params": params}
         how = SamplingParams(
             temperature=0,
@@ -64,9 +63,7 @@ class Engine:
         }
 
     def check(self, prompt, **options):
-        """Returns the number of cached tokens, after comparing the answer with one that no cache
-        contributed to.
-        """
+        """Return the number of cached tokens, after comparing the output with an uncached run."""
         got = self.ask(prompt, **options)
         computed = self.ask(
             prompt, options.get("lora"), os.urandom(8).hex(), {"max_offload_tokens": 0}
@@ -75,17 +72,18 @@ class Engine:
         return got["cached"]
 
     def settle(self):
-        """Stores progress only while the engine steps."""
+        """Step the engine until it is idle, because stores progress only while it steps."""
         while self.core.scheduler.has_requests():
             self.llm.llm_engine.step()
             time.sleep(0.002)
 
     def update(self, weights):
+        """Reload the weights and reset the caches. Return whether the reset succeeded."""
         self.llm.collective_rpc("reload_weights", kwargs={"weights_path": str(weights)})
         return self.llm.reset_prefix_cache(reset_connector=True)
 
     def begin(self, prompt):
-        """Leave a request running."""
+        """Start a request and leave it running."""
         how = SamplingParams(max_tokens=16, ignore_eos=True, detokenize=False)
         self.llm.llm_engine.add_request("running", {"prompt_token_ids": prompt}, how)
         while not self.llm.llm_engine.step():
@@ -101,5 +99,5 @@ def serve(pipe):
         method, args, kwargs = pipe.recv()
         try:
             pipe.send((getattr(engine, method)(*args, **kwargs), ""))
-        except Exception as error:  # noqa: BLE001  raised in the test process
+        except Exception as error:  # noqa: BLE001  # re-raised in the test process
             pipe.send((None, "".join(traceback.format_exception(error))))

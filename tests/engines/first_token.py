@@ -1,10 +1,9 @@
-"""How long the first token of a long prompt takes from each cache, with a small real model on a
-CPU.
+"""Measure the time to first token of a long prompt from each cache, with a small model on a CPU.
 
     build/engines/bin/python -m tests.engines.first_token [--model NAME] [--rounds 5]
 
-Each line is an engine of its own. `make engines` makes the environment; the model is fetched from
-its hub.
+Each measurement with pinfold starts a new engine. `make engines` builds the environment, and the
+model is downloaded from Hugging Face.
 """
 
 from __future__ import annotations
@@ -30,8 +29,8 @@ ROOM = {"node.dram": "1GiB", "node.ssd": "2GiB", "node.group": "16MiB"}
 
 
 def engine(told: argparse.Namespace) -> None:
-    """One engine: for each prompt the seconds until its first token, asked once and once more, and
-    what was cached.
+    """Run one engine and request each prompt twice. Print the seconds to first token and the cached
+    tokens, then exit.
     """
     os.environ.update(ON_CPU, VLLM_ENABLE_V1_MULTIPROCESSING="0", HF_HUB_OFFLINE="0")
     del os.environ["OMP_NUM_THREADS"]
@@ -39,7 +38,7 @@ def engine(told: argparse.Namespace) -> None:
 
     from pinfold.transport.zmq import ClientWire
 
-    if told.far:  # as on another machine: it finds no short way
+    if told.far:  # simulate another host: no direct socket is available
         ClientWire._open_direct_socket = lambda *_: None  # type: ignore[method-assign]
     transfer: Any = transfer_config(told.endpoint)
     llm = LLM(
@@ -62,19 +61,19 @@ def engine(told: argparse.Namespace) -> None:
             [prompt], SamplingParams(temperature=0, max_tokens=1), use_tqdm=False
         )
         took = time.perf_counter() - begun
-        for _ in range(100):  # what is stored is reported only while the engine steps
+        for _ in range(100):  # stores are reported only while the engine steps
             core.engine_core.step_fn()
             time.sleep(0.01)
         return took, output.num_cached_tokens or 0
 
-    first_token(-os.getpid())  # of a new engine it takes longer
+    first_token(-os.getpid())  # warm up: the first request of an engine is slower
     print(
         "RESULT",
         json.dumps([(first_token(number), first_token(number)) for number in range(told.rounds)]),
         flush=True,
     )
     core.shutdown()
-    os._exit(0)  # vLLM's threads would keep the process
+    os._exit(0)  # vLLM's threads would keep the process alive
 
 
 def asked(told: argparse.Namespace, endpoint: str, *more: str) -> Any:
@@ -103,7 +102,7 @@ def asked(told: argparse.Namespace, endpoint: str, *more: str) -> Any:
 
 
 def forget(folder: Path) -> None:
-    """The kernel's cache of what lies there."""
+    """Drop the block files under `folder` from the kernel's page cache."""
     for path in folder.rglob("*.blocks"):
         with path.open("rb") as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)

@@ -12,12 +12,12 @@ from tests.engines.helpers import transfer_config
 
 
 def prompt_of(seed, tokens=600):
-    """By default, two whole chunks and a remainder."""
+    """Return a random prompt, by default of two whole chunks and a remainder."""
     return random.Random(seed).choices(range(3, 1_000), k=tokens)
 
 
 class Remote:
-    """Has the methods of `life.Engine`."""
+    """A proxy for the methods of `engine_process.Engine` in a forked process."""
 
     def __init__(self, process, pipe, output):
         self.process, self._pipe, self._output = process, pipe, output
@@ -53,9 +53,9 @@ def _child(pipe, log, environment):
 
 @contextmanager
 def engine(model, endpoint, extra=None, environment=None, **options):
-    """An engine with the documented configuration.
+    """Run an engine with the documented configuration.
 
-    `extra`: options of the connector. `options`: those of vLLM.
+    `extra` holds the connector's options, and `options` holds vLLM's.
     """
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["tests.engines.engine_process"])

@@ -1,6 +1,4 @@
-"""Helpers for real engines: the documented commands, small models, `vllm serve`, and the engines'
-own tests.
-"""
+"""Helpers for real engines: documented commands, small models, `vllm serve` and upstream tests."""
 
 from __future__ import annotations
 
@@ -40,9 +38,9 @@ ON_CPU = {
     "SGLANG_HOST_IP": "127.0.0.1",
     "GLOO_SOCKET_IFNAME": "lo",
 }
-"""A small model on the CPU, on loopback, without telemetry."""
+"""Environment for a small model on the CPU, on loopback, without telemetry."""
 SLOW = pytest.mark.nightly
-"""Run by `make engines`, but not by CI."""
+"""Marks tests that `make engines` runs but CI skips."""
 FAMILIES = {
     "Llama": {},
     "Gemma2": {"head_dim": 64, "sliding_window": 128, "tie_word_embeddings": True},
@@ -57,7 +55,7 @@ FAMILIES = {
 
 
 def needs(engine):
-    """Marks for a module that needs an engine.
+    """Return the pytest marks for a module that needs `engine`.
 
     Under `tests/engines/run`, a missing engine fails instead of skipping.
     """
@@ -67,8 +65,8 @@ def needs(engine):
 
 
 def pasted(page: str, endpoint: str) -> list[str]:
-    """The command of a page in `docs/engines`, in words as a shell would make them, for a cluster
-    that runs.
+    """Return the arguments of the command on a page in `docs/engines`, with `endpoint` filled
+    in.
     """
     text = (ROOT / "docs" / "engines" / page).read_text(encoding="utf-8")
     commands = re.findall(r"^```console\n\$ (.*?)^```", text, re.DOTALL | re.MULTILINE)
@@ -77,7 +75,7 @@ def pasted(page: str, endpoint: str) -> list[str]:
 
 
 def make_model(folder, seed=7, family="Llama", **overrides):
-    """A random model, by default of two layers."""
+    """Save a model with random weights, by default of two layers, and return its folder."""
     import torch
     import transformers
 
@@ -96,7 +94,7 @@ def make_model(folder, seed=7, family="Llama", **overrides):
     }
     config = getattr(transformers, f"{family}Config")(**shape | FAMILIES[family] | overrides)
     model = getattr(transformers, f"{family}ForCausalLM")(config).to(torch.float32)
-    # With large tied embeddings, it repeats its last token even if the KV is wrong.
+    # With large tied embeddings, the model repeats its last token even if the KV is wrong.
     if family == "Gemma2":
         model.model.embed_tokens.weight.data *= 0.03
     model.save_pretrained(folder)
@@ -104,7 +102,7 @@ def make_model(folder, seed=7, family="Llama", **overrides):
 
 
 def make_lora(folder, seed):
-    """A random adapter that changes the values of that Llama."""
+    """Save a random LoRA adapter for the value projection of `make_model`'s Llama."""
     import torch
     from safetensors.torch import save_file
 
@@ -120,7 +118,7 @@ def make_lora(folder, seed):
 
 
 def transfer_config(endpoint: str, **extra: Any) -> dict[str, Any]:
-    """The configuration in the documented command."""
+    """Return the `--kv-transfer-config` of the documented command, with `extra` options."""
     *words, config = pasted("vllm.md", endpoint)
     assert words == ["vllm", "serve", "MODEL", "--kv-transfer-config"]
     transfer: dict[str, Any] = json.loads(config)
@@ -130,7 +128,7 @@ def transfer_config(endpoint: str, **extra: Any) -> dict[str, Any]:
 
 @contextmanager
 def serving(model, endpoint, *flags):
-    """Two servers, started by the documented command: the URL and the process of each."""
+    """Start two servers with the documented command, and yield the URL and process of each."""
     program, *words = [
         str(model) if word == "MODEL" else word for word in pasted("vllm.md", endpoint)
     ]
@@ -156,7 +154,7 @@ def serving(model, endpoint, *flags):
         process.terminate()
         with suppress(subprocess.TimeoutExpired):
             process.wait(30)
-        with suppress(ProcessLookupError):  # the engine behind a killed server lives on
+        with suppress(ProcessLookupError):  # a killed server's engine process survives it
             os.killpg(process.pid, signal.SIGKILL)
 
     with ExitStack() as stack:
@@ -173,7 +171,7 @@ def serving(model, endpoint, *flags):
 
 @contextmanager
 def routed(urls, **options):
-    """The URL of `examples/router.py` in front of these engines."""
+    """Run `examples/router.py` in front of these engines, and yield its URL."""
     with run_path(str(ROOT / "examples" / "router.py"))["serve"](list(urls), **options) as server:
         thread = Thread(target=server.serve_forever)
         thread.start()
@@ -185,7 +183,7 @@ def routed(urls, **options):
 
 
 def ask(url: str, model: Path | str, prompt: list[int] | str, tokens: int) -> Any:
-    """The answer to a text or to token IDs."""
+    """Return the server's completion of a prompt, given as text or token IDs."""
     asked = {
         "model": str(model),
         "prompt": prompt,
@@ -204,8 +202,9 @@ def ask(url: str, model: Path | str, prompt: list[int] | str, tokens: int) -> An
 def judged(
     plugin: str, tests: Path | str, without: Iterable[str], endpoint: str, folder: Path = HERE
 ) -> str:
-    """What pytest says at the end of an engine's own tests, when `plugin` has put our class in the
-    place of theirs.
+    """Run an engine's own tests, with `plugin` substituting pinfold's class for the engine's.
+
+    Return the end of pytest's output.
     """
     ran = subprocess.run(
         [

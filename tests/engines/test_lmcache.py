@@ -1,6 +1,6 @@
-"""LMCache's real classes on a cluster, and its own tests (`make engines`).
+"""LMCache's real classes on a cluster, and LMCache's own adapter tests (`make engines`).
 
-Where the usual checks have no LMCache, they skip.
+The tests are skipped if LMCache is not installed.
 """
 
 from __future__ import annotations
@@ -25,8 +25,10 @@ pytestmark = needs("lmcache")
 THEIR_TESTS = Path(
     os.environ.get("PINFOLD_LMCACHE_SOURCE", "."), "tests/v1/distributed/test_mock_l2_adapter.py"
 )
-NOT_OURS = {"test_store_completion_is_delayed_by_bandwidth": "their mock pretends to be slow"}
-"""Of LMCache's 44 tests of its adapters."""
+NOT_OURS = {
+    "test_store_completion_is_delayed_by_bandwidth": "tests the simulated delay of LMCache's mock"
+}
+"""The excluded tests among LMCache's 44 adapter tests, with the reason."""
 
 
 @SLOW
@@ -37,7 +39,7 @@ def test_lmcaches_own_tests_of_its_adapters_judge_ours(cluster: LocalCluster) ->
 
 @contextmanager
 def storage(endpoint: str) -> Iterator[Any]:
-    """That of one LMCache server, by the line of our page, with little memory."""
+    """Yield an LMCache storage manager with little memory, configured by the documented command."""
     from lmcache.v1.distributed.config import get_arg_parser, parse_args_to_config
     from lmcache.v1.distributed.storage_manager import StorageManager
 
@@ -52,12 +54,12 @@ def storage(endpoint: str) -> Iterator[Any]:
 
 
 def look_up(manager: Any, keys: list[Any], layout: Any) -> int:
-    """How many of a request's chunks are in this server's memory then."""
+    """Prefetch `keys`, and return how many of the chunks are then in this server's memory."""
     from lmcache.v1.distributed.api import GroupedObjectKeys, PrefetchTaskSpec
 
     handle = manager.submit_prefetch_task(PrefetchTaskSpec([GroupedObjectKeys(keys, 0, layout)]))
     found: int = (
-        until(lambda: manager.query_prefetch_status(handle), "it was looked up")
+        until(lambda: manager.query_prefetch_status(handle), "the prefetch has finished")
         .hit_cells[0]
         .popcount()
     )
@@ -80,7 +82,7 @@ def test_another_server_loads_what_the_first_has_stored_and_one_with_another_dat
         first.finish_write(list(reserved), l1_owners_of(reserved))
         until(
             lambda: first.report_status()["l2_adapters"][0]["chunks"].get("stored") == 6,
-            "all are stored",
+            "all chunks are stored",
         )
     with storage(cluster.endpoint) as second:
         assert look_up(second, keys, layout) == 6

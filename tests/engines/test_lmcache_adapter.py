@@ -39,7 +39,7 @@ def layout_of(shape=(2, 4, 256), dtype="bfloat16"):
 
 
 def memory_object(layout=None):
-    """Filled with random bytes."""
+    """Return an LMCache memory object filled with random bytes."""
     layout = layout or layout_of()
     [shape], [dtype] = layout.shapes, layout.dtypes
     data = torch.frombuffer(
@@ -80,7 +80,7 @@ def cache_fixture() -> Iterator[LocalCache]:
 def server_fixture(
     adapter: Any, cache: LocalCache, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Callable[..., Any]]:
-    """LMCache's servers on one cluster."""
+    """A factory of adapters that share one cluster, each standing for an LMCache server."""
     share(cache, monkeypatch)
     made = []
 
@@ -96,12 +96,12 @@ def server_fixture(
 
 
 def heard(event: int) -> None:
-    assert select.select([event], [], [], WAIT_S)[0], "nothing was told"
+    assert select.select([event], [], [], WAIT_S)[0], "the event fd was not signaled"
     os.eventfd_read(event)
 
 
 def store(server: Any, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
-    """Bytes that are new, or -1."""
+    """Store the objects. Return the number of bytes new to this adapter, or -1 on failure."""
     number = server.submit_store_task(keys, objects)
     heard(server.get_store_event_fd())
     [(told, result)] = server.pop_completed_store_tasks().items()
@@ -202,6 +202,7 @@ def test_the_accounting_is_bounded_and_follows_evictions(server, adapter, cache,
 def test_the_same_tokens_with_other_last_bits_are_stored_already(
     server: Callable[..., Any],
 ) -> None:
+    """The same tokens may give KV that differs in the last bits."""
     assert [store(server(), KEYS, random_objects(4)) for _ in range(2)] == [4 * SIZE] * 2
 
 
@@ -215,11 +216,11 @@ def test_what_is_found_is_held_until_all_of_it_is_unlocked(
     assert cache.status().holds == 5
     one.submit_unlock(KEYS[:2])
     one.submit_unlock(KEYS[2:])
-    until(lambda: cache.status().holds in (1, 4), "one of the two lookups has let go")
+    until(lambda: cache.status().holds in (1, 4), "one of the two lookups has released its holds")
     one.delete(KEYS[:1])
-    assert find(server(), KEYS[:1]) == [True]  # LMCache has locked it once more
+    assert find(server(), KEYS[:1]) == [True]  # the second lookup still locks this chunk
     one.submit_unlock(KEYS)
-    until(lambda: cache.status().holds == 1, "only the other server still holds")
+    until(lambda: cache.status().holds == 1, "only the other server has a hold")
 
 
 def test_a_chunk_that_is_gone_is_told_and_the_others_land(server: Callable[..., Any]) -> None:
@@ -242,7 +243,9 @@ def test_what_a_serde_has_made_may_be_smaller_than_the_room_for_it(
     assert load(one, KEYS[:1], [room]) == [True]
     assert content(room)[0][:101] == content(small)[0]
     one.submit_unlock(KEYS)
-    until(lambda: cache.status().holds == 0, "it has let go, though it knew no size")
+    until(
+        lambda: cache.status().holds == 0, "the hold is released, although the lookup had no size"
+    )
 
 
 def test_a_job_that_raises_is_reported_as_failed(server: Callable[..., Any]) -> None:
@@ -261,7 +264,7 @@ def test_nobody_waits_for_a_cluster_that_is_away_and_each_job_is_reported_once(
     found = alone.submit_lookup_and_lock_task(KEYS, {0: layout_of()})
     loaded = alone.submit_load_task(KEYS, random_objects(4))
     alone.submit_unlock(KEYS)
-    assert alone.pop_completed_store_tasks() == {}  # they are under way: nobody has waited for them
+    assert alone.pop_completed_store_tasks() == {}  # the jobs are in flight: no submit call blocked
     assert (alone.query_lookup_and_lock_result(found), alone.query_load_result(loaded)) == (
         None,
         None,

@@ -1,4 +1,4 @@
-"""`examples/router.py` before two `vllm serve`, under the conversation trace (`make engines`)."""
+"""`examples/router.py` in front of two `vllm serve`, on the conversation trace (`make engines`)."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ pytestmark = [*needs("vllm"), SLOW]
 REQUESTS = 300
 BLOCKS_MAX = 60
 BLOCK_TOKENS = 32
-"""A block of the trace has 512 tokens. So scaled, prompts have 740 in the mean and 1,920 at
-most.
+"""Tokens per block, scaled down from the trace's 512. Prompts then average 740 tokens, with a
+maximum of 1,920.
 """
 LOOKED_AT = 6_000
 SEEN = {
@@ -34,9 +34,7 @@ SEEN = {
 
 
 def conversations(trace: Path) -> list[TraceRequest]:
-    """Of the trace's beginning, the first requests of conversations with several turns, in its
-    order.
-    """
+    """Return the trace's first requests that belong to multi-turn conversations, in trace order."""
     short = [
         request
         for request in read_trace(trace, LOOKED_AT)
@@ -55,12 +53,12 @@ def tokens_of(block: int, salt: str) -> list[int]:
 
 
 def prompt_of(request: TraceRequest, salt: str) -> list[int]:
-    """The tokens of a request. Those of another `salt` are in no cache yet."""
+    """Return the tokens of a request. A new `salt` gives tokens that no cache has yet."""
     return [token for block in request.hash_ids for token in tokens_of(block, salt)]
 
 
 def counted(urls: Sequence[str]) -> dict[str, float]:
-    """What the engines have counted, in sum."""
+    """Return the engines' metrics, summed over all engines."""
     found = dict.fromkeys(SEEN.values(), 0.0)
     for url in urls:
         with urlopen(f"{url}/metrics", timeout=10) as answer:
@@ -84,8 +82,8 @@ def test_the_router_sends_conversations_back_and_outlives_an_engine(
         for policy in ("round_robin", "cost"):
             before = counted(engines)
             with routed(engines, policy=policy) as url:
-                # One after the other: in a queue the least busy engine is the best, as the next one
-                # has all from pinfold.
+                # Send requests sequentially. Under queueing the least busy engine is the best
+                # choice, because every engine can load the prefix from pinfold.
                 answers = [ask(url, model, prompt_of(request, policy), 1) for request in requests]
             assert all(answer["choices"] for answer in answers)
             found[policy] = {name: value - before[name] for name, value in counted(engines).items()}
@@ -104,6 +102,10 @@ def test_the_router_sends_conversations_back_and_outlives_an_engine(
                 pool.submit(ask, url, model, prompt_of(request, "killed"), 1)
                 for request in requests[:60]
             ]
-            until(lambda: sum(one.done() for one in asked) >= 20, "some are answered", wait_s=300)
+            until(
+                lambda: sum(one.done() for one in asked) >= 20,
+                "20 requests have completed",
+                wait_s=300,
+            )
             process.kill()
             assert all(one.result()["choices"] for one in asked)

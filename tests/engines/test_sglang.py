@@ -1,8 +1,7 @@
-"""SGLang's loader, configuration and host memory with our storage (`make engines`). The usual
-checks have no SGLang, and skip.
+"""pinfold's storage with SGLang's loader, configuration and host memory (`make engines`).
 
-No whole engine: there is none without a GPU's kernels. What SGLang imports of them, and never calls
-here, has stand-ins.
+The tests are skipped if SGLang is not installed. They run no whole engine, because that needs GPU
+kernels. Kernel modules that SGLang imports but never calls here are stubbed.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ PLACE = {
 
 
 class Nothing(type):
-    """Has every name, and is good for nothing."""
+    """A stub class that has every attribute and does nothing."""
 
     def __getattr__(cls, name: str) -> Any:
         if name.startswith("__"):
@@ -47,15 +46,19 @@ class Nothing(type):
         return Nothing(name, (), {})
 
     def __call__(cls, *given: Any, **_: Any) -> Any:
-        return given[0] if given else cls  # perhaps a decorator
+        return given[0] if given else cls  # the stub may be used as a decorator
 
 
 class Stands(ModuleType):
+    """A stub module that has every attribute."""
+
     def __getattr__(self, name: str) -> Any:
         return getattr(Nothing(self.__name__, (), {}), name)
 
 
 class StandIns(MetaPathFinder, Loader):
+    """An import hook that provides stubs for the packages in `ABSENT`."""
+
     def find_spec(self, fullname: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
         return (
             ModuleSpec(fullname, self, is_package=True)
@@ -67,12 +70,12 @@ class StandIns(MetaPathFinder, Loader):
         return Stands(spec.name)
 
     def exec_module(self, module: ModuleType) -> None:
-        """There is nothing in it."""
+        """Do nothing: a stub module has no code."""
 
 
 @pytest.fixture(scope="module", autouse=True)
 def stand_ins_fixture() -> Iterator[None]:
-    import transformers.image_utils  # noqa: F401  which has to see that there is no torchvision
+    import transformers.image_utils  # noqa: F401  # must see that torchvision is absent
 
     finder = StandIns()
     sys.meta_path.append(finder)
@@ -84,7 +87,7 @@ def stand_ins_fixture() -> Iterator[None]:
 
 
 def host_pool(dtype: Any, layout: str, page: int = PAGE) -> Any:
-    """SGLang's own host memory, for a model of three layers."""
+    """Return an SGLang host memory pool for a model of three layers."""
     import torch
     from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
     from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
@@ -140,7 +143,7 @@ def parser():
 
 
 def server(endpoint, dtype="bfloat16", *, place=None, layout=None, page=PAGE, **changes):
-    """The storage that SGLang builds from the documented command, with its own host pool."""
+    """Return the storage that SGLang builds from the documented command, with its own host pool."""
     import torch
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
     from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
@@ -169,11 +172,11 @@ def server(endpoint, dtype="bfloat16", *, place=None, layout=None, page=PAGE, **
 
 @pytest.fixture
 def start(shared, model, monkeypatch):
-    """Builds storages under real server arguments. All of them serve the same alias."""
+    """A factory of storages built under real server arguments. All serve the same model alias."""
     from sglang.srt import runtime_context
     from sglang.srt.server_args import ServerArgs
 
-    # As if each were a new process.
+    # Make each storage behave as if it were in a new process.
     monkeypatch.setattr("pinfold.engines.sglang._process_start_ns", time.time_ns)
 
     def make(args=None, resolved=None, **options):
@@ -234,7 +237,7 @@ def test_a_second_server_loads_equal_bytes(start, shared, interface):
 
 
 def test_different_servers_share_nothing(start, tmp_path):
-    """Each server misses the pages of all before it."""
+    """Each server misses the pages that all earlier servers stored."""
     changes = [
         {},
         {"dtype": "float16"},

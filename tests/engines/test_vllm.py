@@ -26,27 +26,28 @@ PREFILL = {"params": {"do_remote_decode": True}, "tokens": 1, "settle": False}
 SOURCE = Path(os.environ.get("PINFOLD_VLLM_SOURCE", "."))
 THEIR_TESTS = "tests/v1/kv_offload/tiering/test_fs_tier.py"
 NOT_OURS = {
-    "test_invalid_path_raises_at_construction": "a folder that can't be written; ours has none",
-    "test_shutdown_discards_pending_tasks": "looks into their thread pool",
-    "test_store_load_roundtrip_without_o_direct": "a flag of their files",
-    "test_failed_load_corrects_verdict_and_removes_corrupt_file": "damages a file that we do not have",
+    "test_invalid_path_raises_at_construction": "needs an unwritable folder",
+    "test_shutdown_discards_pending_tasks": "inspects vLLM's thread pool",
+    "test_store_load_roundtrip_without_o_direct": "tests a flag of vLLM's files",
+    "test_failed_load_corrects_verdict_and_removes_corrupt_file": "damages a tier file",
     "test_batched_partial_load_failure_keeps_loaded_blocks": "the same",
     "test_batched_load_first_block_fails_marks_whole_batch": "the same",
     "test_transient_load_failure_leaves_file": "the same",
-    "test_mixed_job_results_emit_event_only_for_successful_job": "makes their folder read-only",
+    "test_mixed_job_results_emit_event_only_for_successful_job": "makes the folder read-only",
     "test_partially_failed_store_emits_no_event": "the same",
-    "test_events_disabled_by_default": "looks at a private table",
+    "test_events_disabled_by_default": "inspects a private table",
     "test_events_require_global_kv_events_flag": "the same",
     "test_fs_tier_cross_tp_round_trip": "compares the names of folders",
 }
-"""Of vLLM's tests of its file tier, those that look at files or private names: 16 of 44 with their
-parameters.
+"""The excluded tests of vLLM's file tier, which inspect files or private names.
+
+Counting parameters, they are 16 of 44.
 """
 
 
 @pytest.fixture(scope="module")
 def expected(model):
-    """vLLM's answer from its own prefix cache.
+    """vLLM's output when it hits its own prefix cache.
 
     Without any cache, the last bits of the logprobs differ.
     """
@@ -61,7 +62,7 @@ def life(model, endpoint, **options):
 
 
 def with_tier(**tier):
-    """The `secondary_tiers` configuration."""
+    """Return a transfer configuration that has `tier` in `secondary_tiers`."""
     extra = {
         "spec_name": "CpuTiering",
         "spec_module_path": "pinfold.engines.vllm.cpu",
@@ -76,7 +77,9 @@ def with_tier(**tier):
 
 
 def flip(folder: Path, pattern: str) -> int:
-    """Every 64th byte of what a cache has on disk, in the payload alone."""
+    """Corrupt every 64th byte at the end of each matching file's payload. Return the number of
+    files.
+    """
     files = list(folder.rglob(pattern))
     for path in files:
         data = bytearray(path.read_bytes())
@@ -99,7 +102,7 @@ def test_a_handoff_is_exact_and_survives_the_death_of_the_prefill_engine(cluster
         first.settle()
         answer = second.ask(PROMPT, params=ticket)
         assert (answer["cached"], answer) == (ALL, first.ask(PROMPT)), (
-            "as from vLLM's own prefix cache, bit for bit"
+            "the output must equal that from vLLM's own prefix cache, bit for bit"
         )
         with connect(cluster.endpoint) as cache:
             specs = [cache.describe(line.group).spec for line in cache.list_groups().groups]
@@ -214,7 +217,7 @@ def test_a_full_cluster_evicts_under_the_engine_and_costs_no_token(
 
 @contextmanager
 def pushing(cache: Connection) -> Iterator[None]:
-    """Somebody else puts groups all the time, each as large as a chunk."""
+    """Cause evictions: a background thread keeps putting groups of one chunk's size."""
     over = Event()
 
     def push() -> None:
@@ -246,15 +249,14 @@ def test_a_drained_node_and_a_killed_engine_cost_the_third_engine_nothing(
         assert third["cached"] == ALL
         assert third == expected
         assert cache.await_drained("n1", timeout_ms=60_000).outcome == "drained"
-        until(
-            lambda: not cache.status().holds, "what the killed engine has held is free", wait_s=60
-        )
+        until(lambda: not cache.status().holds, "the killed engine's holds are released", wait_s=60)
 
 
 @SLOW
 def test_flipped_bytes_on_disk_are_computed_again_where_files_alone_are_believed(
     tmp_path: Path, model: Path, expected: dict[str, Any]
 ) -> None:
+    """pinfold detects the corruption, so vLLM recomputes. vLLM's own file tier does not."""
     options = ClusterOptions(
         ("n1",), tmp_path / "cluster", {"node.dram": "64MiB", "node.ssd": "1GiB"}, stores=()
     )

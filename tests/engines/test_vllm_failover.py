@@ -41,5 +41,5 @@ def test_no_request_fails_and_the_tokens_are_the_same():
     assert [each["choices"][0]["text"] for each in answers] == [
         each["choices"][0]["text"] for each in expected
     ]
-    # Stored before and after the failover.
+    # These two prompts were stored before and after the failover, respectively.
     assert [cached(each) for each in answers[3:]] == [256, 256]

@@ -44,7 +44,7 @@ def test_equal_stages_on_one_host_are_accepted():
 
 
 def kv_group(kind):
-    """A real KV cache group of the installed vLLM, with blocks of 32 tokens."""
+    """Return a real KV cache group of the installed vLLM, with blocks of 32 tokens."""
     import torch
     from vllm.v1 import kv_cache_interface as interface
     from vllm.v1.core import single_type_kv_cache_manager as managers
@@ -68,9 +68,9 @@ def kv_group(kind):
 
 
 def chunk_options(kinds, options, blocks_per_chunk):
-    """The chunk size that the connector passes to vLLM.
+    """Return the chunk size options that the connector passes to vLLM.
 
-    `blocks_per_chunk` is what vLLM derives from the user's `options`.
+    `blocks_per_chunk` is the value that vLLM derives from the user's `options`.
     """
     from pinfold.engines.vllm.connector import _set_chunk_and_pool_sizes
 

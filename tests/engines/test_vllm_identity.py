@@ -1,4 +1,4 @@
-"""Which whole vLLM engines share KV. Every answer is compared with one computed without a cache."""
+"""Tests of which whole vLLM engines share KV. Every output is compared with an uncached run."""
 
 import shutil
 from pathlib import Path
@@ -32,7 +32,9 @@ FP8 = pytest.mark.skipif(
 
 
 def row(name, first, change, cached, *marks):
-    """The second engine is the first one with `change`, and takes `cached` tokens from it."""
+    """Return a test case: an engine that differs from `first` by `change` must hit `cached`
+    tokens.
+    """
     return pytest.param(first, change, cached, id=name, marks=marks)
 
 
@@ -78,9 +80,9 @@ TABLE = [
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):
-    """Runs the two engines of a row.
+    """A function that runs the two engines of a test case and returns the second's cached tokens.
 
-    Rows with equal first engines share that engine's run and tenant.
+    Cases with equal first engines share that engine's run and tenant.
     """
     folder, tenants = tmp_path_factory.mktemp("identity"), {}
 
@@ -112,7 +114,7 @@ def run(tmp_path_factory):
             )
             if reload:
                 assert llm.update(make_model(folder / "trained", reload))
-            # Second engines store nothing.
+            # The second engine of a case stores nothing, so cases can share a tenant.
             params = {"max_offload_tokens": 0} if tenant in tenants.values() else None
             return llm.check(PROMPT, lora=adapter, salt=salt, params=params)
 
@@ -165,7 +167,7 @@ def test_the_documented_training_loop(cluster, model, tmp_path):
             )
         assert other.check(PROMPT) == ALL
         assert other.update(model)
-        assert other.check(PROMPT) == 0, "these weights have no name"
+        assert other.check(PROMPT) == 0, "these weights have no revision name"
 
 
 def test_an_adapter_replaced_under_a_running_engine_is_not_cached(cluster, model, tmp_path):

@@ -35,7 +35,7 @@ def test_two_servers_share_a_prompt_and_hand_off_prefills(cluster):
                 [group.state.name for group in cache.list_groups(model=MODEL).groups]
                 == ["LOCAL"] * 2
             ),
-            "it is stored",
+            "the prompt is stored",
         )
         second = ask(other, MODEL, text, 16)
         assert (cached(first), cached(second)) == (0, 512)

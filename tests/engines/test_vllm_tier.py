@@ -19,7 +19,7 @@ KEYS = [bytes([number]) * 32 + bytes(4) for number in range(4)]
 
 
 class Manager:
-    """Drives the manager as vLLM's scheduler does."""
+    """Drives vLLM's tiering manager as its scheduler does."""
 
     def __init__(
         self,
@@ -98,7 +98,7 @@ class Manager:
         return [self.manager.lookup(key, request).name for key in KEYS]
 
     def load(self, request=None):
-        """The content of the chunks that are found."""
+        """Load the chunks that hit, and return their content."""
         request = request or self.request()
         until(lambda: set(self.lookup(request)) <= {"HIT", "MISS"}, "the lookups are resolved")
         hits = [
@@ -215,7 +215,7 @@ def test_an_evicted_chunk_is_announced_fails_to_load_and_is_stored_again(engine,
         lambda: (
             second.step() and {second.tier.lookup(key, request).name for key in KEYS} == {"HIT"}
         ),
-        "all are found",
+        "all chunks are found",
     )
     with connect(shared["endpoint"]) as cache:
         cache.evict_cache(first.tier._make_key(KEYS[3]))
@@ -257,7 +257,7 @@ def test_the_connector_builds_its_identity_from_a_real_configuration(
     from pinfold.engines.vllm.model import engine_identity
     from tests.engines.helpers import make_model, transfer_config
 
-    # vLLM 0.35 insists on it; no kernel runs here.
+    # vLLM 0.35 requires Triton, although no kernel runs here.
     monkeypatch.setattr("vllm.triton_utils.HAS_TRITON", True)
 
     def config(endpoint=shared["endpoint"], extra=None, **options):

@@ -1,6 +1,4 @@
-"""A pytest plug-in: LMCache's own tests of its L2 adapters, unmodified, judge ours
-(`make engines`).
-"""
+"""A pytest plugin that runs LMCache's unmodified L2 adapter tests on pinfold's (`make engines`)."""
 
 from __future__ import annotations
 
@@ -14,9 +12,9 @@ from pinfold.engines.lmcache import PinfoldL2Adapter
 
 
 class Judged(PinfoldL2Adapter):
-    """With the configuration of theirs, and a tenant of its own.
+    """pinfold's adapter, taking the configuration of LMCache's mock adapter and using a new tenant.
 
-    Their lookups name no layout, so it stands here.
+    The upstream lookups name no layout, so this class sets one.
     """
 
     def __init__(self, config: Any) -> None:

@@ -1,6 +1,6 @@
-"""A pytest plug-in: vLLM's own tests of its file tier, unmodified, judge ours (`make engines`).
+"""A pytest plugin that runs vLLM's unmodified file tier tests on pinfold's tier (`make engines`).
 
-Many of them look whether a chunk has a file: an empty one is made once a put has come back.
+Many of them check that a chunk has a file, so each successful put creates an empty one.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pinfold.engines.vllm import PinfoldTier
 
 
 class Names:
-    """In the place of their mapper from chunks to files."""
+    """Replaces vLLM's mapper from chunks to file names."""
 
     def __init__(self, folder: str) -> None:
         self._folder = Path(folder)
@@ -27,9 +27,9 @@ class Names:
 
 
 class Judged(PinfoldTier):
-    """With the arguments of the file tier.
+    """pinfold's tier, taking the arguments of vLLM's file tier.
 
-    Each has a tenant of its own, as theirs has a folder, unless it is the same one.
+    Each `root_dir` maps to its own tenant, so tiers share chunks only if they have the same folder.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class Judged(PinfoldTier):
         **more: Any,
     ) -> None:
         tenant = uuid.uuid5(uuid.NAMESPACE_URL, f"{os.getpid()}{root_dir}").hex
-        # Their tests have a mock spec and no workers.
+        # The upstream tests have a mock spec and no workers.
         with patch.multiple(
             "pinfold.engines.vllm.tier", check_scheduler=DEFAULT, check_standalone_tier=DEFAULT
         ):
@@ -49,7 +49,7 @@ class Judged(PinfoldTier):
                 *given, endpoint=os.environ["PINFOLD_ENDPOINT"], tenant=tenant, timeout="4s", **more
             )
         self.file_mapper = Names(root_dir)
-        self._standalone = False  # their tests call drain_jobs() to wait, not to reset
+        self._standalone = False  # upstream tests call drain_jobs() to wait, not to reset
 
     def _store_and_announce(self, keys: list[Any], chunks: list[Any]) -> list[bool]:
         stored = super()._store_and_announce(keys, chunks)
