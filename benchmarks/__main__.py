@@ -12,7 +12,7 @@ wire_rate       the transport, against raw TCP
 keys_rate       the transport with and without encryption (only if named)
 growth          a directory with 1,000 and with 1,000,000 groups (--quick: 100,000)
 first_token     time to first token of a small transformer (not with --quick)
-usable_hits     usable prefix hits of a full cache; only where it is named
+usable_hits     usable prefix hits of a full cache (only if named)
 cells           directory CPU of two cells against one, and a capacity model (only if named)
 tenants         read latency next to a bulk writer, with and without limits (only if named)
 hot_chain       the share of a hot chain's reads that each node serves (only if named)
@@ -49,7 +49,7 @@ SECTIONS = (*LONG, "usable_hits", "keys_rate", "cells", "tenants", "hot_chain")
 
 
 def _end(number: int, _frame: FrameType | None) -> None:
-    """SIGTERM ends a run as Ctrl-C does: all that it has started ends with it."""
+    """Exit on SIGTERM as on Ctrl-C, so that the run stops every process that it started."""
     sys.exit(128 + number)
 
 
@@ -58,7 +58,10 @@ def main() -> int:
         "benchmarks", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "sections", nargs="*", metavar="SECTION", help="by default all that need not be named"
+        "sections",
+        nargs="*",
+        metavar="SECTION",
+        help="default: all but those that run only if named",
     )
     parser.add_argument("--quick", action="store_true", help="fewer and shorter runs")
     parser.add_argument("--json", action="store_true", help="one JSON document on stdout")
@@ -76,11 +79,11 @@ def main() -> int:
     )
     given = parser.parse_args()
     if unknown := [name for name in given.sections if name not in SECTIONS]:
-        parser.error(f"there is no section {unknown[0]}, but {', '.join(SECTIONS)}")
+        parser.error(f"unknown section {unknown[0]}: choose from {', '.join(SECTIONS)}")
     if given.write and not given.write.is_file():
-        parser.error(f"there is no page {given.write}")
+        parser.error(f"the page {given.write} does not exist")
     if given.plot and not given.plot.is_dir():
-        parser.error(f"there is no folder {given.plot}")
+        parser.error(f"the folder {given.plot} does not exist")
     signal.signal(signal.SIGTERM, _end)
     say(python())
     sections: dict[str, Found] = {}

@@ -1,4 +1,4 @@
-"""Groups of real sizes through a whole cluster, beside raw TCP with the same checksums."""
+"""Throughput of realistic group sizes in a cluster, against raw TCP with the same checksums."""
 
 from __future__ import annotations
 
@@ -28,24 +28,27 @@ from pinfold.transport.zmq import ClientWire
 
 KIB, MIB = 1 << 10, 1 << 20
 SHAPES = ((32, 2 * MIB, 0.7, 1.5), (64, 64 * KIB, 0.5, 0.0))
-"""Blocks of a group, their size, and the bars: over TCP, and in the memory of one machine."""
+"""Blocks per group, block size, and the target ratios over TCP and over shared memory."""
 VALUES = {"node.dram": "3GiB", "node.ssd": "0B", "node.group": "64MiB"}
 MOONCAKE_BYTES = 4 << 30
 TAKES_S = 4
-"""So long the nodes take their memory."""
+"""Time for the nodes to fault in their memory before measuring starts."""
 VERIFIED = "checksummed at both ends"
 AS_THEY_CAME = "no checksums"
 
 
 class FarWire(ClientWire):
-    """As of a client on another machine: it finds no socket of this one."""
+    """A client transport that ignores Unix sockets, as if the client were on another host."""
 
     def _open_direct_socket(self, link: Any, dealer: Any, name: str) -> None:
         super()._open_direct_socket(link, dealer, " " + name.partition(" ")[2])
 
 
 def serve_raw(pipe: Connection) -> None:
-    """Take blocks into memory that is there, compare their checksums, and say so."""
+    """Run the raw TCP baseline: receive blocks, verify their checksums and acknowledge.
+
+    The buffer's pages are faulted in before timing starts.
+    """
     with socket.create_server(("127.0.0.1", 0)) as listener:
         pipe.send(listener.getsockname())
         while True:
@@ -93,8 +96,9 @@ def repeated(call: Callable[[], object], groups: int) -> Slice:
 
 
 class Bytes:
-    """One shape of groups: those that are there already are read, and new ones put, each in the
-    place of the last.
+    """The reads, puts and moves of groups with one block count and block size.
+
+    Reads use one existing group. Each slice of puts writes new groups and then evicts them.
     """
 
     def __init__(self, cluster: LocalCluster, stack: ExitStack, blocks: int, size: int) -> None:
@@ -125,7 +129,7 @@ class Bytes:
             assert len(got.data) == len(self.blocks)
 
     def moves(self, groups: int) -> Slice:
-        """Of new groups: moves of one are spaced."""
+        """Time moves of new groups, because repeated moves of one group are rate-limited."""
         keys = [self.key() for _ in range(groups)]
         for key in keys:
             self.near.put_cache(key, self.blocks, node="n1")
@@ -164,7 +168,7 @@ class Bytes:
 
 
 def beside_mooncake(group: Bytes, mooncake: peers.Mooncake | None, size: Size) -> list[Line]:
-    """One key per block and TCP on both sides."""
+    """Compare batched gets and puts with Mooncake Store: one key per block, both over TCP."""
     groups, numbers = max(2, size.transfers // 8), count()
 
     def line(
@@ -211,7 +215,7 @@ def beside_mooncake(group: Bytes, mooncake: peers.Mooncake | None, size: Size) -
 
 
 def beside_moves(cluster: LocalCluster, stack: ExitStack, size: Size) -> Line:
-    """Small reads over TCP while all else that the node has is fetched from it, as in a drain."""
+    """Time small TCP reads from a node while its other groups migrate, as in a drain."""
     groups = Bytes(cluster, stack, 8, MIB)
     small = Key("bench", "m", "small", Layout(), "", 1)
     groups.near.put_cache(small, [os.urandom(64 * KIB)], node="n1")

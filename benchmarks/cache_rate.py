@@ -1,4 +1,4 @@
-"""Groups of one 4 KiB block, put and got by one client, beside redis-server through redis-py."""
+"""One client's put and get rates for 4 KiB groups, against Redis through redis-py."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KNOWN = 256
 AT_ONCE = 32
 TAIL_BAR = 2.0
 VALUES = {"node.dram": "512MiB", "node.ssd": "0B"}
-"""Room for all that is put in a run: nothing is evicted, nothing goes down a tier."""
+"""Enough DRAM for all puts of a run, so that no group is evicted or demoted."""
 
 VERIFIED = "verified against the writer's checksums"
 AS_IT_CAME = "TCP, no checksums"
@@ -36,13 +36,13 @@ def key(number: int) -> Key:
 
 
 class Cache:
-    """Ours and redis, side by side. `redis` None: it is not here."""
+    """Runs the same operations on pinfold and Redis. `redis` is None if Redis is not installed."""
 
     def __init__(self, size: Size, endpoint: str, redis: Any, stack: ExitStack) -> None:
         self.size, self.redis = size, redis
         self.ours = stack.enter_context(pinfold.connect(endpoint))
-        # It forgets each route at the next one, so it has to ask for all: as if somebody else had
-        # just put them.
+        # This client caches only one route, so every read needs a lookup in the directory, as if
+        # another client had just written the group.
         self.stranger = stack.enter_context(
             pinfold.connect(endpoint, routes_max=1, make_wire=FarWire)
         )

@@ -1,6 +1,4 @@
-"""Directory CPU of two cells against one for the same engine workload, and a capacity model from
-the measured costs.
-"""
+"""Directory CPU of two cells against one, and a capacity model based on the measured costs."""
 
 from __future__ import annotations
 
@@ -20,7 +18,7 @@ TURNS, NEW, CONVERSATIONS = 3, 16, 20
 CHUNK = [bytes(4_096)]
 REQUESTS_PER_GPU_S = 2_800 / 256 / NEW
 CORE_US, SPAN_MAX = 600_000, 8
-"""CPU time that a directory may use per second, and cells in one client's list."""
+"""The CPU budget of a directory per second, and the most cells in one client's list."""
 NAMES = map(str, count())
 
 
@@ -31,7 +29,7 @@ def new_chain() -> list[pinfold.Key]:
 
 
 def serve(engines: list[pinfold.Connection]) -> None:
-    """Every fifth conversation has its last turn on the other engine."""
+    """Serve one round of conversations. Every fifth sends its last request to the other engine."""
     for number in range(CONVERSATIONS):
         whole = new_chain()
         for turn in range(TURNS):
@@ -47,6 +45,7 @@ def serve(engines: list[pinfold.Connection]) -> None:
 
 
 def model(gpus: int, request_us: float, probe_us: float) -> tuple[str, ...]:
+    """Return a table row with the fewest cells that serve `gpus` within the CPU budget."""
     rate = gpus * REQUESTS_PER_GPU_S
     loads = (
         (cells, rate / cells * (request_us + (min(cells, SPAN_MAX) - 1) * probe_us))
@@ -82,7 +81,7 @@ def run(size: Size) -> Found:
                 / TURNS
             )
 
-        # Five fill the cache.
+        # The first five rounds fill the cache and are not counted.
         rounds = [
             (cost(plain, one), cost(homed, *two.cells.values())) for _ in range(5 + size.rounds)
         ][5:]

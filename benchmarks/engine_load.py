@@ -1,5 +1,6 @@
-"""Engine processes that replay a trace against one cache: look up a prompt's chain, load its cached
-prefix, store the rest.
+"""Engine processes that replay a trace against one cache.
+
+For each prompt, an engine looks up the chain, loads the cached prefix and stores the other chunks.
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ def key(name: str) -> pinfold.Key:
 
 
 class Pinfold:
-    """Like the engine adapters, it pins the hits until the request ends, and releases them in the
+    """An engine's pinfold client.
+
+    Like the engine adapters, it pins the hits until the request ends, and releases them in the
     background.
     """
 
@@ -49,13 +52,16 @@ class Pinfold:
         self.background, self.request = ThreadPoolExecutor(1), 0
 
     def find(self, names: list[str]) -> int:
+        """Look up a prompt's chunks, and return the length of the cached prefix."""
         self.keys = list(map(key, names))
         return self.cache.find_prefix(self.keys, request=str(self.request))
 
     def load(self, rows: Rows) -> int:
+        """Load the prefix into the buffers, and return the number of chunks loaded."""
         return len(self.cache.load_prefix(self.keys[: len(rows)], rows))
 
     def store(self, start: int, rows: Rows) -> list[str]:
+        """Store the chunks from `start` on, and return the outcome of each."""
         done = self.cache.store_chain(self.keys, [[row] for row in rows], start=start)
         return [
             "lost" if isinstance(each, Exception) else "stored" if each.created else "existed"
@@ -63,13 +69,15 @@ class Pinfold:
         ]
 
     def end(self) -> None:
+        """End the request, and release its pins in the background."""
         self.background.submit(self.cache.release_request, str(self.request))
         self.request += 1
 
 
 class Redis:
-    """A batch carries at most 8 MiB, because Redis counts its socket buffers against
-    `maxmemory`.
+    """An engine's Redis client.
+
+    A batch carries at most 8 MiB, because Redis counts its socket buffers against `maxmemory`.
     """
 
     def __init__(self, system: str, port: int, memory: memoryview) -> None:
@@ -116,9 +124,9 @@ class Redis:
 
 
 class Mooncake:
-    """Uses the zero-copy batch calls.
+    """An engine's Mooncake Store client, which uses the zero-copy batch calls.
 
-    Eviction runs in the background, so a refused put is repeated.
+    Mooncake evicts in the background, so a refused put is retried.
     """
 
     def __init__(self, system: str, port: int, memory: memoryview) -> None:
@@ -196,7 +204,10 @@ class Servers:
 
 @contextmanager
 def servers(system: str, capacity: int) -> Iterator[Servers]:
-    """With shipped defaults apart from the capacity. Raises `peers.Absent`."""
+    """Start the servers of `system` with default settings, except for the capacity in bytes.
+
+    Raise `peers.NotInstalledError` if the system is missing.
+    """
     if system == MOONCAKE:
         with peers.mooncake_servers(capacity, "--default_kv_lease_ttl", "200") as (
             port,
@@ -231,17 +242,20 @@ def servers(system: str, capacity: int) -> Iterator[Servers]:
 
 
 def proc(pid: int, file: str, field: str) -> int:
+    """Return a numeric field of `/proc/PID/FILE`."""
     return int(Path(f"/proc/{pid}/{file}").read_text().split(f"\n{field}:")[1].split()[0])
 
 
 def cpu_us(pid: int) -> int:
-    """User and system time of all threads, from the process's CPU clock."""
+    """Return the user and system time of all threads, from the process's CPU clock."""
     return time.clock_gettime_ns(~pid << 3 | 2) // 1_000
 
 
 @define
 class Phase:
-    """`counts` has chunks by outcome, the directory's counters, and the CPU time and disk writes of
+    """The measurements of one phase of a replay.
+
+    `counts` has chunks by outcome, the directory's counters, and the CPU time and disk writes of
     each role.
     """
 
@@ -274,8 +288,10 @@ class Phase:
 def replay(
     system: str, size: int, capacity: int, chains: list[list[int]], engines: int, limit_s: float
 ) -> tuple[Phase, Phase]:
-    """The phases "empty", until 80% of `capacity` chunks are stored, and "full", from 100% on and
-    for at most `limit_s`.
+    """Replay `chains` with `engines` processes, and return the phases "empty" and "full".
+
+    "empty" lasts until 80% of `capacity` chunks are stored. "full" starts at 100% and lasts at most
+    `limit_s`.
     """
     seen = set[int]()
     fills = [len(seen := seen.union(chain)) / capacity for chain in chains]

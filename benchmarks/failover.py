@@ -1,10 +1,10 @@
-"""Failover under write load, on real processes: three etcd members, two directories, two nodes,
-authentication on.
+"""Failover time under write load, measured on real processes.
 
     python -m benchmarks.failover [--groups 100000] [--rounds 5] [--write]
 
-The bulk of the groups have metadata but no bytes: each node's disk scan reports them, and the
-directory adopts them.
+The cluster has three etcd members, two directories and two nodes, with authentication on. Most
+groups have metadata but no bytes: each node's disk scan reports them, and the directory adopts
+them.
 """
 
 import argparse
@@ -48,7 +48,7 @@ def command(*arguments):
 
 
 class Load:
-    """A writer that pins some of its groups, and a reader of known routes.
+    """A background writer that pins some of its groups, and a reader that uses a cached route.
 
     Both run until the `with` block ends.
     """
@@ -92,13 +92,13 @@ class Load:
                 self.failed_reads += 1
 
     def next_put(self):
-        """Wait for a put that begins after now, and return when it ended."""
+        """Wait for a put that starts after this call to succeed, and return its end time."""
         now = time.monotonic()
         self.cluster.wait_until(lambda: self.puts and self.puts[-1][0] > now, PATIENCE_MS)
         return next(ended for begun, ended in self.puts if begun > now)
 
     def audit(self):
-        """Counts that must be 0."""
+        """Check the recorded history and return the counts of violations, which must all be 0."""
         history, file = self.recorder.history(), self.cluster.data / "history.jsonl"
         history.save(file)
         copies = [op.copy for op in history.ops if op.op == "create" and op.copy]
@@ -131,9 +131,9 @@ def await_standby(cluster):
 
 
 def fail_over(cluster, load, fault):
-    """Apply the `ChaosCluster` method `fault` to the leader.
+    """Apply the `ChaosCluster` method named `fault` to the leader, then heal the cluster.
 
-    Returns the seconds until a new put has succeeded.
+    Return the seconds from the fault to the first successful new put.
     """
     await_standby(cluster)
     leader = cluster.leader()
@@ -146,7 +146,10 @@ def fail_over(cluster, load, fault):
 
 
 def fail_member(cluster, load, fault, member):
-    """Returns the longest gap between puts in two leases, and whether a new term began."""
+    """Apply `fault` to an etcd member for two lease periods, then heal the cluster.
+
+    Return the longest gap between puts in seconds, and whether a new term began.
+    """
     term, first = load.writer._loop.machine.state.term, len(load.puts) - 1
     getattr(cluster, fault)(member)
     time.sleep(2 * cluster.config.settings.etcd.lease_ms / 1_000)
@@ -159,6 +162,8 @@ def fail_member(cluster, load, fault, member):
 
 
 class FilledCluster(ChaosCluster):
+    """A cluster whose nodes report `groups` synthetic groups in total when they start."""
+
     groups = 0
 
     def _base_command(self, member):
@@ -169,7 +174,7 @@ class FilledCluster(ChaosCluster):
         return [
             sys.executable,
             "-c",
-            f"from benchmarks.failover import filled_node; filled_node({first}, {share})",
+            f"from benchmarks.failover import run_filled_node; run_filled_node({first}, {share})",
         ]
 
     def wait_ready(self, names=(), timeout_ms=0):
@@ -187,7 +192,8 @@ class FilledCluster(ChaosCluster):
         super()._spawn(member)
 
 
-def filled_node(first, share):
+def run_filled_node(first, share):
+    """Run a node whose disk scan also reports `share` synthetic groups, numbered after `first`."""
     from pinfold.backends.tier import Found
     from pinfold.cli import main
     from pinfold.core.commands import Spec
@@ -215,8 +221,9 @@ def cpu_s(pid):
 
 
 def churn(seconds):
-    """Table rows: directory CPU per put into a full cache, in interleaved batches of 32, and etcd's
-    size meanwhile.
+    """Yield table rows for puts into a full cache: directory CPU per put, and etcd's size.
+
+    Batches of 32 puts alternate between an LMDB cluster and an etcd cluster.
     """
     from pinfold import connect
 
@@ -303,7 +310,7 @@ def etcd_faults(cluster, load, outage_s):
     for member in members:
         cluster.kill(member)
     begun = time.monotonic()
-    yield from churn(0.6 * outage_s)  # on other clusters, while this one is idle
+    yield from churn(0.6 * outage_s)  # uses other clusters while this one waits
     time.sleep(max(0, begun + outage_s - time.monotonic()))
     back = time.monotonic()
     for member in members:

@@ -1,6 +1,4 @@
-"""What the first token costs when its prefix is computed again, and when its K/V come from
-somewhere.
-"""
+"""Time to first token when a prefix's KV is loaded from each tier, against recomputing it."""
 
 from __future__ import annotations
 
@@ -28,13 +26,13 @@ def run(size: Size) -> Found:
 
         from benchmarks.toy import Toy
     except ImportError:
-        found.missing.append("torch is not here: make torch")
+        found.missing.append("torch is not installed: run `make torch`")
         return found
     device = os.environ.get("PINFOLD_DEVICE", "cpu")
     toy = Toy(LAYERS, HEADS, DIM, VOCABULARY, device)
     name = torch.cuda.get_device_name() if device != "cpu" else "the CPU"
     found.about = (
-        f"A transformer of {LAYERS} layers on {name}; a prefix of {PREFIX} tokens, whose K/V have "
+        f"A transformer of {LAYERS} layers on {name}; a prefix of {PREFIX} tokens, whose KV takes "
         f"{LAYERS * 4} MiB."
     )
     tokens, layout = (
@@ -75,14 +73,14 @@ def run(size: Size) -> Found:
             ours = Side("pinfold", "verified", calls(first_token, size.slice_s))
             found.lines.append(
                 compare(
-                    way, ours, Side("computed again", "", calls(again, size.slice_s)), size.rounds
+                    way, ours, Side("recomputation", "", calls(again, size.slice_s)), size.rounds
                 )
             )
     return found
 
 
 def forget(folder: Path) -> None:
-    """The kernel has none of its bytes in memory any more."""
+    """Evict the block files under `folder` from the kernel's page cache."""
     for path in folder.rglob("*.blocks"):
         descriptor = os.open(path, os.O_RDONLY)
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)

@@ -1,5 +1,6 @@
-"""The headline benchmark: engines store and load prompt chunks in a full cache, compared with Redis
-and Mooncake Store.
+"""The headline benchmark: engines on a full cache, against Redis and Mooncake Store.
+
+The engines store and load the chunks of prompts from a public trace.
 """
 
 from __future__ import annotations
@@ -40,7 +41,10 @@ THROUGHPUT, CPU = attrgetter("throughput"), attrgetter("cpu_per_gb")
 
 @define(frozen=True)
 class Shape:
-    """A cache of `capacity` chunks serves one in `sample` conversations of the trace."""
+    """A workload for a cache of `capacity` chunks of `size` bytes.
+
+    It replays one in `sample` conversations of the trace.
+    """
 
     name: str
     size: int
@@ -50,7 +54,7 @@ class Shape:
     systems: tuple[str, ...]
 
     def chains(self) -> list[list[int]]:
-        """One chunk per whole block of the trace.
+        """Return the sampled prompts as chains, with one chunk per whole block of the trace.
 
         A sample that is too short is repeated with new IDs.
         """
@@ -80,8 +84,9 @@ Runs = dict[tuple[Shape, str], list[Phase]]
 
 
 def long_call(chunks: int) -> float:
-    """CPU time per chunk, of all processes, in one call of `chunks` over that in a call of a tenth
-    as many.
+    """Return the CPU time per chunk in a call of `chunks`, relative to a call a tenth as long.
+
+    The time includes the client and all servers.
     """
     costs, block = [], bytes(4 * KIB)
     with (
@@ -213,7 +218,7 @@ def run(size: Size) -> Found:
     for shape in SHAPES:
         for system in shape.systems * runs:
             say(f"  {shape.name}: {system}")
-            # For the 99th percentile.
+            # These runs get time for all requests, because the 99th percentile needs the samples.
             needs_all = runs > 1 and shape is MEDIUM and system in (REDIS, HOST)
             try:
                 phases = replay(

@@ -1,11 +1,14 @@
-"""Do steps of the Directory grow with what it knows? Processor time of its steps, among few groups
-and among many.
+"""CPU time of the directory's steps with few groups and with many.
 
-One node, one-block groups, invariants and collector off. `put`, `get`: the steps of a whole one, at
-batch 32. `full`: new groups push old ones out, and the node frees at once: the longest step, for
-each policy. `query`: one query or refusal. `event`: a session that holds everything, a node that
-has everything: the longest step from the end to the last consequence. `restart`: from the store on
-disk to a directory that answers.
+The setup is one node and one-block groups, with invariant checks and garbage collection off.
+
+- `put`, `get`: all steps of one operation, in batches of 32.
+- `full`: the longest step, for each policy, while new groups evict old ones and the node frees them
+  at once.
+- `query`: one query or refusal.
+- `event`: the longest step caused by an event of a session that pins every group, or of the node
+  that stores every group.
+- `restart`: from opening the metadata store on disk until the directory can respond.
 """
 
 from __future__ import annotations
@@ -45,14 +48,14 @@ from pinfold.core.reports import (
 FEW = 1_000
 BATCH = 32
 SLICE, SLICES = 512, 10
-"""The quickest slice counts: machines are shared, and a slice is short."""
+"""Groups per slice, and slices. The fastest slice counts, because shared hosts add noise."""
 PART = 4_096
 
 
 class Growing(Bench):
-    """`Bench` with a clock.
+    """A `DirectoryHarness` with a clock, which tracks the longest step.
 
-    Each step is followed by the Ticks that it wants, and by what the node says to its orders.
+    After each step, it delivers the `Tick`s that are due and the node's reports on `Free` orders.
     """
 
     def __init__(self, groups: int, churn: int) -> None:
@@ -85,13 +88,13 @@ class Growing(Bench):
         return ready
 
     def longest_ms(self, run: Callable[[], object]) -> float:
-        """The longest step of `run`."""
+        """Call `run` and return the CPU time of its longest directory step."""
         self.longest = 0.0
         run()
         return round(self.longest * 1e3, 2)
 
     def fresh(self, count: int) -> list[c.Spec]:
-        """Groups that nobody has put yet."""
+        """Return the specs of `count` groups that have not been put yet."""
         first, self.made = self.made, self.made + count
         keys = [
             Key("t", "m", "r", LAYOUT, f"growth {number}", 1) for number in range(first, self.made)
@@ -104,8 +107,9 @@ class Growing(Bench):
             self.command([c.Unpin(hold) for hold in holds[at : at + 256]])
 
     def put_more(self, count: int, batch: int = BATCH) -> None:
-        """New groups, written and let go. A millisecond passes with each batch, and the node is
-        heard.
+        """Put and unpin `count` new groups.
+
+        With each batch, the clock advances by 1 ms and the node sends a heartbeat.
         """
         for at in range(0, count, batch):
             self.now += 1
@@ -114,7 +118,7 @@ class Growing(Bench):
             self.let_go()
 
     def steps_us(self) -> dict[str, float]:
-        """Of a put and a get. What was put is evicted again."""
+        """Return the CPU time per group of each operation, and evict the groups that were put."""
         spent: dict[str, list[float]] = {kind: [] for kind in BARS}
         for _ in range(SLICES):
             some = self.fresh(SLICE)
@@ -130,9 +134,9 @@ class Growing(Bench):
         return {kind: round(min(found), 1) for kind, found in spent.items()}
 
     def turn_over(self, policy: str) -> None:
-        """A cache that is about to be full takes new groups."""
+        """Shrink the node until it is nearly full, then put groups that force evictions."""
         state = self.directory.state
-        # These puts do not wait for space.
+        # Leave headroom above the high watermark, because these puts do not wait for space.
         high = min(self.directory.config.high, 1000 - 2000 * BATCH // len(state.groups))
         self.directory.config = evolve(
             self.directory.config, eviction=policy, high=high, low=high - 5
@@ -143,10 +147,8 @@ class Growing(Bench):
         self.put_more(self.churn)
         assert state.counters["evictions"] > before
 
-    # ---- the end of a holder of everything
-
     def session_ends(self) -> None:
-        """All groups are pinned; then their session is closed."""
+        """Pin all groups in a new session, then close it. Only the close is timed."""
         self.step(c.OpenSession(CLIENT, "all", lease_ms=600_000), 0)
         mine = self.session, self.sequence
         self.session, self.sequence = SessionId(self.directory.state.tokens[CLIENT]["all"]), 0
@@ -170,7 +172,7 @@ class Growing(Bench):
         self.beat(last=True)
 
     def node_comes(self) -> None:
-        """It registers again, and tells what it has."""
+        """Register the node again and send its inventory."""
         state = self.directory.state
         self.step(Register(NODE, "boot", Peer("node/n1"), state.nodes[NODE].capacity), 0)
         self.incarnation = state.nodes[NODE].incarnation
@@ -215,7 +217,7 @@ def resident() -> int:
 
 
 def measure(groups: int, churn: int, folder: str) -> dict[str, float]:
-    """All figures of a directory that knows `groups` groups. Its store lies in `folder`."""
+    """Return all measurements of a directory with `groups` groups and its store in `folder`."""
     gc.disable()
     before = resident()
     bench = Growing(groups, churn)
@@ -255,7 +257,7 @@ def run(size: Size) -> Found:
     measured = []
     for groups in (FEW, size.groups):
         say(f"  {groups:,} groups")
-        # In a process of its own: nothing of one size is in the memory of the next.
+        # Use a new process, so that one size leaves nothing in the memory of the next.
         with (
             TemporaryDirectory(prefix="pinfold-bench-") as folder,
             get_context("spawn").Pool(1) as pool,

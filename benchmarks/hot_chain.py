@@ -1,5 +1,6 @@
-"""How four full nodes with default settings share the reads of one hot chain, for readers on other
-hosts.
+"""How four full nodes share the reads of one hot chain.
+
+The nodes have default settings, and the reader behaves as if it were on another host.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ def engine(cache: pinfold.Connection, chain: Sequence[pinfold.Key]) -> list[pinf
 
 
 def busiest_share(read: Reader) -> float:
+    """Return the fraction of reads that the busiest node serves after the warm-up."""
     chains = [
         [pinfold.Key("t", "m", "r", pinfold.Layout(), f"{name}/{at}", 1) for at in range(CHUNKS)]
         for name in range(50)

@@ -1,5 +1,6 @@
-"""What keys cost: the ZeroMQ wire with and without them, as between two machines. (On one machine
-there is a shorter way.)
+"""The cost of encryption: the ZeroMQ transport with and without access keys.
+
+Unix sockets are disabled, so the results apply to traffic between hosts.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from pinfold.transport.sockets import generate_key_pair
 
 
 class Asking:
-    """A server in a process of its own, and a client of it."""
+    """A client connected to its own server, which runs in a separate process."""
 
     def __init__(self, stack: ExitStack, key: KeyPair | None, *, plain: bool = False) -> None:
         context = multiprocessing.get_context("spawn")
@@ -57,18 +58,18 @@ class Asking:
 
 def run(size: Size) -> Found:
     found = Found(
-        "The wire with keys beside the wire without, over TCP on loopback; a group is 16 blocks "
+        "The transport with and without access keys, over loopback TCP; a group is 16 blocks "
         "of 1 MiB."
     )
     with ExitStack() as stack:
-        # No Unix socket: it is not encrypted.
+        # Disable Unix sockets, which are not encrypted.
         stack.enter_context(patch("pinfold.transport.dialer.connect_unix", return_value=None))
         locked, without = Asking(stack, generate_key_pair()), Asking(stack, None)
         trusting = Asking(stack, generate_key_pair(), plain=True)
         messages = size.transfers * MESSAGES_A_TRANSFER
         for what, count, in_flight in (
-            (f"small messages, {MESSAGES_IN_FLIGHT} under way", messages, MESSAGES_IN_FLIGHT),
-            ("small messages, 1 under way", messages // 10, 1),
+            (f"small messages, {MESSAGES_IN_FLIGHT} in flight", messages, MESSAGES_IN_FLIGHT),
+            ("small messages, 1 in flight", messages // 10, 1),
             ("groups", size.transfers, GROUPS_IN_FLIGHT),
         ):
 

@@ -1,8 +1,8 @@
-"""What the sections share: ours and a peer's do the same by turns, in short slices of one run, so
-that both meet the same noise.
+"""Interleaved measurement of pinfold and a peer system, shared by all benchmark sections.
 
-Machines are shared and moody: the ratio of neighbouring slices counts, the rates behind it are of
-this machine and this hour.
+The two sides alternate in short slices of one run, so that both see the same noise. On a shared
+host, only the ratio of adjacent slices is meaningful. Absolute rates depend on the host and its
+load.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from pinfold.workloads.report import LatencyHistogram
 
 @define(frozen=True)
 class Size:
-    """How much a run does."""
+    """The amount of work in a benchmark run."""
 
     rounds: int
     slice_s: float
     cycles: int
-    """Of the directory in one process, in a slice."""
+    """Put or get cycles per slice, for an in-process directory."""
     transfers: int
-    """Groups of 16 MiB in a slice."""
+    """Groups of 16 MiB transferred per slice."""
     groups: int
-    """Of a directory that has grown."""
+    """Groups in the large directory of the `growth` section."""
     churn: int
-    """New groups that a full cache takes for each policy."""
+    """New groups put into a full cache, per eviction policy."""
 
 
 FULL = Size(rounds=11, slice_s=0.4, cycles=5_000, transfers=20, groups=1_000_000, churn=20_000)
@@ -42,7 +42,7 @@ QUICK = Size(rounds=7, slice_s=0.2, cycles=2_000, transfers=8, groups=100_000, c
 
 @define
 class Slice:
-    """`took_ns`: how long each call took, where that was looked at."""
+    """One timed interval. `latencies_ns` is empty if the calls were not timed individually."""
 
     operations: int
     spent_s: float
@@ -51,9 +51,9 @@ class Slice:
 
 @define
 class Side:
-    """One of two that are compared.
+    """One of the two systems in a comparison.
 
-    `promise`: what is sure when a call has come back. `work` does one slice.
+    `promise` describes what is guaranteed when a call returns. `work` runs one slice.
     """
 
     name: str
@@ -70,7 +70,7 @@ class Side:
 
     @property
     def tail(self) -> float:
-        """p99 / p50."""
+        """The ratio of p99 to p50 latency."""
         return self.latency.percentile_us(990) / self.latency.percentile_us(500)
 
     def told(self) -> dict[str, Any]:
@@ -86,10 +86,10 @@ class Side:
 
 @define
 class Line:
-    """Ours beside a peer; `peer` None: it is not here.
+    """One operation measured on pinfold and on a peer. `peer` is None if there is no baseline.
 
-    `bar`: the least ratio that is wanted. `tail_bar`: the most that our p99 / p50 may be of the
-    peer's. 0: nothing is wanted.
+    `bar` is the target for the minimum ratio of the rates. `tail_bar` is the target for the maximum
+    ratio of pinfold's p99 / p50 to the peer's. 0 means no target.
     """
 
     name: str
@@ -100,7 +100,7 @@ class Line:
 
     @property
     def ratios(self) -> list[float]:
-        """Of each round, rising."""
+        """The ratio of pinfold's rate to the peer's in each round, in ascending order."""
         return (
             sorted(
                 ours / theirs for ours, theirs in zip(self.ours.rates, self.peer.rates, strict=True)
@@ -111,10 +111,12 @@ class Line:
 
     @property
     def met(self) -> bool | None:
+        """Whether the median ratio reaches `bar`. None without a target or a peer."""
         return median(self.ratios) >= self.bar if self.bar and self.peer else None
 
     @property
     def tail_met(self) -> bool | None:
+        """Whether the tail latency is within `tail_bar`. None without a target or a peer."""
         return (
             self.ours.tail <= self.tail_bar * self.peer.tail
             if self.tail_bar and self.peer
@@ -143,7 +145,7 @@ class Line:
 
 @define
 class Table:
-    """Figures that stand for themselves. The first column holds names."""
+    """Results that are not rate comparisons. The first column holds the row names."""
 
     title: str
     head: tuple[str, ...]
@@ -152,7 +154,7 @@ class Table:
 
 @define
 class Found:
-    """What a section has found. `missing`: what is not here, and how to get it."""
+    """The results of one section. `missing` says how to install each missing dependency."""
 
     about: str
     lines: list[Line] = field(factory=list)
@@ -172,18 +174,16 @@ class Found:
 
 
 def python() -> str:
-    """The Python that runs this.
+    """Return the Python version, with a note if the build is not optimized.
 
-    One that was built without optimisation, as pyenv does unless it is asked, takes half as long
-    again. Those of distributions, in /usr, have it, though they don't say so.
+    An unoptimized build, which is pyenv's default, takes 1.5 times as long. Distribution builds in
+    /usr are optimized, although their configure flags do not show it.
     """
     optimised = sys.base_prefix == "/usr" or "--enable-optimizations" in str(
         sysconfig.get_config_var("CONFIG_ARGS")
     )
-    return (
-        "Python "
-        f"{platform.python_version()}{'' if optimised else ', built without --enable-optimizations'}"
-    )
+    note = "" if optimised else ", built without --enable-optimizations"
+    return f"Python {platform.python_version()}{note}"
 
 
 def say(sentence: str) -> None:
@@ -191,7 +191,10 @@ def say(sentence: str) -> None:
 
 
 def compare(name: str, ours: Side, peer: Side | None, rounds: int, bar: float = 0.0) -> Line:
-    """The first slice of each side is not counted: it connects, and touches memory."""
+    """Run both sides for `rounds` interleaved slices, alternating which goes first.
+
+    Each side first runs an uncounted slice, which opens connections and faults in memory.
+    """
     say(f"  {name}")
     sides = [side for side in (ours, peer) if side]
     for side in sides:
@@ -203,7 +206,7 @@ def compare(name: str, ours: Side, peer: Side | None, rounds: int, bar: float = 
 
 
 def calls(call: Callable[[], object], seconds: float, each: int = 1) -> Callable[[], Slice]:
-    """Slices of one call after the other, each of which does `each` operations."""
+    """Return a function that runs one slice by repeating `call` for `seconds`."""
 
     def work() -> Slice:
         begun, took = perf_counter(), list[int]()

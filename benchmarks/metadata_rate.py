@@ -1,8 +1,7 @@
-"""Commands that are acknowledged once they are on disk, from one client process with several under
-way, beside puts of etcd.
+"""The rate of durable directory commands from one pipelining client, against etcd puts.
 
-Ours are pins and their ends, spoken straight to the directory: numbered commands of one session,
-without the client library.
+Both systems acknowledge a request once it is on disk. The pinfold side sends the pins and unpins of
+one session straight to the directory, without the client library.
 """
 
 from __future__ import annotations
@@ -35,13 +34,13 @@ SHAPES = (
     ("256, pinfold in batches of 32", (8, 32), (256, 1), 3.0),
     ("256, both in batches of 32", (8, 32), (8, 32), 0.0),
 )
-"""Messages under way and commands in each, of ours and of etcd; and the bar."""
+"""Name, (messages in flight, commands per message) for pinfold and for etcd, and target ratio."""
 
 PROMISES = {1: "synced to its log", 32: "synced to its log, one transaction per batch"}
 
 
 class Session:
-    """Its pins and unpins balance: each pin is ended as soon as a message has room for it."""
+    """A directory session that pins groups and releases each pin in the next possible message."""
 
     def __init__(self, wire: ClientWire, directory: str) -> None:
         self.wire, self.directory, self.sequence = wire, Peer(directory), 0
@@ -54,7 +53,7 @@ class Session:
         heard = [message for _, message in self.wire.poll(ANSWER_MS)]
         if not heard:
             raise TimeoutError(
-                f"the directory has not answered for {ANSWER_MS} ms: {self.wire.take_problems()}"
+                f"no response from the directory in {ANSWER_MS} ms: {self.wire.take_problems()}"
             )
         return heard
 
@@ -92,7 +91,7 @@ class Session:
 
 
 def puts(etcd: peers.Etcd, flight: int, batch: int, seconds: float) -> Slice:
-    """Of `flight` tasks, each of which writes its own keys again and again."""
+    """Time `in_flight` concurrent tasks that each overwrite their own etcd keys repeatedly."""
     client, took = etcd.client, list[int]()
 
     async def write(name: int) -> None:

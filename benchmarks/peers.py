@@ -1,7 +1,7 @@
-"""What comes from outside: redis-server and etcd as children on free ports of loopback, and the
-public traces.
+"""External dependencies of the benchmarks: Redis, etcd, Mooncake Store and the public traces.
 
-The children keep their data in a folder beside ours, and end with the run, however it ends.
+Servers run as child processes on free loopback ports. They keep their data in a folder next to
+pinfold's, and exit with the benchmark even if it is killed.
 """
 
 from __future__ import annotations
@@ -34,11 +34,11 @@ T = TypeVar("T")
 
 
 class Absent(Exception):
-    """Raised where something is not here, with the sentence that says how to get it."""
+    """A dependency is missing. The message says how to get it."""
 
 
 def enter(stack: ExitStack, peer: AbstractContextManager[T], missing: list[str]) -> T | None:
-    """The peer until the stack ends; None, and a sentence in `missing`, if it is not here."""
+    """Enter `peer` on `stack`. If it is not installed, add a hint to `missing` and return None."""
     try:
         return stack.enter_context(peer)
     except Absent as absent:
@@ -47,7 +47,7 @@ def enter(stack: ExitStack, peer: AbstractContextManager[T], missing: list[str])
 
 
 def trace(name: str) -> Path:
-    """A public trace. Raises Absent."""
+    """Return the path of a public trace, or raise `NotInstalledError`."""
     path = Path(os.environ.get("PINFOLD_TRACES", ROOT.parent / "shared" / "data")) / name
     if not path.is_file():
         raise Absent(f"{name} is missing: set PINFOLD_TRACES to the folder of the public traces")
@@ -67,7 +67,8 @@ def library(name: str) -> Any:
 def _child(program: str, package: str, arguments: Sequence[str]) -> Iterator[int]:
     if shutil.which(program) is None:
         raise Absent(f"{program} is missing: on Debian, apt install {package}")
-    # The kernel ends it if we are killed; Ctrl-C is for us alone.
+    # The kernel kills the child if this process dies. The child has its own process group, so
+    # Ctrl-C does not reach it.
     command = ["setpriv", "--pdeathsig", "KILL", program, *arguments]
     process = subprocess.Popen(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, process_group=0
@@ -97,7 +98,10 @@ def _until_up(ask: Callable[[], object], away: type[Exception]) -> None:
 
 @contextmanager
 def redis_server(folder: Path, *flags: str, durable: bool) -> Iterator[Any]:
-    """A redis-py client. `durable`: each answer waits for the disk; else nothing is kept."""
+    """Start Redis and yield a redis-py client.
+
+    With `durable`, Redis syncs each write to disk before responding. Otherwise it persists nothing.
+    """
     redis = library("redis")
     library("hiredis")
     port = find_free_port()
@@ -122,7 +126,7 @@ def redis_server(folder: Path, *flags: str, durable: bool) -> Iterator[Any]:
 
 @define
 class Etcd:
-    """An aetcd client, and the event loop in which it lives."""
+    """An aetcd client and its event loop."""
 
     client: Any
     runner: asyncio.Runner
@@ -130,7 +134,7 @@ class Etcd:
 
 @contextmanager
 def etcd(folder: Path) -> Iterator[Etcd]:
-    """One member."""
+    """Start a single-member etcd and yield a client."""
     aetcd = library("aetcd")
     port = find_free_port()
     own, others = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{find_free_port()}"
@@ -162,8 +166,9 @@ def etcd(folder: Path) -> Iterator[Etcd]:
 
 
 class Mooncake:
-    """A client of Mooncake Store whose room is in another process on this machine, reached over
-    TCP. Blocks go from and to one registered buffer.
+    """A Mooncake Store client that transfers blocks to and from one registered buffer.
+
+    The store's memory is in another process on this host, reached over TCP.
     """
 
     def __init__(self, store: Any, blocks: int, size: int) -> None:
@@ -171,7 +176,7 @@ class Mooncake:
         self.buffer = bytearray(os.urandom(size) * blocks)
         start = ctypes.addressof((ctypes.c_char * len(self.buffer)).from_buffer(self.buffer))
         if store.register_buffer(start, len(self.buffer)):
-            raise RuntimeError("Mooncake has not taken the buffer")
+            raise RuntimeError("Mooncake failed to register the buffer")
         self._places = [start + block * size for block in range(blocks)], [size] * blocks
 
     def put(self, name: str) -> None:
@@ -185,10 +190,11 @@ class Mooncake:
 
 
 def mooncake_store(port: int, room: int) -> Any:
+    """Connect to the Mooncake master and contribute `capacity` bytes of memory to the store."""
     os.environ.update(GLOG_minloglevel="3", MC_LOG_LEVEL="ERROR")
     store = import_module("mooncake.store").MooncakeDistributedStore()
     if store.setup("127.0.0.1", "P2PHANDSHAKE", room, 64 << 20, "tcp", "", f"127.0.0.1:{port}"):
-        raise RuntimeError("Mooncake's client has found no master")
+        raise RuntimeError("the Mooncake client failed to connect to the master")
     return store
 
 
@@ -202,7 +208,7 @@ def _mooncake_room(port: int, room: int, pipe: Connection) -> None:
 
 @contextmanager
 def mooncake(blocks: int, size: int, room: int) -> Iterator[Mooncake]:
-    """Mooncake Store with `room` bytes, and a client with a buffer for a group."""
+    """Start Mooncake Store with `capacity` bytes, and yield a client with a one-group buffer."""
     with mooncake_servers(room) as (port, _, _):
         store = mooncake_store(port, 0)
         yield Mooncake(store, blocks, size)
@@ -211,9 +217,7 @@ def mooncake(blocks: int, size: int, room: int) -> Iterator[Mooncake]:
 
 @contextmanager
 def mooncake_servers(room: int, *flags: str) -> Iterator[tuple[int, int, int]]:
-    """The master's port, and the process IDs of the master and of the process that holds the
-    memory.
-    """
+    """Start Mooncake's master and a storage process. Yield the master's port and both PIDs."""
     if find_spec("mooncake") is None:
         raise Absent(
             "Mooncake is missing: apt install libibverbs1 libnuma1, pip install "
@@ -237,7 +241,7 @@ def mooncake_servers(room: int, *flags: str) -> Iterator[tuple[int, int, int]]:
         process = multiprocessing.get_context("spawn").Process(
             target=_mooncake_room, args=(port, room, theirs), daemon=True
         )
-        # A client that finds nobody gives up.
+        # Wait for the master, because a Mooncake client fails if it cannot connect.
         _until_up(lambda: socket.create_connection(("127.0.0.1", port)).close(), OSError)
         process.start()
         theirs.close()

@@ -1,11 +1,10 @@
-"""Managers that prove nothing, the yardsticks of step_rate.py: vLLM's, and the least that one can
-do.
+"""The baselines of step_rate.py: vLLM's block manager and a minimal one.
 
-The least: an ordered dictionary, a free list, reference counts and LRU eviction; no owner, no
-durability, no epoch, no refusal worth the name, one thread.
+The minimal manager has an ordered dictionary, a free list, reference counts and LRU eviction. It is
+single-threaded and has no ownership, durability, epochs or precondition checks.
 
-A put cycle is allocate + insert + seal of one group, evicting the longest untouched unreferenced
-one when no slot is free. A get cycle is lookup + reference, then unreference.
+A put cycle allocates, inserts and seals one group. If no slot is free, it evicts the least recently
+used unreferenced group. A get cycle looks up, references and unreferences one group.
 """
 
 from __future__ import annotations
@@ -20,20 +19,20 @@ from benchmarks.measure import Slice
 
 SLOT, REFS = 0, 1
 WRITING = -1
-"""In place of the count of references: not sealed yet, so nobody may read or evict it."""
+"""The reference count of an unsealed group, which can be neither read nor evicted."""
 
 
 class ReferenceManager:
-    """Keeps up to `slots` groups of one slot each, by key, the longest untouched first."""
+    """A minimal LRU cache of up to `slots` groups, each in one slot."""
 
     def __init__(self, slots: int) -> None:
         self.free = list(range(slots))
         self.groups: OrderedDict[bytes, list[int]] = OrderedDict()
 
     def put(self, keys: Sequence[bytes]) -> list[int]:
-        """Take a slot for each new key and return the slots, -1 for a key that is there.
+        """Allocate a slot for each new key. Return the slots, with -1 for an existing key.
 
-        Raises `MemoryError` if all are in use; what was taken before stays taken.
+        Raise `MemoryError` if every group is in use. Earlier allocations of the call are kept.
         """
         groups, free, slots = self.groups, self.free, []
         for key in keys:
@@ -46,15 +45,13 @@ class ReferenceManager:
         return slots
 
     def seal(self, keys: Sequence[bytes]) -> None:
-        """The bytes are there; from now on it may be read and evicted."""
+        """Mark the groups as written, so that they can be read and evicted."""
         groups = self.groups
         for key in keys:
             groups[key][REFS] = 0
 
     def get(self, keys: Sequence[bytes]) -> list[int]:
-        """Reference each key and return the slots, up to the first that is not there or not
-        sealed.
-        """
+        """Reference the keys and return their slots, up to the first missing or unsealed key."""
         groups, slots = self.groups, []
         touch = groups.move_to_end
         for key in keys:
@@ -67,15 +64,15 @@ class ReferenceManager:
         return slots
 
     def unref(self, keys: Sequence[bytes]) -> None:
-        """End one reference of each key."""
+        """Release one reference to each key."""
         groups = self.groups
         for key in keys:
             groups[key][REFS] -= 1
 
     def evict(self) -> int:
-        """The slot of the longest untouched group that nobody uses; the group is gone.
+        """Evict the least recently used unreferenced group and return its slot.
 
-        Those in use on the way count as touched: they were, by whoever uses them.
+        Skipped groups are in use, so they become the most recently used.
         """
         groups = self.groups
         for _ in range(len(groups)):
@@ -87,7 +84,7 @@ class ReferenceManager:
 
 
 class VllmManager:
-    """vLLM's LRU manager (0.32 and later) under the same words. One request does everything."""
+    """vLLM's LRU manager (0.32 and later) behind the same interface, used by a single request."""
 
     def __init__(self, slots: int) -> None:
         from vllm.v1.kv_offload.base import ReqContext
@@ -115,28 +112,27 @@ Make = Callable[[int], ReferenceManager | VllmManager]
 
 
 def best() -> tuple[Make, str, list[str]]:
-    """The manager that is here, its name, and how to get the better one."""
+    """Return vLLM's manager if installed, else the minimal one, with its name and install hints."""
     try:
         VllmManager(1)
     except ImportError:
         return (
             ReferenceManager,
             "reference",
-            ["vLLM is not here, so the least manager stands in for its own: pip install vllm"],
+            ["vLLM is missing, so the baseline is the minimal manager: pip install vllm"],
         )
     return VllmManager, "vLLM", []
 
 
 def cycles(make: Make, kind: str, batch: int, slots: int, seconds: float) -> Slice:
-    """Puts of new keys into free slots, or gets that all hit; `batch` keys a call.
+    """Time puts of new keys into free slots, or gets that all hit, with `batch` keys per call.
 
-    Until all slots are used, again and again.
+    Each pass uses all slots of a new manager. Passes repeat for `seconds`.
     """
     names = count()
     done, spent = 0, 0.0
     while spent < seconds:
-        # Keys are made outside of what is measured: both sides of the comparison are handed ready
-        # ones.
+        # Build the keys outside the timed section, as the pinfold side does.
         manager, keys = make(slots), [next(names).to_bytes(16, "big") for _ in range(slots)]
         batches = [keys[at : at + batch] for at in range(0, slots, batch)]
         first, last = manager.put, manager.seal

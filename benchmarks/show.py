@@ -1,4 +1,4 @@
-"""What a run has found: as text, and as a page with plots."""
+"""Formatting of benchmark results as Markdown and as an HTML page with plots."""
 
 from __future__ import annotations
 
@@ -19,9 +19,7 @@ ROW_HIGH, BAR_HIGH = 26, 14
 
 
 def text(name: str, found: Found) -> Iterator[str]:
-    """A section as Markdown. Each table of comparisons is followed by what its two sides
-    guarantee.
-    """
+    """Yield a section's Markdown. Each comparison table is followed by both sides' guarantees."""
     yield f"\n`{name}`: {found.about}"
     yield from (f"\nSkipped: {sentence}." for sentence in found.missing)
     for promises, lines in groupby(found.lines, _promises):
@@ -46,14 +44,15 @@ def _table(rows: list[tuple[str, ...]]) -> Iterator[str]:
 
 
 def write(page: Path, name: str, found: Found) -> None:
-    """Put a section between its two marks on a page; what was measured on a device has a place of
-    its own.
+    """Replace a section between its two marker comments in a Markdown page.
+
+    Results measured on a GPU have their own markers, with the suffix `-device`.
     """
     mark = name + ("-device" if os.environ.get("PINFOLD_DEVICE", "cpu") != "cpu" else "")
     before, begin, rest = page.read_text(encoding="utf-8").partition(f"<!-- {mark} -->\n")
     _, end, after = rest.partition(f"<!-- end of {mark} -->\n")
     if not end:
-        raise SystemExit(f"{page} has no place for {mark}")
+        raise SystemExit(f"{page} has no `<!-- {mark} -->` section")
     page.write_text(
         "".join([before, begin, "\n".join(text(name, found)), f"\n\n{_setting()}\n\n", end, after]),
         encoding="utf-8",
@@ -97,9 +96,6 @@ def _cell(cell: float | str) -> str:
     return cell if isinstance(cell, str) else f"{cell:,}"
 
 
-# ---- the page
-
-
 def page(sections: Mapping[str, Found], raw: str) -> str:
     parts = []
     for name, found in sections.items():
@@ -140,13 +136,11 @@ def _charts(lines: list[Line]) -> Iterator[str]:
         if side and side.latency.count
     ]
     if spans:
-        yield plot.render_percentile_chart("How long a call takes", spans)
+        yield plot.render_percentile_chart("Call latency", spans)
 
 
 def ratio_chart(lines: list[Line]) -> str:
-    """A row per comparison: from the least to the greatest ratio, a dot at the median, the bar as
-    an upright line.
-    """
+    """Draw one row per comparison: the range of ratios, a dot at the median, a target line."""
     every = [ratio for line in lines for ratio in (*line.ratios, line.bar or 1.0)]
     left = 24 + 7 * max(len(line.name) for line in lines)
     axis = plot.make_log_axis(min(every), max(every), left, plot.WIDTH - 60)
@@ -182,7 +176,7 @@ def ratio_chart(lines: list[Line]) -> str:
         f'aria-label="ratios">{"".join(parts)}</svg>'
     )
     return plot.render_figure(
-        "Ours as a share of the peer's rate",
+        "pinfold's rate relative to the baseline",
         svg,
-        "from min to max, dot: median, upright line: the bar",
+        "range: min to max, dot: median, vertical line: target",
     )

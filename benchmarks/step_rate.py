@@ -1,9 +1,10 @@
-"""Cycles of the Directory in one process, beside a manager that proves nothing: vLLM's where it is
-installed, else the least one.
+"""Put and get rates of an in-process `Directory`, against vLLM's or a minimal block manager.
 
-put = Create + Sealed, get = Pin + Unpin, get_run = the same with one hold for a batch; at batch 1,
-32 and 256, invariants off, one node, one session, one-block groups. Where the Directory's time
-goes: `python -m cProfile -s tottime -m benchmarks step_rate --quick`.
+A put is `Create` and `Sealed`, a get is `Pin` and `Unpin`, and `get_run` is a get with one hold per
+batch. Each runs in batches of 1, 32 and 256, with one node, one session, one-block groups and no
+invariant checks. To profile the directory:
+
+    python -m cProfile -s tottime -m benchmarks step_rate --quick
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from pinfold.core.reports import Inventory, Register, Report, Sealed
 
 BATCHES = (1, 32, 256)
 BARS = {"put": 0.05, "get": 0.02, "get_run": 0.05}
-"""Beside the least manager."""
+"""Target ratios against the minimal manager. Each key names a method of the harness."""
 CLIENT = Peer("client/bench")
 NODE = NodeName("n1")
 LAYOUT = Layout()
@@ -32,7 +33,7 @@ WARM_MEGABYTES = 256
 
 
 class Bench:
-    """A directory with one node and one session, driven as a client and a node would."""
+    """A directory with one node and one session, driven as a client and a node would drive it."""
 
     def __init__(self, groups: int) -> None:
         self.directory = Directory(DirectoryConfig(checks=False), Directory.blank("bench"))
@@ -69,6 +70,7 @@ class Bench:
             self.command([Unpin(one.hold) for one in pinned])
 
     def get_run(self, batch: int, specs: list[Spec]) -> None:
+        """Pin and unpin each batch as one prefix, with a single hold."""
         for at in range(0, len(specs), batch):
             (pinned,) = self.command(
                 [PinPrefix(tuple([spec.group for spec in specs[at : at + batch]]))]
@@ -77,7 +79,7 @@ class Bench:
 
 
 def cycles(kind: str, batch: int, groups: int) -> Slice:
-    """A fresh directory, `groups` cycles."""
+    """Time `groups` cycles of the operation `kind` on a new directory."""
     bench = Bench(groups)
     if kind != "put":
         bench.put(256, bench.specs)
@@ -92,10 +94,9 @@ def cycles(kind: str, batch: int, groups: int) -> Slice:
 
 
 def warm(megabytes: int) -> list[list[int]]:
-    """Give the process memory that it keeps, as a server has after its first minutes: a fresh page
-    costs more than a step.
+    """Grow the heap as in a long-running server, because a page fault costs more than a step.
 
-    The ballast that is returned keeps the allocator from giving the arenas back.
+    The returned objects keep the allocator from releasing its arenas.
     """
     junk = [[number] for number in range(megabytes * 8_000)]
     return junk[::4_000]

@@ -1,6 +1,4 @@
-"""Tenant isolation on real processes: one tenant's read latency while another writes as fast as it
-may.
-"""
+"""Tenant isolation on real processes: one tenant's read latency while another writes in bulk."""
 
 from __future__ import annotations
 
@@ -29,7 +27,7 @@ def key(tenant: str, name: str) -> pinfold.Key:
 
 
 def write(endpoint: str, running: Any, written: Any) -> None:
-    os.nice(19)  # stands for another host: only its load on the servers should count
+    os.nice(19)  # simulates another host, so that only the load on the servers counts
     blocks = [os.urandom(MIB)] * BLOCKS
     with pinfold.connect(endpoint, timeout_ms=60_000) as cache:
         for number in count():
@@ -63,7 +61,7 @@ def run(size: Size) -> Found:
         for name, limits in list(CASES.items()) * rounds:
             cache.set_limits("train", **limits)
             (running.set if limits else running.clear)()
-            sleep(1.2)  # one heartbeat
+            sleep(1.2)  # wait one heartbeat for the limits to reach the nodes
             begun, before = perf_counter(), written.value
             while (start := perf_counter()) - begun < 10 * size.slice_s:
                 cache.get_cache(key("chat", nodes[len(took[name]) % 2]))

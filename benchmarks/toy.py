@@ -1,6 +1,4 @@
-"""A small transformer, for whoever has to see that its K/V are the same afterwards, or what they
-save.
-"""
+"""A small transformer for checking that cached KV is correct and measuring the time it saves."""
 
 from __future__ import annotations
 
@@ -10,7 +8,7 @@ from torch.nn.functional import scaled_dot_product_attention
 
 
 class Toy:
-    """Causal attention over random weights, which follow from the shape alone."""
+    """Causal attention with seeded random weights, which depend only on the model's shape."""
 
     def __init__(
         self, layers: int, heads: int, dim: int, vocabulary: int, device: str = "cpu"
@@ -29,9 +27,9 @@ class Toy:
     def __call__(
         self, tokens: list[int], past: list[Tensor] | None = None
     ) -> tuple[Tensor, list[Tensor]]:
-        """Logits for each of `tokens`, and K and V of all so far.
+        """Return the logits of `tokens`, and each layer's K and V for all tokens so far.
 
-        `past`: those of the tokens before, a tensor for each layer.
+        `past` holds the K and V of the preceding tokens, one tensor per layer.
         """
         x, kept = self.embedding[tokens], []
         before = 0 if past is None else past[0].shape[2]

@@ -1,7 +1,7 @@
 """Time to first token of transformers with and without `PrefixCache`: `make demo-transformers`.
 
 One process stores a prompt. A second process opens the same folder and times the first token,
-cached and uncached in turn.
+alternately uncached and cached.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ class Timer:
 
 
 def run(folder: str, is_first: bool) -> bool:
+    """Store the prompt if `is_first`, otherwise time its hits. Return whether the checks pass."""
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 

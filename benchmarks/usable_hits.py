@@ -1,5 +1,6 @@
-"""Usable prefix hits of a full cache with default settings, against an exact LRU and under faults.
-About ten minutes.
+"""Usable prefix hits of a full cache, against an exact LRU and under faults.
+
+The cache has default settings. A run takes about ten minutes.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from pinfold.workloads.hit_rate import ENGINE, EngineCluster
 
 CAPACITIES = (1_000, 2_000, 5_000, 10_000, 20_000, 50_000)
 FAULT_REQUESTS = 600
-"""Enough to turn 5,000 blocks over twice."""
+"""Enough requests to replace the contents of a 5,000-block cache twice."""
 
 
 def cluster_of(capacity: int, shares: Sequence[int]) -> EngineCluster:
@@ -33,8 +34,9 @@ def hit_rate(chains: workloads.Chains, capacity: int, shares: Sequence[int] = (1
 
 
 def under_faults(chains: workloads.Chains) -> tuple[float, float]:
-    """The mean share of usable blocks left without one node of four, and the share of hot blocks
-    that a drain keeps.
+    """Return the fractions of blocks that stay usable after a node loss and after a drain.
+
+    The first is the mean over losing each of four nodes. The second counts only hot blocks.
     """
     cluster = cluster_of(5_000, (1, 1, 1, 1))
     for chain in chains:

@@ -1,9 +1,8 @@
-"""The ZeroMQ wire between two processes: groups of 16 blocks of 1 MiB beside raw TCP, and small
-messages.
+"""The ZeroMQ transport between two processes: 16 MiB groups against raw TCP, and small messages.
 
-Raw TCP and the wire move the same bytes from the same memory into the same kind of landing place,
-two groups in flight, an answer per group. The receiver keeps freed frames on its heap
-(`keep_frames_on_heap`). No checksums on either side: they belong to tiers.
+Both sides send the same 16 blocks of 1 MiB into the same buffer, with two groups in flight and one
+response per group. The receiver keeps freed frames on its heap (`keep_frames_on_heap`). Neither
+side computes checksums, which is the tiers' job.
 """
 
 from __future__ import annotations
@@ -31,15 +30,12 @@ GROUPS_IN_FLIGHT = 2
 MESSAGES_IN_FLIGHT = 64
 ANSWER_MS = 10_000
 MESSAGES_A_TRANSFER = 100
-"""In a slice, for each group of the others."""
+"""Small messages per slice, for each group that a slice of group transfers sends."""
 COPY = CopyId(0, 1, 0)
 
 
-# ---- the serving process
-
-
 def touched(size: int) -> bytearray:
-    """Memory whose pages exist: the first touch costs more than the copy."""
+    """Return a buffer whose pages are faulted in, because a page fault costs more than a copy."""
     return bytearray(b"\1") * size
 
 
@@ -59,9 +55,9 @@ def serve_raw(listener: socket.socket, target: bytearray) -> None:
 
 
 def serve(pipe: Connection, keys: tuple[KeyPair, str] | None = None, plain: bool = False) -> None:
-    """Serve the wire, and raw TCP when told to, until told to end.
+    """Run the transport's server, and the raw TCP server on request, until `pipe` delivers "end".
 
-    `keys`: ours, and that of who may come.
+    `keys` holds the server's key pair and the public key of the allowed client.
     """
     keep_frames_on_heap()
     target = touched(BLOCKS * MIB)
@@ -85,11 +81,8 @@ def serve(pipe: Connection, keys: tuple[KeyPair, str] | None = None, plain: bool
                 serve_raw(listener, target)
 
 
-# ---- the asking process
-
-
 def window(wire: ClientWire, ask: Callable[[int], None], count: int, in_flight: int) -> Slice:
-    """`count` questions with `in_flight` of them unanswered."""
+    """Time `count` requests, with up to `in_flight` of them awaiting a response."""
     started = perf_counter()
     asked = answered = 0
     while answered < count:
@@ -98,7 +91,7 @@ def window(wire: ClientWire, ask: Callable[[int], None], count: int, in_flight: 
             asked += 1
         heard = wire.poll(ANSWER_MS)
         if not heard:
-            raise TimeoutError(f"no answer for {ANSWER_MS} ms: {wire.take_problems()}")
+            raise TimeoutError(f"no response in {ANSWER_MS} ms: {wire.take_problems()}")
         answered += len(heard)
     return Slice(count, perf_counter() - started)
 
@@ -141,7 +134,7 @@ def run(size: Size) -> Found:
 
         groups = Side(
             "wire",
-            "one message a block, landed",
+            "one message per block, copied into place",
             partial(window, wire, group, size.transfers, GROUPS_IN_FLIGHT),
         )
         raw = Side(
@@ -154,7 +147,7 @@ def run(size: Size) -> Found:
         for in_flight, count in ((MESSAGES_IN_FLIGHT, messages), (1, messages // 10)):
             small = Side("wire", "answered", partial(window, wire, stat, count, in_flight))
             found.lines.append(
-                compare(f"small messages, {in_flight} under way", small, None, size.rounds)
+                compare(f"small messages, {in_flight} in flight", small, None, size.rounds)
             )
     ours.send("end")
     return found

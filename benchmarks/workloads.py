@@ -21,14 +21,14 @@ def public_trace(path: Path) -> Chains:
 
 
 def _document(number: int) -> list[int]:
-    """4 to 28 blocks, 16 on average."""
+    """Return a document's chain of 4 to 28 blocks, 16 on average."""
     return [number * 32 + at for at in range(4 + number * 7 % 25)]
 
 
 def zipf(
     requests: int = 12_000, documents: int = 20_000, exponent: float = 0.9, seed: int = 1
 ) -> Chains:
-    """Independent requests for documents with Zipf popularity."""
+    """Return independent requests for documents with Zipf popularity."""
     weights = list(accumulate((rank + 1) ** -exponent for rank in range(documents)))
     return list(
         map(_document, Random(seed).choices(range(documents), cum_weights=weights, k=requests))
@@ -42,7 +42,7 @@ def shifting(
     exponent: float = 0.6,
     seed: int = 1,
 ) -> Chains:
-    """A working set that is replaced completely at the start of each phase."""
+    """Return Zipf requests whose working set is replaced completely in each phase."""
     chains = zipf(requests, documents, exponent, seed)
     return [
         [block + at * phases // requests * documents * 32 for block in chain]
