@@ -1,11 +1,11 @@
-"""Embedding the core in an engine of your own: no files, no sockets, no threads, nothing but attrs.
+"""Embed the core in your own engine, without files, sockets, threads or any library but attrs.
 
     python examples/embed.py
 
-The engine brings four small ports (a store, a wire, byte work, a clock) and lets
-`pinfold.core.driver.Driver` run the machines over them. Here the store is a dict, the wire a queue,
-the bytes lie in a dict, and the clock is counted by hand; in yours they are whatever you have. The
-machines are the ones that the cluster runs.
+The engine provides four small ports: a metadata store, a transport, storage I/O and a clock.
+`pinfold.core.driver.Driver` runs the state machines on top of them. Here the store and the block
+data are dicts, the transport is a queue, and the clock is an integer. The state machines are the
+same ones that a real cluster runs.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ DIRECTORY, ENGINE = Peer("directory/0"), Peer("engine")
 
 
 class DictStore:
-    """Durable records.
+    """The metadata store port, whose `commit` must be atomic.
 
-    `commit` is atomic; here it is a dict, so a crash loses it: use a real store to survive one.
+    This dict is lost in a crash. Use a durable store to survive one.
     """
 
     def __init__(self) -> None:
@@ -57,9 +57,7 @@ class DictStore:
 
 
 class DictBytes:
-    """The engine's own memory: does the byte work that a node asks for, and answers with its
-    completions.
-    """
+    """The storage I/O port: runs a node's operations on a dict and queues their completions."""
 
     def __init__(self) -> None:
         self.blocks: dict[tuple[CopyId, Tier, int], bytes] = {}
@@ -68,7 +66,7 @@ class DictBytes:
     def submit(self, work: Any) -> None:
         if isinstance(work, effects.CloneInstance | effects.ListStore):
             raise TypeError(
-                "this engine has one tier and no stores, so nobody should ask for "
+                "this engine has one tier and no shared stores, so it does not support "
                 f"{type(work).__name__}"
             )
         copy, tier = work.instance.copy, work.instance.tier
@@ -94,7 +92,7 @@ class DictBytes:
 
 
 class Engine:
-    """Two nodes' worth of memory, one directory, one loop. Everything happens in `run`."""
+    """A directory and two nodes, driven by the single event loop in `run`."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -121,11 +119,11 @@ class Engine:
         self.run()
 
     def send(self, target: str, message: Any) -> None:
-        """The wire port: a queue."""
+        """Queue a message for `target`. This method is the transport port."""
         self.mail.append((target, message))
 
     def run(self) -> None:
-        """Deliver, complete and tick until nothing is due."""
+        """Deliver messages, I/O completions and timer ticks until none is pending."""
         while True:
             for driver in self.drivers.values():
                 driver.flush()
@@ -156,7 +154,7 @@ class Engine:
                 return
 
     def ask(self, target: str, message: Any) -> Any:
-        """Send one message and give back its answer."""
+        """Send one message, run the cluster until it is idle, and return the response."""
         self.inbox.clear()
         self.send(target, message)
         self.run()
@@ -164,6 +162,7 @@ class Engine:
         return getattr(answer, "answer", answer)
 
     def command(self, session: SessionId, body: Any) -> Any:
+        """Send `body` to the directory as the session's next command, and return the response."""
         self.sequence += 1
         return self.ask(
             DIRECTORY, commands.Command(ENGINE, session, self.sequence, self.sequence, body)
@@ -204,7 +203,7 @@ def main() -> None:
     assert isinstance(closed, answers.SessionClosed)
     invariants.check_all(engine.directory.state, engine.directory.config)
     again = Directory.load(engine.store.load())
-    assert again.groups == engine.directory.state.groups, "the store has all there is to know"
+    assert again.groups == engine.directory.state.groups, "the store is missing records"
     print(
         f"{len(again.groups)} group in the store, {len(again.holds)} holds: every invariant holds"
     )

@@ -28,16 +28,18 @@ import pinfold
 from pinfold.core.ids import GroupId, Tier
 
 PIECE = 256
-"""Characters of a prompt that are remembered together."""
+"""The number of prompt characters that are hashed into one link of a chain."""
 REMEMBERED = 20_000
-"""Pieces that an engine is thought to have: about what fits into its cache."""
+"""The number of pieces tracked per engine, which is about what fits in its cache."""
 AWAY_S = 5.0
+"""How long an engine is ranked last after it has failed."""
 ANSWER_S = 600.0
+"""The timeout for an engine's response."""
 COSTS = pinfold.Costs()
 
 
 class Engine:
-    """One `vllm serve`, as far as the router knows it."""
+    """The router's view of one `vllm serve`: its recent prefixes, load and availability."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -46,6 +48,7 @@ class Engine:
         self.away_until = 0.0
 
     def note(self, pieces: list[GroupId]) -> None:
+        """Mark the pieces as recently used, and forget the oldest ones beyond `REMEMBERED`."""
         for piece in pieces:
             self.seen[piece] = None
             self.seen.move_to_end(piece)
@@ -54,7 +57,7 @@ class Engine:
 
 
 def pieces_of(asked: dict[str, Any]) -> list[GroupId]:
-    """The prompt as a chain: each id stands for a piece of the text and for all before it."""
+    """Hash a request's prompt into a chain, in which each ID covers a piece and all before it."""
     text = json.dumps(asked.get("messages") or asked.get("prompt") or "", ensure_ascii=False)
     chain, last = [], asked.get("model", "").encode()
     for at in range(0, len(text) - PIECE + 1, PIECE):
@@ -64,7 +67,7 @@ def pieces_of(asked: dict[str, Any]) -> list[GroupId]:
 
 
 class Router:
-    """Chooses. `policy`: one of `pinfold.advise`'s."""
+    """Chooses an engine for each request. `policy` is a policy name of `pinfold.advise`."""
 
     def __init__(self, urls: list[str], policy: str = "cost") -> None:
         self.engines = {url: Engine(url) for url in urls}
@@ -73,8 +76,9 @@ class Router:
         self._number = 0
 
     def ranked(self, pieces: list[GroupId]) -> list[tuple[Engine, float]]:
-        """The engines, best first, each with the time that the request will keep it busy; those
-        that were away come last.
+        """Return the engines, best first, each with the request's estimated time on it in ms.
+
+        Engines that failed recently come last.
         """
         with self._lock:
             self._number += 1
@@ -97,15 +101,17 @@ class Router:
             return sorted(ranked, key=lambda one: one[0].away_until > monotonic())
 
     def begins(self, engine: Engine, pieces: list[GroupId], busy_ms: float) -> None:
+        """Record that a request has started on `engine`, adding its load and its prefix."""
         with self._lock:
             engine.busy_ms += busy_ms
             engine.note(pieces)
 
     def ends(self, engine: Engine, busy_ms: float, *, failed: bool) -> None:
+        """Remove a finished request's load. After a failure, avoid the engine for `AWAY_S`."""
         with self._lock:
             engine.busy_ms -= busy_ms
             if failed:
-                engine.seen.clear()  # it will come back with an empty cache
+                engine.seen.clear()  # the engine will restart with an empty cache
                 engine.away_until = monotonic() + AWAY_S
 
 
@@ -122,15 +128,17 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         pieces = list[GroupId]()
-        with suppress(ValueError, AttributeError):  # the engine will say what is wrong with it
+        with suppress(ValueError, AttributeError):  # The engine reports malformed requests.
             pieces = pieces_of(json.loads(body))
         if pieces and self.prefill.engines and self.path.endswith("/completions"):
             body = self._prefilled(json.loads(body), pieces) or body
         self._forward(body, pieces)
 
     def _prefilled(self, request: dict[str, Any], pieces: list[GroupId]) -> bytes | None:
-        """Run the prefill, and return the request with the parameters that make the decode engine
-        wait for its chunks.
+        """Run the prefill, and return the request body for the decode engine.
+
+        Its parameters make the decode engine wait for the chunks. Return None if every prefill
+        engine fails.
         """
         dropped = "stream", "stream_options", "max_completion_tokens", "min_tokens", "n"
         short = {name: value for name, value in request.items() if name not in dropped}
@@ -149,6 +157,7 @@ class Handler(BaseHTTPRequestHandler):
         return None  # the decode engine computes the prompt itself
 
     def _forward(self, body: bytes, pieces: list[GroupId]) -> None:
+        """Try the engines in rank order, and relay the first response."""
         for engine, busy_ms in self.router.ranked(pieces):
             self.router.begins(engine, pieces, busy_ms)
             connection, answer = HTTPConnection(urlsplit(engine.url).netloc, timeout=ANSWER_S), None
@@ -163,7 +172,7 @@ class Handler(BaseHTTPRequestHandler):
         self.send_error(503, "no engine answers")
 
     def _ask(self, connection: HTTPConnection, body: bytes) -> HTTPResponse | None:
-        """None if it has not begun to answer: another one may be asked."""
+        """Send the request to an engine. Return None if it failed and another may be tried."""
         ours = "host", "connection", "content-length"
         headers = {name: value for name, value in self.headers.items() if name.lower() not in ours}
         try:
@@ -174,7 +183,7 @@ class Handler(BaseHTTPRequestHandler):
         return None if answer.status >= 500 else answer
 
     def _pass_on(self, answer: HTTPResponse, engine: Engine) -> None:
-        """As it comes, so that tokens are seen when they are there."""
+        """Stream the engine's response to the client, so that tokens arrive without delay."""
         self.send_response(answer.status)
         for name in ("Content-Type", "Content-Length"):
             if answer.headers[name]:
@@ -183,18 +192,19 @@ class Handler(BaseHTTPRequestHandler):
         self.send_header("Connection", "close")
         self.end_headers()
         self.close_connection = True
-        with suppress(ConnectionError):  # of either side: the caller sees an answer that breaks off
+        # If either side disconnects, the client sees a truncated response.
+        with suppress(ConnectionError):
             while data := answer.read1(1 << 16):
                 self.wfile.write(data)
 
     def log_message(self, *_: Any) -> None:
-        """Quiet."""
+        """Disable the access log."""
 
 
 def serve(
     urls: list[str], port: int = 0, policy: str = "cost", prefill: Sequence[str] = ()
 ) -> ThreadingHTTPServer:
-    """Listens on loopback; `serve_forever` answers."""
+    """Return a server that listens on loopback. Call `serve_forever` to handle requests."""
     handler = type(
         "Handler",
         (Handler,),

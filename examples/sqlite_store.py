@@ -1,7 +1,10 @@
-"""A metadata store on SQLite. `tests/backends/test_store_sqlite.py` runs the conformance suite on
-it.
+"""An example metadata store on SQLite.
 
-DirectoryProcess(settings, log, open_store=lambda: SqliteStore("metadata.db", RECORD_TYPES)).run()
+`tests/backends/test_store_sqlite.py` runs the conformance suite on it. To use it in a directory:
+
+    DirectoryProcess(
+        settings, log, open_store=lambda: SqliteStore("metadata.db", RECORD_TYPES)
+    ).run()
 """
 
 from __future__ import annotations

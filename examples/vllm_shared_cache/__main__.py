@@ -1,6 +1,6 @@
 """Two vLLM engines that reuse each other's prefill through pinfold.
 
-    python examples/vllm_shared_cache                                           on a CPU, with a small model
+    python examples/vllm_shared_cache    # on a CPU, with a small model
     python examples/vllm_shared_cache --device cuda --model meta-llama/Llama-3.1-8B-Instruct
 
 Starts a cluster and two `vllm serve`, sends both the same prompts, and prints the time to first
@@ -30,15 +30,17 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 START_S = 600.0
 STORED_S = 60.0
+"""The longest wait for the engines to finish storing their chunks."""
 ROOM_ON_A_CPU = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
+"""On a CPU, each engine gets 1 GiB of KV cache and is not bound to cores."""
 LOCAL_ONLY = {"VLLM_NO_USAGE_STATS": "1", "VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
 ON_A_CPU = ["--enforce-eager", "--dtype", "float32"]
-"""Compiling takes longer there than all that follows, and many can't reckon with bfloat16."""
+"""On a CPU, compilation takes longer than the whole demo, and many CPUs lack bfloat16."""
 SMALL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
 def transfer_config(endpoint: str) -> dict[str, Any]:
-    """The value of `--kv-transfer-config`."""
+    """Return the value for `--kv-transfer-config`."""
     return {
         "kv_connector": "PinfoldConnector",
         "kv_connector_module_path": "pinfold.engines.vllm",
@@ -55,7 +57,7 @@ class Engine:
         self.port = port
 
     def ask(self, prompt: str, tokens: int = 1) -> tuple[float, int, str]:
-        """Seconds to the first token; tokens of the prompt that came out of a cache; the answer."""
+        """Return the seconds to the first token, the cached prompt tokens and the completion."""
         told = {
             "prompt": prompt,
             "max_tokens": tokens,
@@ -84,6 +86,7 @@ class Engine:
         return first, cached, text
 
     def answers(self) -> bool:
+        """Return whether the engine's health endpoint responds with 200."""
         with closing(HTTPConnection("127.0.0.1", self.port, timeout=5)) as connection:
             try:
                 connection.request("GET", "/health")
@@ -96,6 +99,7 @@ class Engine:
 def serving(
     name: str, model: str, config: dict[str, Any], device: str, gpu: int, folder: Path
 ) -> Iterator[Engine]:
+    """Start `vllm serve`, yield it once it is healthy, and stop it afterward."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     config = config | {"engine_id": os.urandom(16).hex()}
@@ -133,13 +137,13 @@ def serving(
         finally:
             process.terminate()
             process.wait()
-            # vLLM can exit without removing it.
+            # vLLM can exit without removing its shared-memory pool.
             for pool in Path("/dev/shm").glob(f"vllm_offload_{config['engine_id']}*"):
                 pool.unlink(missing_ok=True)
 
 
 def text_of(number: int, words: int) -> str:
-    """A text that nobody has read before."""
+    """Return a prompt that differs for each `number`, so that it is not cached yet."""
     return " ".join(
         f"Item {number}.{at} costs {(at * 7919 + number * 104729) % 997} coins."
         for at in range(words // 6)
@@ -147,7 +151,7 @@ def text_of(number: int, words: int) -> str:
 
 
 def stored(cache: pinfold.Connection) -> int:
-    """How many chunks are in pinfold, once no more are coming."""
+    """Wait until the number of chunks in pinfold stops changing, and return it."""
     before, until = -1, time.monotonic() + STORED_S
     while time.monotonic() < until:
         now = cache.status().groups
@@ -169,6 +173,7 @@ def main() -> None:
     told = parser.parse_args()
 
     def say(what: str) -> None:
+        """Print a progress message to stderr."""
         print(what, file=sys.stderr, flush=True)
 
     found: dict[str, list[tuple[float, int]]] = {"computed": [], "its own cache": [], "pinfold": []}
@@ -178,7 +183,7 @@ def main() -> None:
             LocalCluster(ClusterOptions(("n1", "n2"), folder / "cluster"))
         )
         cache = stack.enter_context(pinfold.connect(cluster.endpoint))
-        say(f"pinfold is at {cluster.endpoint}; two engines start")
+        say(f"pinfold is at {cluster.endpoint}; starting two engines")
         config = transfer_config(cluster.endpoint)
         one, other = [
             stack.enter_context(serving(name, told.model, config, told.device, gpu, folder))
