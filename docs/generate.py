@@ -1,5 +1,6 @@
-"""Generate docs/reference/ from the source (`make reference`). tests/project/test_reference.py
-checks that it is current.
+"""Generate docs/reference/ from the source (`make reference`).
+
+tests/project/test_reference.py checks that the pages are current.
 """
 
 from __future__ import annotations
@@ -51,13 +52,13 @@ def table(header: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
 
 
 def code(*words: str) -> str:
-    """A `|` in a table cell needs an HTML entity, which backticks would not decode."""
+    """Format names as inline code, separated by commas.
+
+    A `|` in a table cell needs an HTML entity, which backticks would not decode.
+    """
     return ", ".join(
         f"<code>{word}</code>" if "|" in word else f"`{word}`" for word in words if word
     )
-
-
-# ---- Python API
 
 
 def signature(name: str, function: Any) -> str:
@@ -95,8 +96,9 @@ def docstring(value: Any) -> str:
 
 
 def members(kind: type) -> dict[str, Any]:
-    """Public methods and properties, including those of base classes that have no entry of their
-    own.
+    """Return a class's public methods and properties.
+
+    Inherited members are included if their base class has no entry of its own.
     """
     found: dict[str, Any] = {}
     for base in kind.__mro__:
@@ -117,7 +119,7 @@ def members(kind: type) -> dict[str, Any]:
 
 
 def fields(kind: type) -> str:
-    """The fields or enum members as declared, with their docstrings as comments."""
+    """Format the fields or enum members as declared, with their docstrings as comments."""
     lines = []
     for node in ast.iter_child_nodes(ast.parse(inspect.getsource(kind)).body[0]):
         if isinstance(node, ast.AnnAssign) and isinstance(node.value, ast.Call) and attrs.has(kind):
@@ -180,6 +182,7 @@ def entry(name: str, value: Any) -> Blocks:
 
 
 def python() -> Blocks:
+    """Yield python.md. Like every function in `PAGES`, this one is named after its page."""
     yield "# Python API"
     yield (
         "Every class and function below can be imported from `pinfold`. For examples, see the "
@@ -213,6 +216,7 @@ def rendered(*names: str) -> Blocks:
 
 
 def testing() -> Blocks:
+    """Yield testing.md, the reference of the backend interfaces and conformance suites."""
     yield "# Backend and testing API"
     yield "The interfaces and conformance test suites for [custom backends](../backends.md)."
     yield from rendered(
@@ -225,9 +229,10 @@ def testing() -> Blocks:
 
 
 def core() -> Blocks:
+    """Yield core.md, the reference of the state machines and their messages."""
     yield "# Core API"
     yield "The state machines and their messages, for [embedding](../embedding.md)."
-    yield "Rule numbers refer to the [protocol specification](../../specs/protocol.md)."
+    yield "Cited sections are in the [protocol specification](../../specs/protocol.md)."
     machines = ("driver", "directory.Directory", "node.Node", "client.Client", "client.calls")
     vocabulary = (
         "ids",
@@ -241,9 +246,6 @@ def core() -> Blocks:
         "errors",
     )
     yield from rendered("embedded", *(f"core.{name}" for name in machines + vocabulary))
-
-
-# ---- command line
 
 
 def options(context: click.Context) -> list[tuple[str, str]]:
@@ -272,6 +274,7 @@ def command(shown: click.Command, parent: click.Context) -> Blocks:
 
 
 def cli() -> Blocks:
+    """Yield cli.md, the reference of the commands and their options."""
     context = click.Context(root, info_name="pinfold")
     yield "# Command line (CLI)"
     yield (
@@ -286,8 +289,6 @@ def cli() -> Blocks:
         for each in commands:
             yield from command(each, context)
 
-
-# ---- settings, limits and metrics
 
 SETTINGS = {key.path: key for section in SCHEMA.values() for key in section.values()}
 SETTINGS |= {f"stores.NAME.{name}": key for name, key in STORE_SCHEMA.items()}
@@ -336,9 +337,9 @@ Servers and commands take each setting from the first of these sources that has 
 3. The TOML configuration file given by `--config` or `PINFOLD_CONFIG`.
 4. The default.
 
-`pinfold config show --origin` prints the effective values and their sources. Durations are written as `200ms`, `1s` or `5m`,
-and sizes as `4KiB`, `64MiB` or `1GB`. In flags and variables, lists are comma-separated, and `PINFOLD_STORES` takes
-`name=path,capacity` entries separated by `;`.
+`pinfold config show --origin` prints the effective values and their sources. Durations are written
+as `200ms`, `1s` or `5m`, and sizes as `4KiB`, `64MiB` or `1GB`. In flags and variables, lists are
+comma-separated, and `PINFOLD_STORES` takes `name=path,capacity` entries separated by `;`.
 
 ```toml
 [directory]
@@ -364,10 +365,9 @@ def allowed(key: SettingSpec) -> str:
     kind = TYPES.get(key.kind, key.kind.name.lower())
     if key.kind not in (SettingKind.COUNT, SettingKind.SIZE, SettingKind.DURATION):
         return kind
-    return (
-        f"{kind}, {format_setting(key, key.low)} to "
-        f"{'2⁴⁰' if (key.kind, key.high) == (SettingKind.COUNT, COUNT_MAX) else format_setting(key, key.high)}"
-    )
+    is_count_max = (key.kind, key.high) == (SettingKind.COUNT, COUNT_MAX)
+    high = "2⁴⁰" if is_count_max else format_setting(key, key.high)
+    return f"{kind}, {format_setting(key, key.low)} to {high}"
 
 
 def settings(paths: Iterable[str]) -> str:
@@ -391,6 +391,7 @@ def settings(paths: Iterable[str]) -> str:
 
 
 def configuration() -> Blocks:
+    """Yield configuration.md, the reference of all settings."""
     yield from (CONFIGURATION, "## Essential settings", settings(ESSENTIAL))
     for section in [*SCHEMA, "stores"]:
         yield f"## {section.capitalize()}"
@@ -415,6 +416,7 @@ def constants(kind: type[attrs.AttrsInstance]) -> str:
 
 
 def limits() -> Blocks:
+    """Yield limits.md, the reference of the configurable and fixed limits."""
     yield "# Limits"
     yield (
         "Queues, tables and batches are bounded: a request beyond a limit is "
@@ -438,6 +440,7 @@ def limits() -> Blocks:
 
 
 def metrics() -> Blocks:
+    """Yield metrics.md, the reference of the Prometheus metrics."""
     yield "# Prometheus metrics"
     yield (
         "Every series also has a `process` label. The gauge `pinfold_up` is 1 if the process "
@@ -456,6 +459,7 @@ def metrics() -> Blocks:
 
 
 def errors() -> Blocks:
+    """Yield errors.md, the reference of refusals and exit codes."""
     yield exit_codes.format_errors_page().rstrip()
 
 

@@ -1,5 +1,6 @@
-"""Gathers the pages of the site in `build/pages`, each where it is in the tree, so that links
-between them hold (`make docs`).
+"""Copy the site's pages to `build/pages` for `make docs`.
+
+The pages keep their paths from the repository, so that the links between them work.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ UNSEARCHED = (
     "specs/invariants.md",
     "docs/reference/core.md",
 )
-"""Long lists of identifiers, which would displace the manual in search results."""
+"""Pages left out of the search index: their lists of identifiers would outrank the manual."""
 
 
 def main() -> None:

@@ -1,6 +1,4 @@
-"""Gathers the files of the playground beside its page: Python in WebAssembly, and pinfold as it is.
-`make play` calls this.
-"""
+"""Collect the playground's files for `make play`: Pyodide and this checkout's sources."""
 
 from __future__ import annotations
 
@@ -35,7 +33,7 @@ def main() -> None:
     with zipfile.ZipFile(BUILD / "sources.zip", "w", zipfile.ZIP_DEFLATED) as archive:
         for package in (pinfold, attr, attrs):
             root = Path(package.__path__[0])
-            # `pinfold/core` and the others are links.
+            # `pinfold/core` and its siblings are symbolic links.
             for folder, _, names in os.walk(root, followlinks=True):
                 for path in [
                     Path(folder, name) for name in names if name.endswith((".py", ".toml"))

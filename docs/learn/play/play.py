@@ -1,6 +1,6 @@
-"""What the playground asks of Python.
+"""The Python side of the playground, which `worker.js` calls by function name.
 
-Everything is a function of (world, fault, steps), so the page's address holds a state.
+Every result is a function of (world, fault, steps), so the page's URL identifies a state.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ WORLDS = {
     "pipelined_commits": ["speaks_before_the_commit"],
     "move": ["two_owners", "moves_ignore_pins"],
 }
-"""Worlds that are worth a walk, and the rules that may be broken in each: a disaster is near."""
+"""The worlds that the page offers, each with mutants that cause a violation within a few steps."""
 
 
 def worlds() -> str:
-    """The choices of the page."""
+    """Return the worlds and their injectable bugs as JSON, for the page's menus."""
     files = [_file(name) for name in WORLDS]
     return json.dumps(
         [
@@ -49,13 +49,13 @@ def worlds() -> str:
 
 
 def show(name: str, fault: str, *steps: int) -> str:
-    """The state after these steps. Raises `LookupError` if there is none."""
+    """Return the state after `steps` as JSON. Raise `LookupError` if a step is invalid."""
     with _broken(fault):
         return json.dumps(look(_world(name, fault), _after(name, fault, steps)))
 
 
 def walk(name: str, fault: str, *steps: int) -> str:
-    """The shortest disaster from there."""
+    """Search for the shortest counterexample after `steps`, and return the result as JSON."""
     with _broken(fault):
         return json.dumps(disaster(_world(name, fault), _after(name, fault, steps)))
 
@@ -70,7 +70,7 @@ def _file(name: str) -> Any:
 
 @lru_cache(maxsize=4)
 def _world(name: str, fault: str) -> World:
-    """One for each fault: a world remembers what its machines have done."""
+    """Build one world per fault, because a world caches the steps of its state machines."""
     # A state is valid only in the World object that produced it, which may have been evicted.
     _after.cache_clear()
     return World(_file(name))

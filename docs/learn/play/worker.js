@@ -1,10 +1,10 @@
-// Python beside the page, so that the page never waits: it asks by name, and hears the answer as JSON.
+// Runs Python in a web worker, so that the page never blocks. A request names a function of play.py, which returns JSON.
 import { loadPyodide } from "./files/pyodide.mjs";
 
 const ready = (async () => {
   const [python, code] = await Promise.all([
     loadPyodide({ indexURL: new URL("files/", import.meta.url).href }),
-    fetch(new URL("files/pinfold.zip", import.meta.url)).then((answer) => answer.arrayBuffer()),
+    fetch(new URL("files/pinfold.zip", import.meta.url)).then((response) => response.arrayBuffer()),
   ]);
   python.unpackArchive(code, "zip");
   return python.pyimport("play");
