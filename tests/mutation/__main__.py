@@ -1,11 +1,11 @@
-"""Mutation testing: `make mutation`, or `python -m tests.mutation --module
-core/directory/records/transitions.py`.
+"""Mutation testing: `make mutation`, or `python -m tests.mutation --module core/driver.py`.
 
-Results are lines in `build/mutation/`, one file a module; a run goes on where the last one stopped.
-A mutant whose function has changed since is new. `--again` tries survivors once more, after tests
-were added. Survivors that are argued to be the same program, or to differ in words only, stand in
-`accepted.toml`. Exit code: 0 nothing is open, 1 something is or an entry there is out of date, 3
-not everything was tried.
+Results are saved in `build/mutation/`, one file per module, and a run resumes where the last one
+stopped. A mutant counts as new if its function has changed. `--again` retries the survivors after
+tests were added. `accepted.toml` exempts survivors that are equivalent or change only a message.
+
+Exit code: 0 if every survivor is exempt, 1 if one is not or an exemption is obsolete, and 3 if some
+mutants were not tried.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
-os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # a process with threads is no process to fork
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # forking is unsafe in a process with threads
 
 import pytest
 from attrs import define
@@ -48,13 +48,13 @@ ROOT = Path(__file__).resolve().parents[2]
 KEPT = ROOT / "build" / "mutation"
 ACCEPTED = Path(__file__).with_name("accepted.toml")
 LATE = KEPT / "at_import"
-"""Keys of mutants in functions that tests did not notice and that also run at import."""
+"""The keys of mutants that must be tried by a fresh import, although they are inside functions."""
 OUTCOMES = (KILLED, TIMED_OUT, SURVIVED, NOT_REACHED, NOT_PYTHON)
 
 
 @define
 class Ledger:
-    """What is known of the mutants of one module, on disk."""
+    """The saved results of one module's mutants."""
 
     module: str
     mutants: list[Mutant]
@@ -99,7 +99,7 @@ def ledger_of(module: str) -> Ledger:
 
 
 def accepted() -> dict[tuple[str, str, str], dict[str, str]]:
-    """`(module, function, change)` -> the entry that says why nothing need notice."""
+    """Return the entries of `accepted.toml` by `(module, function, change)`."""
     entries = tomllib.loads(ACCEPTED.read_text()).get("accepted", [])
     return {
         (entry["module"], entry["function"], change): entry
@@ -130,7 +130,7 @@ Late = Callable[[Mutant, str, str], bool]
 
 
 def state_of(part: dict[str, list[str]]) -> str:
-    """A digest of all that decides what a run of the tests does."""
+    """Return a digest of the configuration and of all files that affect the tests' results."""
     digest = blake2b(repr(part).encode(), digest_size=8)
     folders = ("core", "backends", "transport", "pinfold", "tests", "specs/worlds")
     for path in sorted(path for folder in folders for path in (ROOT / folder).rglob("*")):
@@ -144,7 +144,7 @@ def state_of(part: dict[str, list[str]]) -> str:
 
 
 Wanted = list[tuple[Ledger, list[Mutant]]]
-"""What is to be tried, by module."""
+"""The mutants to try, by module."""
 
 
 def try_all(
@@ -166,9 +166,9 @@ def try_all(
 def in_functions(
     wanted: Wanted, part: dict[str, list[str]], seconds: float, until: float, quiet: bool
 ) -> None:
-    """Everything inside functions, in one session.
+    """Try the mutants inside functions, all in one pytest session.
 
-    What only an import can show is left to `at_import`.
+    Mutants that need a fresh import are left to `try_mutants_by_import`.
     """
 
     def body(known: Tests, session: Session) -> None:
@@ -195,7 +195,7 @@ def in_functions(
             try_all(ledger, jobs, "in place", quiet, until, late)
 
     LATE.unlink(missing_ok=True)
-    child = os.fork()  # this process has to stay without the package
+    child = os.fork()  # the parent must not import pinfold
     if child == 0:
         calls = Calls(ROOT, part["modules"])
         sys.settrace(calls)
@@ -205,11 +205,11 @@ def in_functions(
         )
         os._exit(code)
     if os.waitpid(child, 0)[1]:
-        sys.exit("the session with the tests broke off: run them without a mutant first")
+        sys.exit("the test session failed: run the tests without a mutant first")
 
 
 def at_import(wanted: Wanted, tests: Sequence[str], until: float, quiet: bool) -> None:
-    """The rest: each by a fresh import."""
+    """Try each mutant of import-time code, and each deferred mutant, with a fresh import."""
     late = set(LATE.read_text().split()) if LATE.exists() else set()
     for ledger, mutants in wanted:
         chosen = [
@@ -256,10 +256,7 @@ def report(ledgers: Sequence[Ledger]) -> list[dict[str, Any]]:
                 "not_tried": counts[""],
                 "open": [one.name for one in open_ones],
                 "stale": [
-                    (
-                        f"{ACCEPTED.name} has what is not there any more: {ledger.module} "
-                        f"{': '.join(key)}"
-                    )
+                    (f"{ACCEPTED.name} has an obsolete entry: {ledger.module} {': '.join(key)}")
                     for key in stale
                 ],
             }
@@ -272,7 +269,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     modules = [module for part in parts for module in part["modules"]]
     parser = argparse.ArgumentParser(prog="make mutation", description=__doc__)
     parser.add_argument(
-        "--module", action="append", choices=modules, help="only this one; may be repeated"
+        "--module", action="append", choices=modules, help="mutate only this module; repeatable"
     )
     parser.add_argument("--again", action="store_true", help="try the survivors once more")
     parser.add_argument(
@@ -280,21 +277,18 @@ def main(argv: Sequence[str] | None = None) -> int:
         type=int,
         default=1,
         metavar="N",
-        help="one in N, chosen by the digest of the change",
+        help="try one mutant in N, chosen by the digest of the change",
     )
     parser.add_argument(
-        "--seconds",
-        type=float,
-        default=float("inf"),
-        help="tests for one mutant, in processor seconds",
+        "--seconds", type=float, default=float("inf"), help="CPU seconds of tests to run per mutant"
     )
     parser.add_argument(
         "--minutes",
         type=float,
         default=float("inf"),
-        help="stop after so many; the next run goes on",
+        help="stop after this many minutes; the next run resumes",
     )
-    parser.add_argument("--report", action="store_true", help="try nothing, say what is known")
+    parser.add_argument("--report", action="store_true", help="only print the saved results")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args(argv)
     until = time.monotonic() + options.minutes * 60
@@ -314,7 +308,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         if mine:
             in_functions(mine, part, options.seconds, until, options.json)
             for ledger, _ in mine:
-                ledger.load()  # the session was a process of its own
+                ledger.load()  # a child process wrote the results
             at_import(mine, part.get("tests_at_import", part["tests"]), until, options.json)
     rows = report(ledgers)
     if options.json:

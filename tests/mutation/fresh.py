@@ -1,6 +1,4 @@
-"""A mutant of what runs at import: a process that has not imported the package imports it with the
-mutant in it.
-"""
+"""Trials of mutants in import-time code: a child process imports the mutated package."""
 
 from __future__ import annotations
 
@@ -42,7 +40,7 @@ class _Loader(SourceFileLoader):
 
 
 class _Finder(MetaPathFinder):
-    """Finds one module: the mutant."""
+    """An import finder that substitutes the mutant's source for one module."""
 
     def __init__(self, name: str, path: Path, text: str) -> None:
         self._name, self._path, self._text = name, str(path), text
@@ -58,7 +56,7 @@ class _Finder(MetaPathFinder):
 
 
 class _Watch:
-    """Tells which test has begun and which has failed."""
+    """A pytest plugin that reports to the parent process when a test starts or fails."""
 
     def __init__(self, say: Say) -> None:
         self._say = say
@@ -76,7 +74,7 @@ class _Watch:
 
 
 def module_name(module: str) -> str:
-    """As it is imported: `pinfold.core.ids` of `core/ids.py`."""
+    """Return a file's import name, such as `pinfold.core.ids` for `core/ids.py`."""
     return "pinfold." + module.removeprefix("pinfold/").removesuffix(".py").removesuffix(
         "/__init__"
     ).replace("/", ".")
@@ -85,8 +83,9 @@ def module_name(module: str) -> str:
 def fresh_job(
     mutant: Mutant, name: str, path: Path, tests: Sequence[str], cpu_s: float = FRESH_CPU_S_MAX
 ) -> Job:
-    """The trial of importing module `name` (source: `path`) with the mutant, up to the first of
-    `tests` that fails.
+    """Return a job that imports the mutant as module `name` and runs `tests` until one fails.
+
+    `path` is the module's source file.
     """
 
     def work(say: Say) -> None:

@@ -1,9 +1,10 @@
-"""Guards, taken out one at a time: a part of `make mutants`, or
-`python -m tests.mutation.guards [NAME ...]`.
+"""Remove each safety check listed in `guards.toml`, and verify that its test then fails.
 
-`guards.toml` has each as an edit of source text, with the test that must notice it. That test is
-run alone, in a process that imports the package with the edit in it. Exit code: 0 each is noticed,
-1 one is not, 2 an edit or a name is out of date.
+    python -m tests.mutation.guards [NAME ...]
+
+`make mutants` also runs this. Each guard is a source edit and the test that must detect it. That
+test runs alone, in a process that imports the edited package. Exit code: 0 if every removal is
+detected, 1 if one is not, and 2 if an edit or a name is out of date.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import tomllib
 from collections.abc import Sequence
 from pathlib import Path
 
-import hypothesis  # noqa: F401  half of what each child would import
+import hypothesis  # noqa: F401  # saves half of each child's import time
 from attrs import frozen
 
 from tests.mutants.forked import Done, Job, run_all
@@ -25,14 +26,18 @@ from tests.mutation.trial import ENDED
 ROOT = Path(__file__).resolve().parents[2]
 LISTED = Path(__file__).with_name("guards.toml")
 CPU_S_MAX = 8.0
-"""For one test."""
+"""The CPU time limit of one test."""
 PARALLEL = 3
-"""One more than the cores that CI has: some tests wait for what does not come."""
+"""One more than CI has cores, because some tests are idle until they time out."""
 
 
 @frozen
 class Guard:
-    """`line` stands once in `file`; `without` is what stands there when the guard is gone."""
+    """A safety check, and the edit that removes it.
+
+    `line` occurs once in `file` and is replaced by `without`. `test` must then fail. `loses`
+    describes the consequence.
+    """
 
     name: str
     file: str
@@ -42,12 +47,12 @@ class Guard:
     loses: str
 
     def taken_out(self) -> Mutant:
-        """Raises ValueError if the line is not there, or is there more than once."""
+        """Return the mutant without this guard. Raise `ValueError` unless `line` occurs once."""
         source = (ROOT / self.file).read_text(encoding="utf-8")
         if source.count(self.line) != 1:
             times = f"{source.count(self.line)} times, not once"
             raise ValueError(
-                f"{self.name}: {self.line!r} stands {times}, in {self.file}: bring {LISTED.name} "
+                f"{self.name}: {self.line!r} occurs {times}, in {self.file}: bring {LISTED.name} "
                 "up to date"
             )
         return Mutant(
@@ -61,7 +66,7 @@ class Guard:
 
 
 def guards() -> dict[str, Guard]:
-    """By name."""
+    """Return the entries of `guards.toml` by name."""
     return {
         entry["name"]: Guard(**entry)
         for entry in tomllib.loads(LISTED.read_text(encoding="utf-8"))["guard"]
@@ -69,7 +74,7 @@ def guards() -> dict[str, Guard]:
 
 
 def jobs(chosen: Sequence[Guard]) -> list[Job]:
-    """Each guard's test without the guard; and first all of these tests on the code as it is."""
+    """Return one job that runs all tests on the unedited code, then one job per guard."""
     tests = sorted({guard.test for guard in chosen})
     file = chosen[0].file
     as_it_is = Mutant(file, IMPORT_TIME, 0, "", (ROOT / file).read_text(encoding="utf-8"), "")
@@ -81,16 +86,16 @@ def jobs(chosen: Sequence[Guard]) -> list[Job]:
 
 
 def wrong(done: Done, chosen: dict[str, Guard]) -> list[str]:
-    """One line for each thing that must not be."""
+    """Return the problems that a finished job revealed, one line each."""
     broken = [f"{done.key.key}: {one['error']}" for one in done.said if isinstance(one, dict)]
     said = {(one[0], one[1].partition("[")[0]) for one in done.said if not isinstance(one, dict)}
     if done.key.key and ("failed", chosen[done.key.key].test) in said:
-        return []  # whatever else it left behind
+        return []  # the test failed, so other errors do not matter
     if broken:
         return broken
     if done.key.key:
         guard = chosen[done.key.key]
-        # It has failed, or has used up its time.
+        # A test that started but did not pass has crashed or timed out, which also counts.
         noticed = ("began", guard.test) in said and (ENDED, "") not in said
         return [] if noticed else [f"{guard.name}: {guard.test} does not notice: {guard.loses}"]
     failed = [f"{test} fails without an edit" for what, test in sorted(said) if what == "failed"]
@@ -98,7 +103,7 @@ def wrong(done: Done, chosen: dict[str, Guard]) -> list[str]:
     return failed or (
         []
         if ran == {guard.test for guard in chosen.values()}
-        else ["a test is named that is not there"]
+        else ["a guard names a test that does not exist"]
     )
 
 
@@ -116,7 +121,7 @@ def main(names: Sequence[str]) -> int:
     lines = [line for done in run_all(iter(listed), PARALLEL) for line in wrong(done, chosen)]
     print(
         *lines,
-        f"{len(chosen)} guards taken out: {len(lines)} wrong, {time.monotonic() - begun:.0f} s",
+        f"{len(chosen)} guards removed: {len(lines)} problems, {time.monotonic() - begun:.0f} s",
         sep="\n",
     )
     return 1 if lines else 0

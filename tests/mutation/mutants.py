@@ -1,8 +1,8 @@
-"""The mutants of one module: mutmut's operators, and two of our own, on every node of the source.
+"""Generate a module's mutants by applying mutmut's operators, and two more, to every node.
 
-mutmut itself changes function bodies only and switches between them at run time. Here the table is
-data that is made at import, so that a mutant is a whole source; what of it is run, and how fast, is
-for `trial.py` to find out.
+mutmut itself mutates only function bodies and switches between them at run time. pinfold's
+transition table is built at import, so here each mutant is a complete module source. `trial.py`
+decides how to run it.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from libcst.metadata import CodeRange, MetadataWrapper, PositionProvider
 from mutmut.mutation.mutators import mutation_operators, operator_arg_removal, operator_string
 
 IMPORT_TIME = ""
-"""The `function` of a mutant in what runs when the module is imported."""
+"""The `function` value of a mutant in code that runs when the module is imported."""
 
 
 @frozen
 class Mutant:
-    """`module` with one change. `function` is the outermost function around it, as `Class.name`."""
+    """`module` with one change. `function` is the outermost enclosing function, as `Class.name`."""
 
     module: str
     function: str
@@ -30,7 +30,7 @@ class Mutant:
     change: str
     source: str
     key: str
-    """The same for the same change of the same function, wherever that stands."""
+    """An ID of the change within its function, which is stable when the function moves."""
 
     @property
     def name(self) -> str:
@@ -38,15 +38,13 @@ class Mutant:
 
 
 def operator_no_call(node: cst.Expr) -> Iterable[cst.CSTNode]:
-    """Leave out a call that stands for itself: what it was for does not happen."""
+    """Remove a call statement, and with it the call's side effects."""
     if isinstance(node.value, cst.Call):
         yield cst.Pass()
 
 
 def opposite(test: cst.BaseExpression) -> Iterable[cst.CSTNode]:
-    """Ask the opposite of a condition that no operator of mutmut changes: a name, an attribute, a
-    call.
-    """
+    """Negate a condition that mutmut's operators leave alone: a name, an attribute or a call."""
     if isinstance(test, cst.Name | cst.Attribute | cst.Call):
         yield cst.UnaryOperation(cst.Not(), test)
 
@@ -54,11 +52,11 @@ def opposite(test: cst.BaseExpression) -> Iterable[cst.CSTNode]:
 OPERATORS = (*mutation_operators, (cst.Expr, operator_no_call))
 
 _TELLS = frozenset({"debug", "info", "warning", "error", "sparse"})
-"""Methods of a log."""
+"""The names of logger methods."""
 
 
 def for_people(node: cst.CSTNode) -> bool:
-    """A sentence, or a line of a log: tests compare what happens, not words."""
+    """Return whether a node is message text or a log call, which are not mutated."""
     if isinstance(node, cst.SimpleString):
         return " " in node.value
     if isinstance(node, cst.FormattedString):
@@ -72,18 +70,18 @@ def for_people(node: cst.CSTNode) -> bool:
 
 
 _LEFT_ALONE = cst.Annotation | cst.Decorator | cst.Import | cst.ImportFrom | cst.FormattedStringText
-"""What says nothing about what the code does, or is somebody else's."""
+"""Nodes that do not affect behavior, or that belong to other code."""
 
 
 def _worth_asking(
     operator: object, node: cst.CSTNode, changed: list[cst.CSTNode]
 ) -> list[cst.CSTNode]:
-    """Less of what asks the same question again, or is no call at all."""
+    """Drop the mutations that are redundant or that only make a call invalid."""
     if operator is operator_string:
-        return changed[:1]  # another text; upper and lower case are as good
+        return changed[:1]  # the upper-case and lower-case variants add nothing
     if operator is operator_arg_removal:
-        # An argument left out before the last positional one shifts the others: each of those calls
-        # fails for its number.
+        # Removing any positional argument but the last shifts the others, and every such call fails
+        # on its argument count.
         assert isinstance(node, cst.Call)
         changed = [one for one in changed if not any(map(for_people, _given_up(node, one)))]
         whole = len(node.args)
@@ -98,13 +96,13 @@ def _worth_asking(
 
 
 def _given_up(call: cst.Call, changed: cst.CSTNode) -> list[cst.CSTNode]:
-    """The values of a call that are not in the changed one."""
+    """Return the argument values of `call` that are missing from `changed`."""
     kept = [arg.value for arg in changed.args] if isinstance(changed, cst.Call) else []
     return [arg.value for arg in call.args if not any(arg.value is one for one in kept)]
 
 
 class _Finder(cst.CSTVisitor):
-    """Each `(function, line, node, changed node)`, from the top of the module to its end."""
+    """Collects each mutation as `(function, span, node, changed node)`, in source order."""
 
     METADATA_DEPENDENCIES = (PositionProvider,)
 
@@ -138,7 +136,7 @@ class _Finder(cst.CSTVisitor):
                 self._function = IMPORT_TIME
 
     def _defaults(self, node: cst.Parameters) -> None:
-        """Default values are made at import."""
+        """Mutate default values as import-time code, because Python evaluates them at import."""
         function, self._function, self._depth = self._function, IMPORT_TIME, self._depth + 1
         for parameter in (*node.params, *node.kwonly_params):
             if parameter.default is not None:
@@ -160,8 +158,9 @@ class _Finder(cst.CSTVisitor):
 
 
 def mutants_of(module: str, source: str) -> list[Mutant]:
-    """Every mutant of `source`, each once, from top to bottom. (Whether one is Python at all is
-    found out when it is tried.)
+    """Return the distinct mutants of `source`, in source order.
+
+    A mutant may have a syntax error, which is detected only when it is tried.
     """
     wrapper = MetadataWrapper(cst.parse_module(source), unsafe_skip_copy=True)
     finder = _Finder()
@@ -185,8 +184,8 @@ def mutants_of(module: str, source: str) -> list[Mutant]:
 def _replaced(
     module: cst.Module, lines: list[str], span: CodeRange, node: cst.CSTNode, changed: cst.CSTNode
 ) -> tuple[str, str]:
-    """The whole text with `changed` where `node` was, and the change in one line."""
-    if isinstance(node, cst.BaseCompoundStatement):  # its own indentation is not in its span
+    """Return the source with `node` replaced by `changed`, and a one-line summary of the change."""
+    if isinstance(node, cst.BaseCompoundStatement):  # the span omits the node's indentation
         whole = module.deep_replace(node, changed)
         assert isinstance(whole, cst.Module)
         return whole.code, f"a case left out of line {span.start.line}"

@@ -1,9 +1,8 @@
-"""One mutant, one process: the tests that reach it, the quickest killers first, until one of them
-fails.
+"""Run each mutant in its own process, against the tests that reach it, until one fails.
 
-The parent has pytest collect everything once. For each mutant it forks, puts the mutant's code
-objects in the place of the right ones in the child, and the child runs the tests there. What runs
-at import is tried in a fresh import instead (`fresh.py`).
+The parent process collects the tests once. For each mutant it forks a child, which swaps in the
+mutated code objects and runs the tests, likely killers first. Import-time code needs a fresh import
+instead (`fresh.py`).
 """
 
 from __future__ import annotations
@@ -37,20 +36,19 @@ KILLED, SURVIVED, TIMED_OUT, NOT_REACHED, NOT_PYTHON = (
 ENDED, ONLY_BY_IMPORT = "ended", "only by import"
 BASELINE_CPU_S = 900.0
 TEST_CPU_S_MIN, TEST_CPU_FACTOR = 5.0, 20
-"""A test is given up after so much processor time, and so many times what it takes without a
-mutant.
-"""
+"""A test times out after this multiple of its normal CPU time, but no earlier than the minimum."""
 WALL_FACTOR = 4
-"""Wall time to processor time: others may have the cores."""
+"""The wall-time limit as a multiple of the CPU limit, because other processes may use the cores."""
 
 Function = tuple[str, str]
-"""Path of a module, and the outermost function as `Class.name`."""
+"""A module's path, and the name of an outermost function as `Class.name`."""
 
 
 @define
 class Tests:
-    """What is known of the tests: which functions each calls, how long each takes, which ran while
-    modules were imported.
+    """The collected tests, with the functions that each calls, its CPU time and its past kills.
+
+    `at_import` holds the functions that ran while modules were imported.
     """
 
     items: list[pytest.Item]
@@ -64,8 +62,10 @@ class Tests:
         self.kills[(module, ""), test] += 1
 
     def reaching(self, function: Function, seconds: float) -> list[pytest.Item]:
-        """The tests that call it, as many as take `seconds`; those come first that have killed
-        mutants of it before, then those that have killed others of its module, then the quick ones.
+        """Return the tests that call `function`, as many as fit in `seconds` but at least one.
+
+        Tests that killed mutants of this function come first, then those that killed mutants of its
+        module, then the fastest.
         """
         module = function[0]
 
@@ -86,9 +86,9 @@ class Tests:
 
 
 def give_up_after(cpu_s: float) -> None:
-    """The process ends by a signal when the test that begins now has had its time.
+    """Make a signal kill this process if the next test exceeds its CPU or wall-time limit.
 
-    Both timers are set anew by the next call.
+    Each call resets both timers.
     """
     for timer, number, seconds in (
         (signal.ITIMER_PROF, signal.SIGPROF, cpu_s),
@@ -99,9 +99,7 @@ def give_up_after(cpu_s: float) -> None:
 
 
 def outcome_of(done: Done) -> tuple[str, str]:
-    """`(outcome, test that killed it)` of a child that said which test it began, and which one
-    failed.
-    """
+    """Return a trial's outcome and the test that killed the mutant ("" if none did)."""
     what, test = done.said[-1] if done.said and isinstance(done.said[-1], list) else ("", "")
     if done.ended == "out of time" or done.ended in (
         f"signal {signal.SIGPROF}",
@@ -113,13 +111,8 @@ def outcome_of(done: Done) -> tuple[str, str]:
     return (SURVIVED, "") if what == ENDED else (KILLED, test)
 
 
-# ---- which test calls what
-
-
 class Calls:
-    """Notes which functions of the modules are entered, by a trace function that looks at calls
-    only.
-    """
+    """A `sys.settrace` function that records which functions of the given modules are called."""
 
     def __init__(self, root: Path, modules: Sequence[str]) -> None:
         self.paths = {str((root / module).resolve()): module for module in modules}
@@ -141,25 +134,16 @@ class Calls:
 
 
 def outermost(qualname: str) -> str:
-    """`Class.method` of `Class.method.<locals>.inner`; the same word that `mutants.py` has for
-    it.
-    """
+    """Reduce `Class.method.<locals>.inner` to `Class.method`, as `Mutant.function` names it."""
     name = qualname.partition(".<locals>")[0]
     return IMPORT_TIME if "<" in name else name
 
 
-# ---- the session
-
-
 class Session:
-    """A pytest plugin: collects as always, and instead of running the tests hands them to
-    `body`.
-    """
+    """A pytest plugin that collects the tests and passes them to `body` instead of running them."""
 
     def __init__(self, calls: Calls, kept: Path, body: Callable[[Tests, Session], None]) -> None:
-        """`kept`: a file for what the run without a mutant has told; it is right for as long as
-        nothing changes.
-        """
+        """`cache_file` saves the run without a mutant, and is valid until a source changes."""
         self.calls = calls
         self.kept = kept
         self.body = body
@@ -180,20 +164,22 @@ class Session:
         if self.broken:
             raise pytest.UsageError(self.broken)
         tests = Tests(list(session.items), at_import=self.calls.taken())
-        # Before anything is forked: that hides objects from the collector.
+        # Do this before forking, because `gc.freeze` then hides the objects from the collector.
         self.functions = functions_of(self.calls.paths)
         self._baseline(tests)
         self.body(tests, self)
         return True
 
     def run(self, items: Sequence[pytest.Item]) -> Iterator[tuple[pytest.Item, bool]]:
-        """Each test, and whether it failed."""
+        """Run the tests, and yield each with whether it failed."""
         for item, after in zip(items, [*items[1:], None], strict=True):
             self.failed = ""
             item.config.hook.pytest_runtest_protocol(item=item, nextitem=after)
             yield item, bool(self.failed)
 
     def _baseline(self, tests: Tests) -> None:
+        """Record each test's calls and CPU time without a mutant, or load them from the cache."""
+
         def work(say: Say) -> None:
             begun = time.process_time()
             threading.settrace(self.calls)
@@ -211,7 +197,8 @@ class Session:
             failed = [nodeid for nodeid, bad, *_ in told if bad]
             if failed or done.ended or len(told) != len(tests.items):
                 raise pytest.UsageError(
-                    f"without a mutant these tests fail: {', '.join(failed) or 'the run broke off'}"
+                    "without a mutant these tests fail: "
+                    f"{', '.join(failed) or 'the run was aborted'}"
                 )
             self.kept.write_text(json.dumps(told))
         for nodeid, _, seconds, calls in told:
@@ -219,7 +206,7 @@ class Session:
             tests.calls[nodeid] = {(module, function) for module, function in calls}
 
     def job(self, tests: Tests, mutant: Mutant, path: str, seconds: float = float("inf")) -> Job:
-        """The trial of one mutant inside a function."""
+        """Return a job that tries one mutant inside a function."""
         items = tests.reaching((mutant.module, mutant.function), seconds)
 
         def work(say: Say) -> None:
@@ -229,7 +216,7 @@ class Session:
                 say((NOT_PYTHON, ""))
                 return
             except ValueError:
-                # It uses other names of what is around it: a function object can't take that.
+                # The mutant has different closure variables, so its code cannot be swapped in.
                 say((ONLY_BY_IMPORT, ""))
                 return
             for item in items:
@@ -244,7 +231,7 @@ class Session:
 
 
 def functions_of(paths: Iterable[str]) -> dict[str, list[FunctionType]]:
-    """All function objects whose code is in these files, by file."""
+    """Return all function objects defined in these files, by file."""
     found: dict[str, list[FunctionType]] = {path: [] for path in paths}
     for one in gc.get_objects():
         if isinstance(one, FunctionType):
@@ -255,8 +242,9 @@ def functions_of(paths: Iterable[str]) -> dict[str, list[FunctionType]]:
 
 
 def put_in_place(functions: Sequence[FunctionType], mutant: Mutant) -> None:
-    """Every function object gets the mutant's code: whoever holds the function, holds the mutant,
-    inner functions and all.
+    """Replace the code of the mutated function's objects, including its nested functions.
+
+    Every existing reference to the function then runs the mutant.
     """
     whole = compile(mutant.source, mutant.module, "exec", dont_inherit=True)
     changed = next(code for code in codes_in(whole) if code.co_qualname == mutant.function)
