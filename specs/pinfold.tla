@@ -1,36 +1,38 @@
 ------------------------------- MODULE pinfold -------------------------------
 (***************************************************************************)
-(* The ownership protocol of pinfold for one group: one directory, some    *)
-(* nodes, some sessions, and a network that loses, repeats and reorders.   *)
+(* pinfold's ownership protocol for one group, with one directory, several *)
+(* nodes and sessions, and a network that loses, duplicates and reorders   *)
+(* messages.                                                               *)
 (*                                                                         *)
-(* Read it after glossary.md and protocol.md: a group has a list of         *)
-(* copies, each in a role; only the directory decides about roles; only a  *)
-(* node touches bytes; orders are numbered, reports are facts.             *)
+(* Read glossary.md and protocol.md first. A group has a list of copies,   *)
+(* each with a role. Only the directory assigns roles, and only nodes      *)
+(* access data. The directory sends numbered orders, and nodes report      *)
+(* completed facts.                                                        *)
 (*                                                                         *)
-(* `msgs` only grows.  A message may be taken at any time, any number of   *)
-(* times, or never: that is loss, repetition and reordering at once.       *)
-(* `left` says how many of the things are left that would otherwise make   *)
-(* the model infinite.  specs/tla.md says what is left out.                *)
+(* `msgs` only grows. A message may be received at any time, any number of *)
+(* times, or never, which models loss, duplication and reordering. `left`  *)
+(* holds the remaining budget of each action that would otherwise make the *)
+(* model infinite. specs/tla.md lists what the model omits.                *)
 (***************************************************************************)
 EXTENDS pinfold_rows
 
-CONSTANTS MaxPins,      \* live pins (refs) of one session on one copy (the group)
-          MaxTouch,     \* readers inside one copy at once
-          Budget        \* what `left` begins with
+CONSTANTS MaxPins,      \* most pins of one session on a copy, and most refs on the group
+          MaxTouch,     \* most concurrent readers of one copy
+          Budget        \* the initial value of `left`
 
-VARIABLES dir,          \* the directory's record, see pinfold_rows
+VARIABLES dir,          \* the directory's state (see pinfold_rows)
           node,         \* per node: boot, inc, term, num, reg, fenced, has
           msgs,         \* every message that was ever sent
-          left          \* budgets
+          left          \* the remaining budgets
 vars == <<dir, node, msgs, left>>
 
-(* What a node has of a copy.  `ph`:                                        *)
-(*   written here     reserved -> storing -> stored -> verifying            *)
-(*   fetched          asked -> filling -> checking                          *)
-(*   either           -> verified | failed -> freeing -> none               *)
-(* `touch` counts those who touch the bytes here (byte work that runs,      *)
-(* readers), `serve` the move targets that are being read for.  `bad`: it   *)
-(* has failed, and is never tried again.                                    *)
+(* A node's state for one copy. `ph` is the phase:                         *)
+(*   written by a client  reserved -> storing -> stored -> verifying       *)
+(*   fetched from a node  asked -> filling -> checking                     *)
+(*   then, in both cases  verified | failed -> freeing -> none             *)
+(* `touch` counts the storage operations and readers that are using the    *)
+(* bytes. `serve` is the set of target copies for which this copy is being *)
+(* read. `bad` means that the copy has failed and is never retried.        *)
 Nothing == [ph |-> "none", touch |-> 0, serve |-> {}, bad |-> FALSE]
 NewBoot(b) == [boot |-> b, inc |-> 0, term |-> 0, num |-> 0, reg |-> FALSE, over |-> 0, fenced |-> FALSE,
                has |-> [c \in Copy |-> Nothing]]
@@ -41,7 +43,7 @@ Condition(ph) == CASE ph = "none" -> "none" [] ph = "verified" -> "verified" [] 
 Fact(n, f, c) == [k |-> "fact", n |-> n, inc |-> node[n].inc, f |-> f, c |-> c]
 Register(n, b, over) == [k |-> "register", n |-> n, boot |-> b, over |-> over]
 
-Init ==     \* every node is registered and has told its first inventory; every session is open
+Init ==     \* every node is registered and has sent its first inventory; every session is open
   /\ dir = [term |-> 1, state |-> "NONE", reason |-> "NONE", epoch |-> 0, leaving |-> FALSE, target |-> NoCopy,
             writer |-> None, created |-> NoCopy, born |-> 0, list |-> [c \in Copy |-> Away],
             pins |-> [s \in Session |-> [c \in Copy |-> 0]], refs |-> [s \in Session |-> 0],
@@ -54,7 +56,7 @@ Init ==     \* every node is registered and has told its first inventory; every 
   /\ left = Budget
 
 ----------------------------------------------------------------------------
-(* The directory steps: what it sends has been made durable before.         *)
+(* Directory steps. State is durable before any message is sent.           *)
 
 Decide(d) == dir' = [d EXCEPT !.out = {}] /\ msgs' = msgs \cup d.out /\ UNCHANGED node
 Free == UNCHANGED left
@@ -62,7 +64,8 @@ Spend(what) == left[what] > 0 /\ left' = [left EXCEPT ![what] = @ - 1]
 Usable(n) == dir.alive[n] /\ dir.ready[n]
 SomeSession == \E s \in Session : dir.open[s]
 
-(* Commands.  Each is applied once: numbers and answers are left out.       *)
+(* Commands. Each is applied exactly once, so the model omits sequence     *)
+(* numbers and responses.                                                  *)
 
 Create(s, n, pins) == /\ dir.open[s] /\ CanCreate(dir) /\ Usable(n) /\ dir.born < MaxCopies
                       /\ Spend("create") /\ Decide(CreateRow(dir, s, n, pins))
@@ -111,7 +114,7 @@ DropReplica(c) == /\ SomeSession /\ dir.state \in Readable /\ dir.list[c].role =
 
 CloseSession(s) == dir.open[s] /\ Spend("close") /\ Decide(EndSession(dir, s))
 
-(* Time.  What is due when is left out: anything may become due at any time *)
+(* Timers. The model has no clock, so any timer may fire at any moment.    *)
 
 Tick == Free /\ Decide(Housekeep(dir, {}))
 
@@ -123,17 +126,17 @@ AbsentLimit(c) == dir.list[c].absent /\ Free /\ Decide(Housekeep(dir, {c}))
 
 Lapse(n) == dir.alive[n] /\ Spend("lapse") /\ Decide(Housekeep(LapseRow(dir, n), {}))
 
-Restart ==      \* soft state is gone, the term rises
+Restart ==      \* the directory loses its volatile state and starts a new term
   /\ Spend("restart")
   /\ Decide([dir EXCEPT !.term = @ + 1, !.ready = [n \in Node |-> FALSE], !.num = [n \in Node |-> 0],
                         !.ordered = [c \in Copy |-> 0]])
 
 ----------------------------------------------------------------------------
-(* The directory hears of nodes. *)
+(* The directory's handlers of node messages.                              *)
 
 Current(m) == dir.alive[m.n] /\ dir.inc[m.n] = m.inc
 
-Refused(n, inc) ==      \* a report of another registration has no effect; its sender learns why
+Refused(n, inc) ==      \* a report from another incarnation is refused, and its sender is told why
   IF dir.alive[n] /\ inc < dir.inc[n]
   THEN {[k |-> "fenced", n |-> n, term |-> dir.term, inc |-> inc, boot |-> dir.boot[n]]}
   ELSE {[k |-> "again", n |-> n, term |-> dir.term, inc |-> inc]}
@@ -153,9 +156,10 @@ HearFact(m) ==
      ELSE /\ m.f \in {"sealed", "done"} /\ ~Listed(dir, m.c)
           /\ Spend("hear") /\ Decide(FreeUnknown(dir, m.n, m.c))
 
-(* An inventory: presence always counts; absence, and what is being freed,  *)
-(* only if nothing was ordered about the copy after it was taken, in this   *)
-(* term.  "reserved" says nothing: it may have been verified since.         *)
+(* Reconcile one copy with an inventory. A copy's presence always counts.  *)
+(* Its absence or freeing counts only if the inventory is from this term   *)
+(* and was taken after the last order about the copy. "reserved" proves    *)
+(* nothing, because the copy may have been verified since.                 *)
 Compare(d, c, cond, counts) ==
   LET role == d.list[c].role IN
   CASE cond = "none" ->
@@ -190,7 +194,7 @@ HearRegister(m) ==
          Welcome(d) == [d EXCEPT !.out = @ \cup {[k |-> "registered", n |-> n, term |-> d.term, boot |-> m.boot,
                                                   inc |-> d.inc[n]]}]
      IN IF dir.alive[n] /\ dir.boot[n] = m.boot THEN Free /\ Decide(Welcome(dir))
-        ELSE IF dir.boot[n] # m.boot /\ (dir.alive[n] \/ m.over # dir.inc[n])  \* nobody who may live, and it must know whom
+        ELSE IF dir.boot[n] # m.boot /\ (dir.alive[n] \/ m.over # dir.inc[n])  \* a new process must name the incarnation it replaces, which must have expired
         THEN Free /\ Decide([dir EXCEPT !.out = {[k |-> "taken", n |-> n, term |-> dir.term, boot |-> m.boot,
                                                  inc |-> dir.inc[n]]}])
         ELSE /\ Spend("register")
@@ -199,18 +203,18 @@ HearRegister(m) ==
 HearHeartbeat(n, inc, term) ==
   IF dir.alive[n] /\ inc = dir.inc[n]
   THEN /\ ~dir.ready[n] \/ term # dir.term
-       /\ left.tell > 0 /\ Free       \* it asks for an inventory
+       /\ left.tell > 0 /\ Free       \* the directory requests an inventory
        /\ Decide([dir EXCEPT !.out = {[k |-> "ask", n |-> n, term |-> dir.term, inc |-> dir.inc[n]]}])
   ELSE Refuse(n, inc)
 
 Heartbeat(n) == node[n].reg /\ ~node[n].fenced /\ HearHeartbeat(n, node[n].inc, node[n].term)
 
 ----------------------------------------------------------------------------
-(* Nodes.  A node changes only itself and sends.                            *)
+(* Node steps. A node changes only its own state and sends messages.       *)
 
 Says(n, x, out) == /\ node' = [node EXCEPT ![n] = x] /\ msgs' = msgs \cup out /\ UNCHANGED dir
 
-Inventory(n, x) ==      \* failures are told beside it: an inventory can't say "failed"
+Inventory(n, x) ==      \* failed copies are sent as separate facts, because an inventory has no "failed" condition
   {[k |-> "inventory", n |-> n, inc |-> x.inc, term |-> x.term, num |-> x.num,
     has |-> [c \in Copy |-> Condition(x.has[c].ph)]]}
   \cup {[k |-> "fact", n |-> n, inc |-> x.inc, f |-> "failed", c |-> c] : c \in {e \in Copy : x.has[e].bad}}
@@ -222,7 +226,7 @@ Adopted(x, term, inc) == IF x.term = term /\ x.inc = inc THEN x ELSE [x EXCEPT !
 Passes(x, m) == /\ ~x.fenced /\ m.inc = x.inc
                 /\ m.term > x.term \/ (m.term = x.term /\ m.num > x.num)
 
-TakeOrder(m) ==         \* FENCE-1: a number above the last taken, in the current registration
+TakeOrder(m) ==         \* FENCE-1: accept only an order for this incarnation that is newer than the last one
   /\ m.k = "order" /\ Passes(node[m.n], m)
   /\ LET n == m.n
          c == m.c
@@ -239,8 +243,8 @@ TakeOrder(m) ==         \* FENCE-1: a number above the last taken, in the curren
                     [] OTHER -> {}
      IN Says(n, y, IF m.term > node[n].term THEN Told(n, y, tells) ELSE tells) /\ Free
 
-(* A write: by its client, in four steps; it may be given up at any time.   *)
-(* `twist` bounds what is out of the ordinary in the making of a copy.      *)
+(* A client writes a copy in four steps, and may abort at any time. The    *)
+(* budget `twist` bounds the retries and failures of writes and fetches.   *)
 
 Has(n, c, ph) == ~node[n].fenced /\ node[n].has[c].ph = ph
 Turns(n, c, ph, touch, out) == Says(n, [node[n] EXCEPT !.has[c].ph = ph, !.has[c].touch = touch], out)
@@ -258,7 +262,8 @@ AbortWrite(n, c) ==
   /\ ~node[n].fenced /\ node[n].has[c].ph \in {"reserved", "storing", "stored", "verifying"} /\ Spend("twist")
   /\ Fails(n, c)
 
-(* A fetch: the source serves a read under a guard, the target stores and verifies *)
+(* A fetch: the source serves a read under a guard, and the target stores  *)
+(* and verifies the blocks.                                                *)
 
 ServeRead(m) ==
   /\ m.k = "read" /\ ~node[m.n].fenced
@@ -282,7 +287,7 @@ JobDeadline(n, c) ==
   /\ ~node[n].fenced /\ node[n].has[c].ph \in {"asked", "filling", "checking"} /\ Spend("twist")
   /\ Fails(n, c)
 
-(* Guards: bytes go only when nobody touches them (USE-1) *)
+(* Guards: a node frees bytes only when they are not in use (USE-1).       *)
 
 ReaderComes(n, c) ==
   /\ ~node[n].fenced /\ node[n].has[c].ph = "verified" /\ node[n].has[c].touch < MaxTouch
@@ -292,7 +297,7 @@ ReaderGoes(n, c) ==
   /\ ~node[n].fenced /\ node[n].has[c].ph = "verified" /\ node[n].has[c].touch > 0
   /\ Says(n, [node[n] EXCEPT !.has[c].touch = @ - 1], {}) /\ Free
 
-TouchEnds(n, c) ==      \* byte work or a reader that has outlived the copy's use
+TouchEnds(n, c) ==      \* a storage operation or reader finishes after its copy failed or began freeing
   /\ ~node[n].fenced /\ node[n].has[c].ph \in {"failed", "freeing"} /\ node[n].has[c].touch > 0
   /\ Says(n, [node[n] EXCEPT !.has[c].touch = @ - 1], {}) /\ Free
 
@@ -300,7 +305,7 @@ Released(n, c) ==
   /\ ~node[n].fenced /\ node[n].has[c].ph = "freeing" /\ node[n].has[c].touch = 0 /\ node[n].has[c].serve = {}
   /\ Says(n, [node[n] EXCEPT !.has[c] = Nothing], {Fact(n, "freed", c)}) /\ Free
 
-(* Registration, inventories, death *)
+(* Registration, inventories and crashes.                                  *)
 
 TellInventory(n) == /\ node[n].reg /\ ~node[n].fenced /\ Spend("tell")
                     /\ Says(n, node[n], Inventory(n, node[n]))
@@ -327,7 +332,7 @@ TakeFenced(m) ==
   /\ m.k = "fenced" /\ ~node[m.n].fenced /\ m.inc = node[m.n].inc /\ Free
   /\ IF m.boot = node[m.n].boot THEN ComeBack(m) ELSE Says(m.n, [node[m.n] EXCEPT !.fenced = TRUE], {})
 
-TakeTaken(m) ==         \* a newcomer takes the name over; who had it before has been replaced
+TakeTaken(m) ==         \* the name is taken: a new process claims it, and a previously registered one is fenced
   /\ m.k = "taken" /\ Free
   /\ LET x == node[m.n] IN
      /\ ~x.fenced /\ m.boot = x.boot /\ ~x.reg /\ m.inc > x.over /\ m.inc > x.inc
@@ -379,7 +384,7 @@ Next == Messages \/ Commands \/ Times \/ AtNodes
 Spec == Init /\ [][Next]_vars
 
 ----------------------------------------------------------------------------
-(* Safety.  The names are those of invariants.md.                           *)
+(* Safety invariants, named as in invariants.md.                           *)
 
 TypeOK ==
   /\ dir.state \in {"NONE", "WRITING", "LOCAL", "MIGRATING_OUT", "EVICTING", "EVICTED"}
@@ -395,7 +400,7 @@ TypeOK ==
 
 OWN1 == Cardinality({c \in Copy : dir.list[c].role = "AUTHORITATIVE"}) <= 1
 
-MOVE1 ==        \* the state says what the list has
+MOVE1 ==        \* the group's state agrees with the roles of its copies
   LET roles == {dir.list[c].role : c \in Copy} \ {"GONE"} IN
   CASE dir.state \in {"NONE", "EVICTED"} -> roles = {}
     [] dir.state = "WRITING" -> dir.list[dir.target].role = "INCOMING" /\ roles \cap {"AUTHORITATIVE", "REPLICA"} = {}
@@ -405,7 +410,7 @@ MOVE1 ==        \* the state says what the list has
 
 SameBoot(n) == dir.alive[n] /\ dir.boot[n] = node[n].boot
 
-COPY2 ==        \* what the record says can be read, or may come back, is there, verified
+COPY2 ==        \* every copy that is recorded as readable or retiring is verified on its node
   \A c \in Copy : LET e == dir.list[c] IN
     (e.role \in {"AUTHORITATIVE", "REPLICA", "RETIRING"} /\ ~e.absent /\ SameBoot(e.node)) =>
       node[e.node].has[c].ph = "verified"
@@ -418,11 +423,11 @@ USE1 == /\ \A c \in Copy : Pinned(dir, c) => dir.list[c].role # "FREEING"
         /\ \A n \in Node, c \in Copy : node[n].has[c].ph = "none" => node[n].has[c].touch = 0 /\ node[n].has[c].serve = {}
 
 FENCE1 == \A n \in Node : /\ node[n].inc <= dir.inc[n] /\ node[n].term <= dir.term
-                          /\ ~node[n].fenced      \* one process at a time has a name here: nobody but the dead is replaced
+                          /\ ~node[n].fenced      \* each name has one process at a time here, so no live node is replaced
 
 Safe == TypeOK /\ OWN1 /\ MOVE1 /\ COPY2 /\ HOLD1 /\ USE1 /\ FENCE1
 
-(* Of steps *)
+(* Safety properties of steps.                                             *)
 
 Owner(d) == IF Authority(d) = NoCopy THEN <<None, 0>>
             ELSE LET n == d.list[Authority(d)].node IN <<n, d.list[Authority(d)].absent>>
@@ -434,7 +439,7 @@ EPOCH1 == [][/\ dir'.epoch >= dir.epoch /\ dir'.term >= dir.term /\ dir'.born >=
 COPY3 == [][\A c \in Copy : /\ dir.list[c].role = "FREEING" => dir'.list[c].role \in {"FREEING", "GONE"}
                             /\ (c <= dir.born /\ ~Listed(dir, c)) => ~Listed(dir', c)]_vars
 
-INV1 ==         \* what is there, verified, in the current registration, does not leave the record
+INV1 ==         \* a copy that is verified on a currently registered node stays in the record
   [][\A c \in Copy : LET e == dir.list[c] IN
        (/\ e.role \in {"AUTHORITATIVE", "REPLICA", "RETIRING"} /\ ~e.absent /\ SameBoot(e.node)
         /\ node[e.node].inc = dir.inc[e.node] /\ node[e.node].has[c].ph = "verified"
@@ -447,7 +452,7 @@ NUMBER1 == [][\A n \in Node : node'[n].boot = node[n].boot =>
 USE2 == [][\A n \in Node, c \in Copy : (node'[n].boot = node[n].boot /\ node[n].has[c].ph # "none"
               /\ node'[n].has[c].ph = "none") => node[n].has[c].touch = 0 /\ node[n].has[c].serve = {}]_vars
 
-USE3 ==         \* what somebody holds is not freed
+USE3 ==         \* a pinned copy is not freed
   [][\A c \in Copy : (/\ dir.list[c].role \in {"AUTHORITATIVE", "REPLICA", "RETIRING"}
                      /\ \E s \in Session : dir.pins[s][c] > 0 /\ dir'.open[s]) => dir'.list[c].role # "FREEING"]_vars
 =============================================================================

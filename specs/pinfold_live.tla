@@ -1,8 +1,8 @@
 ---------------------------- MODULE pinfold_live ----------------------------
 (***************************************************************************)
-(* LIVE-1: once faults have stopped and everybody goes on, what was begun  *)
-(* ends.  Orders arrive in order; the directory may have started again     *)
-(* before; nobody dies any more.                                           *)
+(* LIVE-1: once faults stop and all processes keep running, every          *)
+(* operation that has started finishes. Orders arrive in order. The        *)
+(* directory may have restarted earlier, but no process crashes afterward. *)
 (***************************************************************************)
 EXTENDS pinfold
 
@@ -25,7 +25,7 @@ Overdue == \E c \in Copy : Deadline(c)
 LettingGo == \E s \in Session : Unref(s) \/ \E c \in Copy : Unpin(s, c)
 Written == \E n \in Node, c \in Copy : Stored(n, c)
 Verifying == \E n \in Node, c \in Copy : Verified(n, c) \/ Filled(n, c) \/ Checked(n, c)
-Ending == \E n \in Node, c \in Copy : TouchEnds(n, c)      \* a reader of a copy in use need not go
+Ending == \E n \in Node, c \in Copy : TouchEnds(n, c)      \* readers of a verified copy are not required to finish
 Releasing == \E n \in Node, c \in Copy : Released(n, c)
 Reading == DoServed
 
@@ -40,9 +40,9 @@ LiveNext == \/ Wishes \/ Restart \/ Tick
             \/ InOrder \/ Asked \/ Inventoried \/ Beating \/ DoHearFact \/ DoServeRead \/ DoBlocksCame \/ DoSourceRefused
             \/ Overdue \/ LettingGo \/ Written \/ Verifying \/ Ending \/ Releasing \/ Reading
 
-(* Weak fairness with the condition written out: an action that can go on   *)
-(* for ever happens again and again.  (TLC could find the condition itself, *)
-(* by trying the action in every state: much too slow here.)                *)
+(* Weak fairness with explicit enabling conditions: an action that stays   *)
+(* enabled is taken infinitely often. TLC could derive each condition by   *)
+(* trying the action in every state, but that is far too slow here.        *)
 Some(ph) == \E n \in Node, c \in Copy : node[n].has[c].ph \in ph
 CanOrder == \E m \in msgs : /\ m.k = "order" /\ m.inc = node[m.n].inc
                             /\ \/ m.term = node[m.n].term /\ m.num = node[m.n].num + 1

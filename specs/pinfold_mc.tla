@@ -1,5 +1,5 @@
 ----------------------------- MODULE pinfold_mc -----------------------------
-(* Safety, with symmetry: nodes and sessions have no order.                 *)
+(* Safety checking, with symmetry over nodes and over sessions.            *)
 EXTENDS pinfold, TLC
 CONSTANTS n1, n2, s1, s2
 McNode == {n1, n2}

@@ -1,32 +1,32 @@
 ---------------------------- MODULE pinfold_rows ----------------------------
 (***************************************************************************)
-(* What the directory decides about one group: the rows of the table, as   *)
-(* functions from a directory's record to the next one.                    *)
+(* The directory's transition table for one group. Each transition ("row") *)
+(* is a function from a directory state to the next one.                   *)
 (*                                                                         *)
-(* A directory record `d` has                                              *)
+(* A directory state `d` has these fields:                                 *)
 (*   durable   term, state, reason, epoch, leaving, target, writer,        *)
 (*             created, born, list, pins, refs, open,                      *)
 (*             alive, inc, boot                                            *)
-(*   soft      ready, num, ordered      (a restart forgets it)             *)
-(*   out       what the step in progress sends; {} between steps           *)
+(*   volatile  ready, num, ordered      (lost in a restart)                *)
+(*   out       the messages of the current step; {} between steps          *)
 (*                                                                         *)
-(* Copies are numbered 1, 2, ... in the order in which they were reserved; *)
-(* a number is never used again.  `epoch` counts the decisions.            *)
+(* Copies are numbered 1, 2, ... in order of reservation, and a number is  *)
+(* never reused. `epoch` counts ownership and lifecycle decisions.         *)
 (***************************************************************************)
 EXTENDS Naturals, FiniteSets
 
-CONSTANTS Node, Session,  \* who takes part
-          None,           \* no node, no session
-          MaxCopies       \* copies that are ever reserved
+CONSTANTS Node, Session,  \* the sets of nodes and of sessions
+          None,           \* a value that is neither a node nor a session
+          MaxCopies       \* the total number of copies that can be reserved
 
 Copy == 1..MaxCopies
 NoCopy == 0
 Away == [role |-> "GONE", node |-> None, absent |-> FALSE]
 
-Readable == {"LOCAL", "MIGRATING_OUT"}   \* states in which a group can be read, if a copy can
+Readable == {"LOCAL", "MIGRATING_OUT"}   \* group states that allow reads, given a readable copy
 
 ----------------------------------------------------------------------------
-(* Looking *)
+(* Queries on a directory state.                                           *)
 
 Listed(d, c) == d.list[c].role # "GONE"
 CanRead(d, c) == d.list[c].role \in {"AUTHORITATIVE", "REPLICA"} /\ ~d.list[c].absent
@@ -35,9 +35,9 @@ Referred(d) == \E s \in Session : d.refs[s] > 0
 Least(S) == IF S = {} THEN NoCopy ELSE CHOOSE c \in S : \A e \in S : c <= e
 Authority(d) == Least({c \in Copy : d.list[c].role = "AUTHORITATIVE"})
 AuthorityPresent(d) == Authority(d) # NoCopy /\ ~d.list[Authority(d)].absent
-Spare(d, c) ==          \* retiring, and still whole: it may go back
+Spare(d, c) ==          \* a retiring copy that is intact and can be promoted again
   d.list[c].role = "RETIRING" /\ ~d.list[c].absent /\ c >= d.created /\ d.state \in Readable
-Kept(d, c) == Spare(d, c) /\ \A e \in Copy : ~CanRead(d, e)       \* nothing else of the group can be read
+Kept(d, c) == Spare(d, c) /\ \A e \in Copy : ~CanRead(d, e)       \* the group has no readable copy
 Promotable(d, c) ==
   LET replicas == {e \in Copy \ {c} : d.list[e].role = "REPLICA" /\ ~d.list[e].absent}
   IN Least(IF replicas # {} THEN replicas ELSE {e \in Copy \ {c} : Spare(d, e)})
@@ -45,8 +45,9 @@ Others(d, c) == {e \in Copy \ {c} : Listed(d, e)}
 Moving(d) == d.state = "MIGRATING_OUT"
 
 ----------------------------------------------------------------------------
-(* Orders.  Each has (term, number) above all earlier ones to its node; the *)
-(* directory notes the number of the last order about each copy.            *)
+(* Orders. Each has a higher (term, number) than all earlier orders to its *)
+(* node. The directory records the number of the last order about each     *)
+(* copy.                                                                   *)
 
 Order(d, n, op, c, src, noted) ==
   IF ~d.alive[n] THEN d
@@ -56,21 +57,21 @@ Order(d, n, op, c, src, noted) ==
               !.out = @ \cup {[k |-> "order", n |-> n, term |-> d.term, inc |-> d.inc[n], num |-> i, op |-> op, c |-> c,
                                src |-> src, at |-> IF src = NoCopy THEN None ELSE d.list[src].node]}]
 
-OrderMaking(d, c) ==        \* an INCOMING copy is to be made
+OrderMaking(d, c) ==        \* order a node to create an INCOMING copy
   LET src == Authority(d) IN
   IF d.state = "WRITING" THEN Order(d, d.list[c].node, "reserve", c, NoCopy, TRUE)
   ELSE IF AuthorityPresent(d) THEN Order(d, d.list[c].node, "fetch", c, src, TRUE)
   ELSE d
 
-OrderFreeing(d, c) ==       \* a FREEING copy is to go
+OrderFreeing(d, c) ==       \* order a node to free a FREEING copy
   IF d.list[c].absent THEN d ELSE Order(d, d.list[c].node, "free", c, NoCopy, TRUE)
 
 FreeUnknown(d, n, c) == Order(d, n, "free", c, NoCopy, FALSE)
 
 ----------------------------------------------------------------------------
-(* Every change of the record goes through Swap: `e` is `d` as a row left   *)
-(* it; Swap adds what follows: orders for what is new or FREEING, holds     *)
-(* that are lost.                                                           *)
+(* Every change to the record goes through Swap. `d` is the state before a *)
+(* transition and `e` the state after it. Swap adds the consequences: it   *)
+(* sends orders for new and FREEING copies, and removes lost holds.        *)
 
 WithoutPins(d, C) == [d EXCEPT !.pins = [s \in Session |-> [c \in Copy |-> IF c \in C THEN 0 ELSE @[s][c]]]]
 
@@ -90,7 +91,7 @@ Swap(d, e) ==
   IN [g EXCEPT !.ordered = [c \in Copy |-> IF c \in left THEN 0 ELSE @[c]],
                !.refs = IF f.state \in {"EVICTING", "EVICTED"} THEN [s \in Session |-> 0] ELSE @]
 
-Decided(d, state, reason, target) ==    \* an ownership or lifecycle decision: a new epoch
+Decided(d, state, reason, target) ==    \* an ownership or lifecycle decision, which starts a new epoch
   [d EXCEPT !.state = state, !.reason = reason, !.target = target, !.epoch = @ + 1, !.writer = None,
             !.leaving = @ /\ state \notin {"EVICTING", "EVICTED"}]
 
@@ -98,7 +99,7 @@ InRole(e, c, role) == [e EXCEPT !.list[c].role = role]
 Left(e, c) == [e EXCEPT !.list[c] = Away]
 FreeOrLeft(e, c, gone) == IF gone THEN Left(e, c) ELSE InRole(e, c, "FREEING")
 
-GivenUp(e) ==       \* no authoritative copy any more: what was coming is freed, what was readable retires
+GivenUp(e) ==       \* the group has no authoritative copy: incoming copies are freed and readable ones retire
   [e EXCEPT !.list = [c \in Copy |->
      CASE @[c].role = "INCOMING" -> [@[c] EXCEPT !.role = "FREEING"]
        [] @[c].role \in {"AUTHORITATIVE", "REPLICA"} -> [@[c] EXCEPT !.role = "RETIRING"]
@@ -107,7 +108,7 @@ GivenUp(e) ==       \* no authoritative copy any more: what was coming is freed,
 EndState(rest) == IF rest = {} THEN "EVICTED" ELSE "EVICTING"
 
 ----------------------------------------------------------------------------
-(* Rows: writing *)
+(* Transitions of writes.                                                  *)
 
 CreateRow(d, s, n, pins) ==
   LET c == d.born + 1
@@ -115,7 +116,7 @@ CreateRow(d, s, n, pins) ==
       e == [Decided(cleared, "WRITING", "NONE", c) EXCEPT
               !.born = c, !.created = c, !.writer = s, !.leaving = FALSE,
               !.list[c] = [role |-> "INCOMING", node |-> n, absent |-> FALSE]]
-  IN [Swap(d, e) EXCEPT !.pins[s][c] = pins]    \* the writer's PIN, if it wants one: no gap before its first use
+  IN [Swap(d, e) EXCEPT !.pins[s][c] = pins]    \* the writer's optional pin protects the copy until its first use
 
 CanCreate(d) ==
   \/ d.state \in {"NONE", "EVICTED", "EVICTING"}
@@ -127,20 +128,20 @@ SealedRow(d, c) ==
   ELSE d
 
 ----------------------------------------------------------------------------
-(* Rows: moving *)
+(* Transitions of moves and replicas.                                      *)
 
 MoveRow(d, n) ==
   LET c == d.born + 1
   IN Swap(d, [Decided(d, "MIGRATING_OUT", "NONE", c) EXCEPT !.born = c,
                 !.list[c] = [role |-> "INCOMING", node |-> n, absent |-> FALSE]])
 
-Promoted(d, e, c) ==    \* `c` becomes authoritative, what was it retires
+Promoted(d, e, c) ==    \* `c` becomes authoritative, and the previous authoritative copy retires
   [e EXCEPT !.list = [x \in Copy |->
      CASE x = c -> [@[x] EXCEPT !.role = "AUTHORITATIVE"]
        [] x # c /\ @[x].role = "AUTHORITATIVE" -> [@[x] EXCEPT !.role = "RETIRING"]
        [] OTHER -> @[x]]]
 
-AdoptRow(d, c) == Swap(d, Promoted(d, Decided(d, "LOCAL", "NONE", NoCopy), c))   \* the target has the bytes already
+AdoptRow(d, c) == Swap(d, Promoted(d, Decided(d, "LOCAL", "NONE", NoCopy), c))   \* the target already has the bytes
 
 DoneRow(d, c) ==
   IF d.list[c].role # "INCOMING" \/ d.state \notin Readable THEN d
@@ -154,9 +155,9 @@ ReplicateRow(d, n) ==
 DropRow(d, c) == Swap(d, InRole(d, c, "RETIRING"))
 
 ----------------------------------------------------------------------------
-(* Rows: ends *)
+(* Transitions of aborts, losses, evictions and closed sessions.           *)
 
-EndedRow(d, c, gone) ==     \* an INCOMING copy will not come
+EndedRow(d, c, gone) ==     \* an INCOMING copy has failed or was aborted
   LET rest == IF gone THEN Others(d, c) ELSE Others(d, c) \cup {c}
       heir == Promotable(d, c)
   IN IF d.list[c].role # "INCOMING" THEN d
@@ -171,7 +172,7 @@ EndedRow(d, c, gone) ==     \* an INCOMING copy will not come
      ELSE IF d.state \in Readable THEN Swap(d, FreeOrLeft(d, c, gone))
      ELSE d
 
-GoneRow(d, c) ==            \* a copy is not there any more
+GoneRow(d, c) ==            \* a copy no longer exists on its node
   LET rest == Others(d, c)
       heir == Promotable(d, c)
       role == d.list[c].role
@@ -182,7 +183,7 @@ GoneRow(d, c) ==            \* a copy is not there any more
          THEN LET e == InRole(Left(Decided(d, "LOCAL", "NONE", NoCopy), c), heir, "AUTHORITATIVE")
               IN Swap(d, IF d.target = NoCopy THEN e ELSE InRole(e, d.target, "FREEING"))
        ELSE IF d.target # NoCopy
-         THEN Swap(d, Left(Decided(d, d.state, "NONE", d.target), c))         \* the move goes on alone
+         THEN Swap(d, Left(Decided(d, d.state, "NONE", d.target), c))         \* the move continues without its source
        ELSE Swap(d, GivenUp(Left(Decided(d, EndState(rest), "LOST", NoCopy), c)))
      ELSE IF d.state = "EVICTING" /\ rest = {}
        THEN Swap(d, Left(Decided(d, "EVICTED", d.reason, NoCopy), c))
@@ -206,7 +207,7 @@ EndSession(d, s) ==
   IN IF d.state = "WRITING" /\ d.writer = s THEN EndedRow(e, d.target, FALSE) ELSE e
 
 ----------------------------------------------------------------------------
-(* Rows: nodes *)
+(* Transitions of node lease expiry and rejoining.                         *)
 
 RECURSIVE LapseCopies(_, _, _)
 LapseCopies(d, n, c) ==
@@ -220,13 +221,13 @@ LapseCopies(d, n, c) ==
 
 LapseRow(d, n) == LapseCopies([d EXCEPT !.alive[n] = FALSE, !.ready[n] = FALSE, !.num[n] = 0], n, 1)
 
-ReturnRow(d, c) ==          \* present and verified in a new registration
+ReturnRow(d, c) ==          \* a rejoined node reports the absent copy as verified
   [d EXCEPT !.list[c].absent = FALSE, !.epoch = IF d.list[c].role = "AUTHORITATIVE" THEN @ + 1 ELSE @]
 
 ----------------------------------------------------------------------------
-(* Every Tick ends with this: retired copies that nobody holds or needs may *)
-(* go, an evict that waited happens, an empty record is forgotten.          *)
-(* `causes` are the copies whose own time has come.                         *)
+(* Every Tick ends with housekeeping: it frees retiring copies that are    *)
+(* neither pinned nor needed, runs a deferred eviction, and deletes an     *)
+(* empty record. `causes` is the set of copies whose own timer has fired.  *)
 
 RECURSIVE TimedCopies(_, _, _), RetiredCopies(_, _)
 TimedCopies(d, causes, c) ==

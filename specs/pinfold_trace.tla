@@ -1,12 +1,13 @@
 ---------------------------- MODULE pinfold_trace ----------------------------
 (***************************************************************************)
-(* Is what was recorded of real machines a behaviour of the model?         *)
+(* Trace validation: check that recorded runs of the real state machines   *)
+(* are behaviors of the model.                                             *)
 (*                                                                         *)
-(* A trace is a sequence of <<action, arguments, observed>>.  `observed`   *)
-(* is what the acting machine was seen to be afterwards, as numbers: see   *)
-(* SeenDirectory and SeenNode; <<>> inside a step that the model takes as  *)
-(* several.  All traces of a batch are checked in one run: a trace that is *)
-(* a behaviour prints its number at its end, any other does not.           *)
+(* A trace is a sequence of <<action, arguments, observed>>. `observed` is *)
+(* the numerically encoded state of the acting state machine after the     *)
+(* action (see SeenDirectory and SeenNode). It is <<>> in the middle of a  *)
+(* real step that the model splits into several actions. One run checks a  *)
+(* batch of traces, and prints the number of each trace that it accepts.   *)
 (***************************************************************************)
 EXTENDS pinfold, Sequences, TLC, pinfold_traces
 
@@ -46,7 +47,7 @@ RECURSIVE LapseNodes(_, _)
 LapseNodes(d, N) == IF N = {} THEN d
                     ELSE LET one == CHOOSE x \in N : \A y \in N : x <= y IN LapseNodes(LapseRow(d, one), N \ {one})
 
-(* A real Tick may have several causes at once. *)
+(* A real Tick can fire several timers at once.                            *)
 TickOf(S, N, C) == Free /\ Decide(Housekeep(LapseNodes(EndSessions(dir, S), N), C))
 
 
