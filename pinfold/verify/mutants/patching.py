@@ -1,6 +1,4 @@
-"""How a fault is seeded into the shipped machines: a function, a row or a handler is replaced while
-a block runs, everywhere that it is known under its name, and put back afterwards.
-"""
+"""Reversible patches with which a mutant replaces a function, transition or handler."""
 
 from __future__ import annotations
 
@@ -16,7 +14,7 @@ PACKAGES = ("pinfold.core.", "pinfold.loops.", "pinfold.verify.")
 
 
 class Planting:
-    """Replacements, undone by `undo` in the opposite order."""
+    """A set of replacements in the production code, which `undo` reverts in reverse order."""
 
     def __init__(self) -> None:
         self._undo: list[Callable[[], None]] = []
@@ -31,7 +29,7 @@ class Planting:
         self._undo.append(lambda: holder.update({key: before}))
 
     def function(self, old: Callable[..., Any], new: Callable[..., Any]) -> None:
-        """Replace a function in every module that has it, and in every table of handlers."""
+        """Replace a function in every module and handler table that refers to it."""
         found = 0
         for name, module in sorted(sys.modules.items()):
             if not name.startswith(PACKAGES):
@@ -60,17 +58,19 @@ class Planting:
         return found
 
     def method(self, owner: Any, name: str, new: Any) -> None:
-        """Replace a method of a class, or what a module has under a name."""
+        """Replace an attribute of a class or module."""
         before = getattr(owner, name)
         setattr(owner, name, new)
         self._undo.append(lambda: setattr(owner, name, before))
 
     def entry(self, handlers: dict[Any, Any], key: Any, new: Any) -> None:
-        """Replace one entry of a table of handlers."""
+        """Replace one entry of a handler table."""
         self._set(handlers, key, new)
 
     def rows(self, change: Callable[[Transition], Transition]) -> None:
-        """Replace rows of the table."""
+        """Replace each transition with `change(transition)`. Raise `LookupError` if none
+        changes.
+        """
         changed = 0
         for key, row in list(table.TABLE.items()):
             after = change(row)
@@ -78,10 +78,10 @@ class Planting:
                 self._set(table.TABLE, key, after)
                 changed += 1
         if not changed:
-            raise LookupError("no row was changed")
+            raise LookupError("no transition was changed")
 
     def says_yes(self, asked: Callable[..., bool]) -> None:
-        """Make a check of the table always say yes."""
+        """Make a precondition always pass, in every transition that has it."""
 
         def agreed(row: Transition) -> Transition:
             if not any(check.name == asked.__name__ for check in row.checks):
@@ -95,7 +95,7 @@ class Planting:
         self.rows(agreed)
 
     def body(self, old: Callable[..., Any], new: Callable[..., Any]) -> None:
-        """Another body, or another `rest`, in each row that has the old one."""
+        """Replace a function in every transition that uses it as its `body` or `others`."""
 
         def changed(row: Transition) -> Transition:
             if row.body is old:
