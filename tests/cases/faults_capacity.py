@@ -1,4 +1,4 @@
-"""Seeded faults of counts, of housekeeping, and of what waits."""
+"""Mutants of capacity accounting, housekeeping and waiting calls."""
 
 from __future__ import annotations
 

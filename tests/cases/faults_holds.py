@@ -1,4 +1,4 @@
-"""Seeded faults of holds, releases and evictions, in the directory and in the client."""
+"""Mutants of holds, releases and evictions, in the directory and the client."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from pinfold.core.ids import GroupId
 from tests.cases.switches import declare_case_mutant, wrapped
 
 READ_AFTER_THE_PIN = 3
-"""Uses of a group that was put, pinned and then read."""
+"""The use count of a group that was put, pinned and then read."""
 
 
 @declare_case_mutant(
@@ -47,10 +47,7 @@ def only_what_was_read(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C03",
-    "holds",
-    "Holds; Double release; HOLD-1",
-    "releasing an unknown hold succeeds silently",
+    "C03", "holds", "Holds; Double release; HOLD-1", "releasing an unknown hold succeeds silently"
 )
 def unknown_release_is_silent(patch: pytest.MonkeyPatch) -> None:
     def quiet(release: Any, turn: Any, session: Any, hold_id: Any, *given: Any) -> Any:
@@ -83,10 +80,7 @@ def double_release_steals_pin(patch: pytest.MonkeyPatch) -> None:
 
 
 @declare_case_mutant(
-    "C09",
-    "move",
-    "Migration; MOVE-1",
-    "a move whose target is gone keeps its source and its state",
+    "C09", "move", "Migration; MOVE-1", "a move whose target is gone keeps its source and its state"
 )
 def record_before_hold(patch: pytest.MonkeyPatch) -> None:
     for (state, on, role), row in list(table.TABLE.items()):

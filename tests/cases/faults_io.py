@@ -1,4 +1,4 @@
-"""Seeded faults of tiers, stores and wires."""
+"""Mutants of tiers, metadata stores, group IDs and the transport."""
 
 from __future__ import annotations
 

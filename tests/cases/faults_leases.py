@@ -1,4 +1,4 @@
-"""Seeded faults of leases, clocks and restarts."""
+"""Mutants of leases, clocks, restarts and read checks."""
 
 from __future__ import annotations
 

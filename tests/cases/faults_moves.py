@@ -1,4 +1,4 @@
-"""Seeded faults of the directory: moves, writers, what it persists and what it lists."""
+"""Mutants of the directory's moves, promotions and lookups."""
 
 from __future__ import annotations
 

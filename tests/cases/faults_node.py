@@ -1,4 +1,4 @@
-"""Seeded faults of a node: guards, byte work, jobs, slots."""
+"""Mutants of a node's guards, storage I/O, copy jobs and slots."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapp
 def wrapped_entry(
     patch: pytest.MonkeyPatch, kinds: dict[type, Any], kind: type, around: Any
 ) -> None:
-    """`around(handler, ...)` in place of the handler of a completion."""
+    """Replace the handler of the completion `kind` with a call of `wrapper(handler, ...)`."""
     work_kind, whole = kinds[kind]
     patch.setitem(
         kinds, kind, (work_kind, lambda turn, work, event: around(whole, turn, work, event))

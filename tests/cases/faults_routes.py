@@ -1,4 +1,4 @@
-"""Seeded faults of reports and routes: what is retried, lost, or believed."""
+"""Mutants of retries, reports, inventories and fencing."""
 
 from __future__ import annotations
 

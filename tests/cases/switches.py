@@ -38,9 +38,7 @@ def declare_case_mutant(
 def everywhere(
     patch: pytest.MonkeyPatch, function: Callable[..., Any], other: Callable[..., Any]
 ) -> None:
-    """`other` in place of `function` in every module that has it under a name of its own, tests
-    included.
-    """
+    """Replace `function` in every loaded module of pinfold and the tests that refers to it."""
     found = 0
     for module_name, module in list(sys.modules.items()):
         if module_name.partition(".")[0] in ("pinfold", "tests"):
@@ -48,13 +46,13 @@ def everywhere(
                 if value is function:
                     patch.setattr(module, name, other)
                     found += 1
-    assert found, f"{function} is nowhere"
+    assert found, f"no loaded module refers to {function}"
 
 
 def wrapped(
     patch: pytest.MonkeyPatch, function: Callable[..., Any], around: Callable[..., Any]
 ) -> None:
-    """`around(function, *arguments)` in place of `function`, everywhere."""
+    """Replace `function` everywhere with a call of `wrapper(function, *args, **kwargs)`."""
 
     def instead(*args: Any, **named: Any) -> Any:
         return around(function, *args, **named)
@@ -65,7 +63,7 @@ def wrapped(
 def wrapped_method(
     patch: pytest.MonkeyPatch, owner: type, name: str, around: Callable[..., Any]
 ) -> None:
-    """`around(method, self, *arguments)` in place of a method."""
+    """Replace a method with a call of `wrapper(method, self, *args, **kwargs)`."""
     method = getattr(owner, name)
 
     def instead(*args: Any, **named: Any) -> Any:

@@ -1,6 +1,4 @@
-"""Each case has a mutant under which its test fails; and the casebook is whole: 72 cases, each
-tested and listed.
-"""
+"""Tests that each of the 72 bug cases has a test, a mutant that fails it, and a row in cases.md."""
 
 import inspect
 import re
@@ -96,8 +94,9 @@ CASES = (
 )
 
 KILLED = (AssertionError, PinfoldError, pytest.fail.Exception)
-"""How a case's test fails: an assertion, an invariant, an error of ours. Anything else is a mutant
-that is itself broken.
+"""The exceptions with which a case's test can detect a mutant.
+
+Any other exception means that the mutant's own patch is broken.
 """
 
 Test = Callable[..., None]
@@ -126,7 +125,7 @@ def fails(test: Test, request: pytest.FixtureRequest) -> bool:
 
 
 def parameters() -> list[Any]:
-    """Those that start processes, or wait for what never comes, are marked."""
+    """Return the mutants as pytest parameters, with the slow ones marked `processes`."""
     slow = {True: [pytest.mark.processes], False: []}
     return [
         pytest.param(mutant, marks=slow[mutant.slow], id=f"{mutant.case}-{mutant.name}")
@@ -142,7 +141,7 @@ def test_a_case_fails_under_its_mutant(
     tests = found_by_case()[mutant.case]
     with mutant.inject():
         assert any(fails(test, request) for test in tests), (
-            f"{mutant.case} does not see it: {mutant.what}"
+            f"{mutant.case} does not detect its mutant: {mutant.what}"
         )
 
 

@@ -1,8 +1,7 @@
-"""The checks can fail: each of these faults, switched on in the machines, must be found by the
-seeded driver within a few seeds.
+"""Tests that the simulator detects each of these mutants within a few seeds.
 
-A mutant is a switch on one function or row. One that no seed notices fails the test: then a check
-is missing, or an action.
+Each mutant patches one function or transition. If no seed detects one, the simulator lacks a check
+or an action.
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ STEPS = 150
 
 
 def around(patch: pytest.MonkeyPatch, module: Any, name: str, make: Callable[[Any], Any]) -> None:
-    """Put a function made from the right one in its place."""
+    """Replace the function `name` of `module` with `make_replacement(original)`."""
     patch.setattr(module, name, make(getattr(module, name)))
 
 
@@ -218,7 +217,7 @@ def clients_keep_what_they_took(patch: pytest.MonkeyPatch) -> None:
 
 STORM = Faults(loss=0.1, duplicate=0.3, reorder=0.5, reorder_ms=800, delay_ms=(0, 20))
 LATE = Faults(duplicate=0.3, reorder=0.6, reorder_ms=3_000, delay_ms=(0, 20))
-"""Words of a node arrive when its next life is well under way."""
+"""Network faults that delay a node's messages until well after the node has restarted."""
 OFTEN: dict[str, Any] = {"wire": NETWORK_FAULT_LEVELS[2], "inventory_ms": 60}
 _PUTS: dict[Action, int] = {do.put: 8, do.release_request: 3, do.advance: 12}
 
@@ -266,8 +265,9 @@ DIETS: dict[str, tuple[ActionTable, dict[str, Any]]] = {
         {},
     ),
 }
-"""Where a seed's own actions would take long: actions, and changes of the cluster, that lead
-there.
+"""The action weights and cluster settings that reach a mutant quickly, by mutant name.
+
+Only mutants for which the default actions would need many seeds have an entry.
 """
 
 TEST_ONLY: list[Mutant] = find_mutants(globals())
@@ -298,7 +298,7 @@ def test_a_mutant_dies(mutant: Mutant) -> None:
                     f"seed {seed}: {outcome.error!r}"
                 )
                 return
-    pytest.fail(f"nothing was noticed in {SEEDS_MAX} seeds", pytrace=False)
+    pytest.fail(f"the mutant survived {SEEDS_MAX} seeds", pytrace=False)
 
 
 def test_there_are_mutants_of_many_kinds() -> None:

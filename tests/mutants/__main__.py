@@ -1,12 +1,15 @@
-"""The kill matrix: `make mutants` (fast) and `make mutants-full` (all of it).
+"""Command line of the kill matrix, which runs the mutants against the checks.
 
-    python -m tests.mutants                      each mutant under its two quickest known killers, and those without a fault
-    python -m tests.mutants --deep               every mutant under every check; goes on where it was left, `--fresh` begins anew
-    python -m tests.mutants --deep --mutant M    these only (may be repeated); `--check C` likewise
+    python -m tests.mutants                     # each mutant against its two fastest known killers
+    python -m tests.mutants --deep              # every mutant against every check
+    python -m tests.mutants --deep --mutant M   # only M; --mutant and --check can be repeated
 
-`--write` writes `specs/mutants.md` after a whole run; with `--deep` it keeps the killers that were
-found, too. Exit codes: 0 each mutant dies by two independent checks, each check kills, and nothing
-fails without a fault; 1 something does not; 2 wrong usage.
+The first is `make mutants`, and also runs the killers on the unmodified code. The second is
+`make mutants-full`, and resumes an earlier run unless `--fresh` is passed. After a complete run,
+`--write` updates `specs/mutants.md`; with `--deep` it also saves the killers in `killers.json`.
+
+Exit codes: 0 if two independent checks kill each mutant, each check kills some mutant, and all
+checks pass on the unmodified code; 1 otherwise; 2 for a usage error.
 """
 
 from __future__ import annotations
@@ -19,38 +22,43 @@ from tests.mutants.program import Given, program
 
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(
-        prog="python -m tests.mutants", description="Seeded faults against every check."
+        prog="python -m tests.mutants", description="Run the mutants against the checks."
     )
-    parser.add_argument("--deep", action="store_true", help="every mutant under every check")
+    parser.add_argument("--deep", action="store_true", help="run every mutant against every check")
     parser.add_argument(
-        "--fresh", action="store_true", help="with --deep: forget what an earlier run has found"
+        "--fresh", action="store_true", help="with --deep: discard the results of earlier runs"
     )
     parser.add_argument(
         "--mutant",
         action="append",
         default=[],
         metavar="M",
-        help="this mutant only (may be repeated)",
+        help="run only this mutant (can be repeated)",
     )
     parser.add_argument(
         "--check",
         action="append",
         default=[],
         metavar="C",
-        help="this check only (may be repeated)",
+        help="run only this check (can be repeated)",
     )
-    parser.add_argument("--json", action="store_true", help="one object on standard output")
-    parser.add_argument("--jobs", type=int, default=2, help="processes at a time (2)")
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument(
-        "--seconds", type=float, default=6.0, help="with --deep: processor seconds for a cell (6)"
+        "--jobs", type=int, default=2, help="number of parallel processes (default 2)"
     )
     parser.add_argument(
-        "--pairs", action="store_true", help="with --deep: only look for two killers of each, soon"
+        "--seconds",
+        type=float,
+        default=6.0,
+        help="with --deep: CPU seconds per mutant and check (default 6)",
+    )
+    parser.add_argument(
+        "--pairs", action="store_true", help="with --deep: stop at two killers per mutant"
     )
     parser.add_argument(
         "--write",
         action="store_true",
-        help="write specs/mutants.md; with --deep: keep the killers found, too",
+        help="write specs/mutants.md; with --deep: also save the killers found",
     )
     return program(Given(**vars(parser.parse_args(arguments))))
 

@@ -1,5 +1,6 @@
-"""The null mutant: every point of every check under no fault at all, with how long it takes and
-which code it runs.
+"""The baseline run, which executes every input of every check on the unmodified code.
+
+It records how long each input takes and which functions it calls.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ CHUNK_CPU_S = 600.0
 
 @define
 class Point:
-    """`runs`: numbers of the code that it runs, empty where that was not watched."""
+    """The CPU time of one input, and the IDs of the functions that it calls (empty if not
+    traced).
+    """
 
     seconds: float
     runs: frozenset[int] = frozenset()
@@ -31,9 +34,10 @@ class Point:
 
 @define
 class Survey:
-    """`points[check][point]`; `codes`: the number of each name.
+    """The results of the baseline run.
 
-    `died`: what was wrong without any fault, which is always bad.
+    `points[check][point]` has each input's measurements, and `function_ids` maps function names to
+    IDs. `failures` lists the failures on the unmodified code, each of which is an error.
     """
 
     points: dict[str, dict[str, Point]] = field(factory=dict)
@@ -71,12 +75,12 @@ class Survey:
 def survey(
     checks: list[Check], parallel: int, tell: Callable[[str], None], known: Survey, path: Path
 ) -> Survey:
-    """Run what `known` has not, add it, and keep it in `path`."""
+    """Run the inputs that `baseline` lacks, add their results to it, and save it in `path`."""
     jobs = list(_jobs(checks, known))
     for at, done in enumerate(run_all(iter(jobs), parallel), 1):
         _hear(known, done)
         if at % 5 == 0 or at == len(jobs):
-            tell(f"without a fault: {at} of {len(jobs)} pieces")
+            tell(f"baseline: {at} of {len(jobs)} jobs")
             known.save(path)
     return known
 
@@ -114,4 +118,4 @@ def _hear(known: Survey, done: Done) -> None:
         if "died" in said:
             known.died.append(f"{check} {said['point']}: {said['died']}")
     if done.ended:
-        known.died.append(f"{check}: piece {at} ended by {done.ended}")
+        known.died.append(f"{check}: the job that starts at input {at} ended early: {done.ended}")

@@ -1,7 +1,8 @@
 """The checks of the kill matrix.
 
-Each has points, tried one after the other until the mutant is dead: tests, worlds, seeds,
-contracts, slices. A point is run in a process of its own that has the fault already.
+A check has inputs, called points: tests, worlds, seeds, contracts or TLA+ slices. They are tried in
+order until one kills the mutant. Each runs in a forked process in which the mutant is already
+injected.
 """
 
 from __future__ import annotations
@@ -20,11 +21,13 @@ Judge = Callable[[str, Mutant], Death | None]
 
 @define
 class Check:
-    """`driver`: what brings the inputs.
+    """One way to detect mutants, such as the model checker or the unit tests.
 
-    `points`: all of them, in the order in which they are tried. `first`: those that are tried first
-    for a mutant. `only`: those that make sense for it at all. `run` says how it died, None if it
-    did not.
+    - `driver` names the source of the inputs.
+    - `points` lists all inputs, in the order in which they are tried.
+    - `run` tries one input, and returns the kill, or None if the mutant survives.
+    - `preferred_points` returns the inputs to try first for a mutant.
+    - `applicable_points`, if set, returns the only inputs that apply to a mutant.
     """
 
     name: str
@@ -37,10 +40,10 @@ class Check:
     warm: Callable[[], None] = lambda: None
     traced: bool = True
     seconds: float = 0.0
-    """Processor seconds for a cell; 0 for the matrix's own limit."""
+    """The CPU seconds allowed per mutant. 0 means the matrix's default limit."""
 
     def of(self, mutant: Mutant) -> list[str]:
-        """The points for one mutant, in order."""
+        """Return the inputs to try for `mutant`, in order."""
         if self.only is not None:
             return list(self.only(mutant))
         known = dict.fromkeys(self.points)
@@ -52,7 +55,7 @@ class Check:
 
 
 def checks(tests: TestPoints) -> dict[str, Check]:
-    """All of them. `tests`: what pytest has collected."""
+    """Return all checks by name. `tests` holds the tests that pytest collected."""
 
     def tested(name: str, driver: str, about: str) -> Check:
         return Check(
@@ -60,15 +63,19 @@ def checks(tests: TestPoints) -> dict[str, Check]:
         )
 
     listed = [
-        tested("table", "product", "each cell of the table, against a second machine made from it"),
-        tested("transcripts", "stories", "tests/scenarios, told word for word"),
+        tested(
+            "table",
+            "product",
+            "each table cell, against a second state machine built from the table",
+        ),
+        tested("transcripts", "stories", "the recorded transcripts in tests/scenarios"),
         tested(
             "Hypothesis", "chance", "node, client and cluster models, random walks of the directory"
         ),
         Check(
             "explorer",
             "every order",
-            "worlds of specs/worlds, to a bound",
+            "the worlds in specs/worlds, up to a state limit",
             model_check.points(),
             model_check.run,
             model_check.first,
@@ -76,7 +83,7 @@ def checks(tests: TestPoints) -> dict[str, Check]:
         Check(
             "CrossHair",
             "symbols",
-            "the contracts of the rows that a mutant changes",
+            "the contracts of the transitions that a mutant changes",
             [],
             proof_check.run,
             proof_check.contracts_of,
@@ -88,7 +95,7 @@ def checks(tests: TestPoints) -> dict[str, Check]:
         Check(
             "TLC",
             "slices",
-            "the machines' states against those of the model",
+            "the implementation's states against those of the TLA+ model",
             tla_check.points(),
             tla_check.run,
             warm=tla_check.warm,
@@ -101,8 +108,8 @@ def checks(tests: TestPoints) -> dict[str, Check]:
             simulator_check.run,
             simulator_check.first,
         ),
-        tested("conformance", "kits", "the public kits, over every store and tier"),
-        tested("cases", "casebook", "tests/cases: 72 public bugs, retold"),
+        tested("conformance", "kits", "the conformance suites, on every store and tier"),
+        tested("cases", "casebook", "tests/cases: 72 bug reports from other systems"),
         tested("unit", "examples", "the unit tests"),
     ]
     return {check.name: check for check in listed}

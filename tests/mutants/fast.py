@@ -1,5 +1,6 @@
-"""The fast tier: each mutant under its two quickest known killers, at the very point where they saw
-it; and each such point without a fault, where it must pass.
+"""The fast run, which tries each mutant only on the inputs of its two fastest known killers.
+
+Each of those inputs also runs on the unmodified code, where it must pass.
 """
 
 from __future__ import annotations
@@ -23,8 +24,9 @@ from tests.mutants.without_invariants import blind
 KNOWN = ROOT / "tests" / "mutants" / "killers.json"
 CPU_S = 120.0
 TIMES = 10.0
-"""A cell has processor time for `CPU_S` seconds, or so many times what its kill took when it was
-found: machines differ.
+"""A job may use `CPU_S` CPU seconds, or this multiple of its recorded time if that is longer.
+
+The margin allows for slower hosts.
 """
 CHUNK = 16
 
@@ -32,16 +34,14 @@ Killers = dict[str, list[Death]]
 
 
 def known() -> Killers:
-    """The two quickest killers of each mutant, as the last whole run of the deep tier found
-    them.
-    """
+    """Return each mutant's two fastest killers, as saved by the last complete deep run."""
     told = json.loads(KNOWN.read_text())
     return {name: [Death(**death) for death in deaths] for name, deaths in told.items()}
 
 
 def write(verdict: Verdict, names: Iterable[str]) -> None:
-    """Keep the pairs that were found, and of those from before the ones of mutants (`names`) that
-    there still are.
+    """Save the verdict's killers, and keep earlier ones for the mutants that are still in
+    `names`.
     """
     pairs = {**known(), **{name: list(pair) for name, pair in verdict.pairs.items()}}
     told = {
@@ -52,7 +52,7 @@ def write(verdict: Verdict, names: Iterable[str]) -> None:
 
 
 def files(chosen: list[Mutant]) -> list[str]:
-    """The test files that the killers of these need."""
+    """Return the test files that contain the known killers of the chosen mutants."""
     points = [death.point for mutant in chosen for death in known().get(mutant.name, [])]
     return sorted({point.partition("::")[0] for point in points if "::" in point}) or [
         "tests/core/directory/test_table.py"
@@ -61,13 +61,13 @@ def files(chosen: list[Mutant]) -> list[str]:
 
 @define
 class Tried:
-    """`wrong`: one line for each thing that must not be. `died`: mutant -> how it did."""
+    """The result of a fast run: one line per problem, and each mutant's kills."""
 
     wrong: list[str] = field(factory=list)
     died: Killers = field(factory=dict)
 
     def table(self) -> report.Table:
-        """As cells of the matrix."""
+        """Return the kills as cells of the matrix."""
         return {
             (name, death.check): Cell(name, death.check, [death], 1, 1, "", death.seconds)
             for name, deaths in self.died.items()
@@ -83,7 +83,10 @@ def run(
     tell: Callable[[str], None],
     commit: str = "",
 ) -> int:
-    """The exit code. With the name of a commit, `specs/mutants.md` is written."""
+    """Run the known killers, print the result, and return the exit code.
+
+    If `commit` is not empty, also write `specs/mutants.md` and name that commit in it.
+    """
     begun = time.monotonic()
     tried = attempt(chosen, checks, known(), parallel, tell)
     seconds = round(time.monotonic() - begun, 1)
@@ -116,7 +119,7 @@ def attempt(
     parallel: int,
     tell: Callable[[str], None],
 ) -> Tried:
-    """Each mutant under its known killers, and these without a fault."""
+    """Run each mutant against its known killers, and those killers on the unmodified code."""
     tried = Tried()
     wrong, died = tried.wrong, tried.died
     used = {death.check for mutant in chosen for death in killers.get(mutant.name, [])}
@@ -135,7 +138,7 @@ def attempt(
     if absent:
         names = sorted(alone & {mutant.name for mutant in chosen})
         tell(
-            f"{', '.join(absent)}: not here, so that these die by one check at most: "
+            f"{', '.join(absent)}: unavailable, so these mutants have at most one killer: "
             f"{', '.join(names)}"
         )
     jobs = [*_with_faults(chosen, checks, killers, wrong), *_without(chosen, checks, killers)]
@@ -146,7 +149,7 @@ def attempt(
                 wrong.append(f"{name}: {said['error']}")
             elif name == NOTHING.name:
                 wrong.append(
-                    f"{said['check']} fails without a fault: {said['point']}: {said['said']}"
+                    f"{said['check']} fails on the unmodified code: {said['point']}: {said['said']}"
                 )
             else:
                 died.setdefault(name, []).append(Death(**said))
@@ -170,7 +173,7 @@ def attempt(
                 "; ".join(f"{death.check} {death.point}" for death in lives)
                 or "the same oracle twice"
             )
-            wrong.append(f"{mutant.name} does not die by two independent checks: {where}")
+            wrong.append(f"{mutant.name} is not killed by two independent checks: {where}")
     return tried
 
 
@@ -179,7 +182,7 @@ def _with_faults(
 ) -> Iterator[Job]:
     for mutant in chosen:
         if mutant.name not in killers:
-            wrong.append(f"{mutant.name} has no two killers that are known: run the deep tier")
+            wrong.append(f"{mutant.name} has no two known killers: run with --deep --write")
         for death in killers.get(mutant.name, []):
             if death.check not in checks:
                 wrong.append(f"{mutant.name}: there is no check {death.check}")
@@ -203,7 +206,7 @@ def _kill(mutant: Mutant, check: Check, known: Death) -> Callable[[Say], None]:
 
 
 def _without(chosen: list[Mutant], checks: dict[str, Check], killers: Killers) -> Iterator[Job]:
-    """The points of one check in pieces, each in one process."""
+    """Yield jobs that run the killers' inputs on the unmodified code, in batches per check."""
     points: dict[str, dict[str, Any]] = {}
     for mutant in chosen:
         for death in killers.get(mutant.name, []):

@@ -1,9 +1,8 @@
-"""Work in processes of their own: each is forked from one that has imported everything, so that it
-costs only what it does.
+"""A pool of forked processes. The parent has imported everything, so a job has no startup cost.
 
-The parent has one thread. A child gets a limit of processor time from the kernel and one of real
-time from its parent, which ends the child's own process group by its number. What a child says is
-lines of JSON on a pipe.
+The parent is single-threaded. The kernel limits each child's CPU time. The parent limits its
+wall-clock time, and kills the child's process group by ID. A child sends its messages as JSON lines
+on a pipe.
 """
 
 from __future__ import annotations
@@ -23,15 +22,19 @@ from attrs import define, field
 
 Say = Callable[[Any], None]
 WALL = 6.0
-"""Real seconds per processor second that a child may take: it waits for sockets and processes, and
-others want the cores too.
+"""The wall-clock seconds that a child may take per CPU second.
+
+A child waits for sockets and subprocesses, and shares the cores with other processes.
 """
 GRACE_S = 15.0
 
 
 @define
 class Job:
-    """`work(say)` in a child; `key` names it. `cpu_s`: processor seconds."""
+    """A function to call as `work(send)` in a child, limited to `cpu_s` CPU seconds.
+
+    `key` identifies the job in its result.
+    """
 
     key: Any
     work: Callable[[Say], None]
@@ -40,7 +43,7 @@ class Job:
 
 @define
 class Done:
-    """What a child said, and how it ended: "" well, or why not."""
+    """The messages that a child sent, and why it ended early ("" if it exited normally)."""
 
     key: Any
     said: list[Any]
@@ -64,7 +67,7 @@ class _Child:
 
 
 def run_all(jobs: Iterator[Job], parallel: int) -> Iterator[Done]:
-    """Run the jobs, `parallel` at a time, and give each as it ends."""
+    """Run the jobs, `parallel` at a time, and yield each result when its job ends."""
     gc.collect()
     gc.freeze()
     children: dict[int, _Child] = {}
@@ -121,14 +124,14 @@ def _be_a_child(job: Job, writer: int) -> NoReturn:
 
         try:
             job.work(say)
-        except BaseException as error:  # noqa: BLE001  the parent must hear of it, whatever it is
+        except BaseException as error:  # noqa: BLE001  # the parent must receive every error
             say({"error": f"{type(error).__name__}: {error}"[:500]})
     finally:
         os._exit(0)
 
 
 def _kill(pid: int) -> None:
-    """The child and what it has started: its own group."""
+    """Kill a child and its subprocesses, which share its process group."""
     try:
         os.killpg(pid, signal.SIGKILL)
     except ProcessLookupError:

@@ -1,6 +1,4 @@
-"""The known-bad stores and tiers of the conformance kits, in the place of the good ones of their
-kind.
-"""
+"""Mutants that replace a store or tier with a faulty one from the conformance suites."""
 
 from __future__ import annotations
 
@@ -23,11 +21,14 @@ KITS: dict[type, tuple[type, str]] = {
     MemoryTier: (MemoryTierKit, "make"),
     SsdTier: (SsdTierKit, "make"),
 }
-"""The kit of each, and by what attribute it makes one."""
+"""Each correct class's conformance suite, and the suite's attribute that constructs the class."""
 
 
 def instead(good: type, bad: type, patch: pytest.MonkeyPatch) -> None:
-    """`bad` wherever `good` is known by name, and in its kit; but not where it is made from it."""
+    """Replace the class `good` with `bad` in every module and in its conformance suite.
+
+    The module that defines `bad` keeps `good`, because `bad` is built from it.
+    """
     home = sys.modules[bad.__module__]
     everywhere(patch, good, bad)
     patch.setattr(home, good.__name__, good, raising=False)
@@ -35,7 +36,9 @@ def instead(good: type, bad: type, patch: pytest.MonkeyPatch) -> None:
 
 
 def line(kind: object) -> str:
-    """The first line of its docstring, as a fault."""
+    """Return the first line of a docstring as a mutant description: no capital and no final
+    period.
+    """
     said = (inspect.getdoc(kind) or "").splitlines()[0].rstrip(".:")
     return said[0].lower() + said[1:]
 

@@ -1,7 +1,7 @@
-"""The faulty rows that the proofs must refute, put into the table that runs.
+"""Mutants that put the proofs' faulty transitions into the live transition table.
 
-As canaries (`proofs/canaries.py`) they show that a proof can fail; here they are faults like any
-other, for all checks to find.
+As canaries (`proofs/canaries.py`), these transitions show that a proof can fail. Here they are
+ordinary mutants, which any check may detect.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""How a mutant died: by which check, at which point, and whose judgement it was.
+"""Kills: which check detected a mutant, on which input, and with which oracle.
 
-Two kills count as two only if they are independent: neither what brought the inputs (`driver`) nor
-what found them wrong (`oracle`) is the same. The oracle is read off the failure itself: it is the
-file whose assertion failed, or whose property was violated. So two checks that both end in one of
-the machines' own invariants are one witness, however different they are.
+Two kills are independent only if they share neither their source of inputs (`driver`) nor their
+oracle. The oracle is derived from the failure: it is the file whose assertion failed or whose
+property was violated. Two checks that both end in a built-in invariant of the state machines
+therefore count as one.
 """
 
 from __future__ import annotations
@@ -20,22 +20,23 @@ from tests.support.node_harness import NodeWorld
 
 ROOT = Path(__file__).resolve().parents[2]
 ELSEWHERE = re.compile(rf"{re.escape(tempfile.gettempdir())}/\S*?(?=[\s'\",:]|$)")
-"""A temporary path."""
+"""Matches a path in the temporary folder."""
 
 INVARIANTS = "invariants"
-"""The machines' own checks after each step: the two `invariants.py`, and what the core raises
-itself.
+"""The oracle for the state machines' built-in invariants.
+
+It covers both `invariants.py` modules, and the violations that the core raises directly.
 """
 CRASH = "crash"
-"""An error that nobody raised on purpose. Any check can see one."""
+"""The oracle for an unexpected exception, which any check can encounter."""
 SHARED = (INVARIANTS, CRASH)
-"""Oracles that come along with the machines: a check that has seen only these may look for another
-one.
+"""The oracles that all checks share. A check that killed only through these may look for
+another.
 """
 
 PRODUCT = ("core/", "backends/", "transport/", "pinfold/")
 OWN_ORACLES = ("pinfold/testing/", "pinfold/verify/")
-"""The parts of the package that check the rest. Each of their files is an oracle of its own."""
+"""Path prefixes of the package's checking tools. Each of their files is a separate oracle."""
 BAD = "pinfold/testing/faulty_"
 FAULTS = (
     "pinfold/verify/mutants/",
@@ -45,8 +46,9 @@ FAULTS = (
     "tests/model_based/test_mutants_die",
     "tests/mutants/",
 )
-"""Where faults are written down: an error that comes out of a fault itself is nobody's
-judgement.
+"""Path prefixes of the modules that define mutants.
+
+An exception that a mutant's own code raises counts as a crash, not as an oracle's verdict.
 """
 
 WORLDS = ("tests/support/directory_harness.py", "tests/support/node_harness.py")
@@ -67,17 +69,20 @@ VOICES = frozenset(
         NodeWorld.read,
     )
 )
-"""Methods of these worlds that say what their caller expects: the oracle is the caller. What else a
-world asserts is its own.
+"""The harness methods that assert their caller's expectation, so that the caller is the oracle.
+
+For any other assertion in a harness, the harness is the oracle.
 """
 
 
 @define(frozen=True)
 class Death:
-    """`point`: the test, world, seed, contract or slice.
+    """One detection of a mutant by a check.
 
-    `said`: the failure in one line. `seconds`: of processor time. `blind`: seen with the machines'
-    own invariants switched off.
+    - `point` is the input: a test, world, seed, contract or slice.
+    - `said` is the failure message, on one line.
+    - `seconds` is the CPU time.
+    - `blind` is true if the built-in invariants were disabled.
     """
 
     check: str
@@ -97,13 +102,15 @@ def independent(one: Death, other: Death) -> bool:
 
 
 def pair_of(deaths: list[Death]) -> tuple[Death, Death] | None:
-    """The two quickest that are independent of each other, by the time of both."""
+    """Return the two independent kills with the least total time, or None if no two are
+    independent.
+    """
     pairs = [(a, b) for at, a in enumerate(deaths) for b in deaths[at + 1 :] if independent(a, b)]
     return min(pairs, key=lambda pair: pair[0].seconds + pair[1].seconds, default=None)
 
 
 def oracle_of(error: BaseException) -> str:
-    """Whose judgement an exception is: the innermost file of this repository on its way."""
+    """Return an exception's oracle, based on the innermost repository file in its traceback."""
     if isinstance(error, BaseExceptionGroup):
         return oracle_of(error.exceptions[0])
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
@@ -124,6 +131,6 @@ def oracle_of(error: BaseException) -> str:
 
 
 def line_of(error: BaseException) -> str:
-    """What it said, on one line, without the paths of the machine that it was said on."""
+    """Format an exception on one line, without paths that are specific to this host."""
     text = ELSEWHERE.sub("", " ".join(str(error).replace(f"{ROOT}/", "").split()))
     return f"{type(error).__name__}: {text}"[:160]

@@ -1,6 +1,4 @@
-"""The cells: each mutant under each check, in a process of its own; and the verdict on all of
-them.
-"""
+"""The deep run, which tries each mutant against each check in its own process, and its verdict."""
 
 from __future__ import annotations
 
@@ -19,16 +17,17 @@ from tests.mutants.reach import replaced_by
 from tests.mutants.without_invariants import blind
 
 SECOND_LOOK = 12
-"""So many more points at most, to find another oracle than one that all checks share."""
+"""The most inputs to try after a kill by a shared oracle, in search of the check's own oracle."""
 AGAIN = 4.0
-"""A cell has so many times what its known killer took, if that is more than the limit."""
+"""A cell may run for this multiple of its known killer's time, if that exceeds the usual limit."""
 
 
 @define
 class Cell:
-    """`of`: the points that can see the fault; `tried` of them were run.
+    """The result of running one mutant against one check.
 
-    `ended`: why not more, "" if nothing was in the way.
+    `of` counts the inputs that can reach the mutated code, and `tried` those that ran. `ended` says
+    why the run stopped early, or is "" if it did not.
     """
 
     mutant: str
@@ -48,8 +47,10 @@ class Cell:
 
     @property
     def word(self) -> str:
-        """What the matrix shows: processor seconds until death; `-`: can't see it; `~`: alive as
-        far as the limit went.
+        """The cell's text in the matrix.
+
+        It is the CPU seconds until the first kill, `-` if no input reaches the mutated code, `~` if
+        the mutant survived until a limit, or `alive` if it survived all inputs.
         """
         if self.deaths:
             return f"{self.deaths[0].seconds:.1f}"
@@ -61,8 +62,9 @@ class Cell:
 def points_of(
     mutant: Mutant, check: Check, found: Survey, names: set[str], known: list[Death]
 ) -> list[str]:
-    """The points that run code which the mutant replaces (`names`): known killers and its own
-    first, then the quickest.
+    """Return the inputs that call any of the replaced functions in `names`.
+
+    Known killers and the inputs that target the mutant come first, then the rest, fastest first.
     """
     listed = check.of(mutant)
     surveyed = found.points.get(check.name, {})
@@ -92,13 +94,13 @@ def jobs(
     blank: Callable[[Cell], None],
     killers: dict[str, list[Death]],
 ) -> Iterator[Job]:
-    """The cells that are not there yet; those with nothing to try are `blank`.
+    """Yield a job for each missing cell. Pass cells without any input to `record_empty` instead.
 
-    A known killer has the time to kill again.
+    A cell with a known killer gets enough time to repeat that kill.
     """
     for mutant in mutants:
         missing = [check for check in checks if not have(mutant.name, check.name)]
-        # Those that have something made for it go first.
+        # Checks with inputs that target this mutant run first.
         missing.sort(key=lambda check: not list(check.first(mutant)))
         names = replaced_by(mutant) if missing else set()
         for check in missing:
@@ -118,9 +120,11 @@ def jobs(
 
 
 def work(mutant: Mutant, check: Check, points: list[str], cpu_s: float) -> Callable[[Say], None]:
-    """In the child: from point to point until it is dead by an oracle of the check's own, or time
-    is up. The fault is planted anew at each: one that remembers what it has seen must not be found
-    out by what it remembers of another point.
+    """Return a child's task: try inputs until the check's own oracle kills the mutant or time runs
+    out.
+
+    The mutant is injected again for each input, so that state that it kept from an earlier input
+    cannot cause a kill.
     """
 
     def planted(point: str) -> Death | None:
@@ -159,7 +163,7 @@ def work(mutant: Mutant, check: Check, points: list[str], cpu_s: float) -> Calla
 
 
 def cell_of(done: Done) -> Cell:
-    """What a child has said of its cell."""
+    """Build a cell from the messages of the child that ran it."""
     mutant, check, of = done.key
     cell = Cell(mutant, check, of=of, ended=done.ended, seconds=round(done.cpu_s, 3))
     for said in done.said:
@@ -176,16 +180,16 @@ def cell_of(done: Done) -> Cell:
 
 @define
 class Verdict:
-    """What is wrong: each list must be empty."""
+    """The outcome of a deep run. The run passes only if all four lists are empty."""
 
     alive: list[str] = field(factory=list)
-    """Killed by nobody."""
+    """Mutants that no check killed."""
     lonely: list[str] = field(factory=list)
-    """Killed, and not by two that are independent."""
+    """Mutants that were killed, but not by two independent checks."""
     idle: list[str] = field(factory=list)
-    """Checks that kill nothing."""
+    """Checks that killed no mutant."""
     null: list[str] = field(factory=list)
-    """What fails without a fault."""
+    """Failures on the unmodified code."""
     pairs: dict[str, tuple[Death, Death]] = field(factory=dict)
 
     @property

@@ -1,4 +1,4 @@
-"""The explorer as a check: small worlds, to a bound."""
+"""The model checker as a check of the kill matrix. It explores small worlds up to a state limit."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.mutants.kills import Death, oracle_of
 DRIVER = "every order"
 STATES_MAX = 2_500
 NAMED_MAX = 20_000
-"""Of a world that names the mutant."""
+"""The state limit for a world that lists the mutant."""
 SEARCH = "pinfold/verify/checker/search.py"
-"""The oracle of deadlocks and of what can't come to rest: nobody but the search itself."""
+"""The oracle for deadlocks and livelocks, which the search itself detects."""
 
 
 def points() -> list[str]:
-    """The fast worlds."""
+    """Return the names of the fast worlds."""
     return [name for name in world_names() if load_world(name).tier == "fast"]
 
 
@@ -38,7 +38,7 @@ def _load_expected_kills() -> dict[str, tuple[str, ...]]:
 
 
 def run(point: str, mutant: Mutant) -> Death | None:
-    """Explore with what is planted already."""
+    """Explore the world `point`. The caller has already injected the mutant."""
     oracles: list[str] = []
 
     def wrong(*given: Any) -> None:

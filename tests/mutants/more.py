@@ -1,4 +1,4 @@
-"""Mutants that no other list has: for rules that would have none."""
+"""Additional mutants, for rules and invariants that would otherwise have none."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""What `python -m tests.mutants` does: pytest collects the tests, and in its place the matrix is
-run.
-"""
+"""The body of `python -m tests.mutants`: pytest collects the tests, then the kill matrix runs."""
 
 from __future__ import annotations
 
@@ -44,7 +42,7 @@ OPTIONS = (
 
 @define(frozen=True)
 class Given:
-    """The arguments."""
+    """The parsed command-line arguments."""
 
     deep: bool = False
     fresh: bool = False
@@ -58,7 +56,7 @@ class Given:
 
 
 class Instead:
-    """A plugin: once pytest has collected, `body` is run in the place of the tests."""
+    """A pytest plugin that calls `body` with the collected tests instead of running them."""
 
     def __init__(self, body: Callable[[TestPoints], int]) -> None:
         self.points = TestPoints()
@@ -73,7 +71,8 @@ class Instead:
             tell(f"{session.testsfailed} test modules could not be collected")
             return True
         self.points.take(session.items)
-        session.config._tmp_path_factory.getbasetemp()  # type: ignore[attr-defined]  # one for all children
+        # Create one temporary folder for all children.
+        session.config._tmp_path_factory.getbasetemp()  # type: ignore[attr-defined]
         self.code = self.body(self.points)
         return True
 
@@ -83,10 +82,10 @@ def tell(line: str) -> None:
 
 
 def program(given: Given) -> int:
-    """Run it; the exit code."""
+    """Run the kill matrix and return the exit code."""
     unknown = [name for name in given.mutant if name not in mutants()]
     if unknown:
-        tell(f"no mutant is named {unknown[0]}; these are: {', '.join(mutants())}")
+        tell(f"unknown mutant {unknown[0]}; choose from: {', '.join(mutants())}")
         return 2
     chosen = [
         mutant for name, mutant in mutants().items() if not given.mutant or name in given.mutant
@@ -198,7 +197,7 @@ def deaths(cell: Cell | None) -> list[Death]:
 
 
 def read(path: Path) -> dict[tuple[str, str], Cell]:
-    """The cells of earlier runs; a line that was cut short is left out."""
+    """Return the cells that earlier runs saved. Skip a truncated line."""
     found: dict[tuple[str, str], Cell] = {}
     for line in path.read_text().splitlines() if path.exists() else ():
         try:

@@ -1,5 +1,6 @@
-"""CrossHair as a check: the contracts of the rows that a mutant changes, on the rows as they are
-then.
+"""CrossHair as a check of the kill matrix.
+
+It analyzes the contracts of the transitions that a mutant changes, against the mutated transitions.
 """
 
 from __future__ import annotations
@@ -22,24 +23,28 @@ from tests.mutants.kills import Death
 DRIVER = "symbols"
 ORACLE = "proofs/properties.py"
 SECONDS = 75.0
-"""How long a contract of a row that has a fault is looked at; the slowest one that is a known
-killer is refuted in a tenth.
+"""The time limit for one contract of a mutated transition.
+
+The slowest known killer needs a tenth of it.
 """
 WITHOUT_A_FAULT_S = 4.0
-"""`make prove` settles the contracts of the shipped rows to their end; here it is only seen that
-none is refuted at once.
+"""The time limit for one contract of an unmodified transition.
+
+`make prove` analyzes these contracts completely. This run only confirms that none is refuted
+immediately.
 """
 MANY = 8
-"""So many contracts at most, where a function is changed that many rows share: the fault shows in
-each.
+"""The most contracts to analyze per mutant.
+
+If a mutant changes a function that many transitions share, each of them shows the bug.
 """
 
 SHIPPED = {name: value for name, value in vars(transitions).items() if inspect.isfunction(value)}
-"""The row functions as they were when nothing was planted."""
+"""The transition functions as they were at import, before any mutant was injected."""
 
 
 def row_now(row: Transition) -> Transition:
-    """The row that is in the table now in the place of a shipped one."""
+    """Return the transition that currently takes the place of a shipped one in the table."""
     return TABLE[next(key for key in TABLE if _is_key_of(key, row))]
 
 
@@ -48,9 +53,7 @@ def _is_key_of(key: tuple[int, int, int], row: Transition) -> bool:
 
 
 def changed_rows() -> list[Transition]:
-    """The shipped rows that are another row now, or that call a function that is another one
-    now.
-    """
+    """Return the shipped transitions that were replaced, or that call a replaced function."""
     replaced = {
         name for name, function in SHIPPED.items() if vars(transitions).get(name) is not function
     }
@@ -71,7 +74,9 @@ def called_by(row: Transition) -> set[str]:
 
 
 def contracts_of(mutant: Mutant) -> list[str]:
-    """Planted for a moment to see which rows change."""
+    """Return the contracts of the transitions that `mutant` changes, found by injecting it
+    briefly.
+    """
     with mutant.inject():
         names = {row.name for row in changed_rows()}
     return [one.function for one in all_contracts() if one.transition in names and not one.breaks][
@@ -80,7 +85,7 @@ def contracts_of(mutant: Mutant) -> list[str]:
 
 
 def warm() -> None:
-    """CrossHair and z3 take a while to come."""
+    """Import CrossHair and z3, which is slow, so that the forked children do not have to."""
     import crosshair.core_and_libs  # noqa: F401
 
     import proofs.contracts  # noqa: F401
@@ -88,7 +93,7 @@ def warm() -> None:
 
 @contextmanager
 def rows_as_they_are() -> Iterator[None]:
-    """The contracts look at the rows of the table as it is now."""
+    """Point the contracts at the table's current transitions for the duration of a `with` block."""
     with pytest.MonkeyPatch.context() as patch:
         for row in changed_rows():
             patch.setitem(canaries.BY_NAME, row.name, row_now(row))
@@ -98,7 +103,7 @@ def rows_as_they_are() -> Iterator[None]:
 def run(point: str, mutant: Mutant) -> Death | None:
     contract: Contract = next(one for one in all_contracts() if one.function == point)
     with rows_as_they_are(), warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of CrossHair's own imports
+        warnings.simplefilter("ignore")  # CrossHair's own imports emit warnings
         settled = analyze_contract(contract, "", SECONDS if changed_rows() else WITHOUT_A_FAULT_S)
     if settled.verdict != "refuted":
         return None

@@ -1,7 +1,7 @@
-"""Which code a point runs, and which code a mutant replaces: where they don't meet, the point can't
-see the fault.
+"""Tracing of the functions that an input calls, and of those that a mutant replaces.
 
-A fault that this can't place (it changes another library) is taken to be everywhere.
+If the two sets are disjoint, the input cannot detect the mutant. A mutant whose patch cannot be
+located, such as one in a third-party library, is assumed to affect every input.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tests.mutants.kills import PRODUCT, ROOT
 
 @cache
 def name_of(code: CodeType) -> str:
-    """`core/directory/records/transitions.py:evict`, or "" for code that no mutant changes."""
+    """Return a name such as `core/driver.py:Driver.flush`, or "" for code outside the product."""
     path = Path(code.co_filename)
     if ".venv" in path.parts or not path.is_absolute():
         return ""
@@ -36,7 +36,7 @@ def name_of(code: CodeType) -> str:
 
 @contextmanager
 def watched() -> Iterator[set[CodeType]]:
-    """The code of every function that is called meanwhile, in any thread that begins meanwhile."""
+    """Collect the code objects of all functions called in a `with` block, also in new threads."""
     seen: set[CodeType] = set()
 
     def called(frame: FrameType, event: str, argument: Any) -> None:
@@ -52,7 +52,7 @@ def watched() -> Iterator[set[CodeType]]:
 
 
 def names(seen: set[CodeType]) -> list[str]:
-    # Threads may still add to it.
+    # Copy the set, because other threads may still add to it.
     return sorted({name for code in seen.copy() if (name := name_of(code))})
 
 
@@ -60,7 +60,9 @@ Place = tuple[str, Any]
 
 
 def _things() -> dict[Place, Any]:
-    """Every name, entry of a table and attribute of a class of the product, with what it is now."""
+    """Return the current value of every module global, dict entry and class attribute of
+    pinfold.
+    """
     found: dict[Place, Any] = {}
     for module_name, module in list(sys.modules.items()):
         if module_name.partition(".")[0] != "pinfold":
@@ -84,8 +86,9 @@ def _things() -> dict[Place, Any]:
 
 
 def _code_of(thing: Any, other: Any) -> Iterator[CodeType]:
-    """The code that is run where `thing` is used; of a class that is replaced by one made from it,
-    what the new one has anew.
+    """Yield the code objects that run when `original` is used.
+
+    For a class that is replaced by a subclass, yield only the methods that the subclass overrides.
     """
     if isinstance(thing, functools.partial):
         thing = thing.func
@@ -111,7 +114,9 @@ def _code_of(thing: Any, other: Any) -> Iterator[CodeType]:
 
 
 def replaced_by(mutant: Mutant, things: Callable[[], dict[Place, Any]] = _things) -> set[str]:
-    """The names of the code that a mutant replaces; empty if it can't be told."""
+    """Return the names of the functions that a mutant replaces, or an empty set if they are
+    unknown.
+    """
     before = things()
     with mutant.inject():
         after = things()

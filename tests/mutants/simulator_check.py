@@ -1,5 +1,6 @@
-"""The simulator as a check: whole clusters of the shipped machines, each from one seed, and what
-their clients were told.
+"""The simulator as a check of the kill matrix.
+
+Each input simulates a whole cluster from one seed, then checks the history of its clients' calls.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ from tests.mutants.kills import Death, line_of, oracle_of
 
 DRIVER = "seeds"
 SEEDS = {"mixed": 12, "diet": 24, "memory": 4}
-"""How many of each kind; 2 of each other profile. A diet is the mutant's own: actions that lead to
-it.
+"""The number of seeds per profile; unlisted profiles get 2.
+
+"diet" stands for the mutant's entry in `TARGETED_RUNS`, whose actions lead to the bug.
 """
 STEPS = 150
 HISTORY = "pinfold/verify/history/check.py"
@@ -30,7 +32,7 @@ def points() -> list[str]:
 
 
 def first(mutant: Mutant) -> list[str]:
-    """Where a diet is known to get to the fault, it goes first."""
+    """Return the seeds of the mutant's targeted run, if it has one. They are tried first."""
     return [f"diet {seed}" for seed in range(SEEDS["diet"])] if mutant.name in model.DIETS else []
 
 

@@ -1,10 +1,10 @@
-"""Tests as points: pytest collects them once, in the process that all others are forked from, and
-runs single ones in those.
+"""pytest tests as inputs of the kill matrix.
+
+The parent process collects the tests once, and each forked child runs individual ones.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
@@ -29,8 +29,10 @@ FILES: dict[str, tuple[str, ...]] = {
         "tests/model_based/test_tier_model.py",
     ),
 }
-"""Where the tests of a check are; those of the casebook and of the kits are told by folder and
-class, the rest are unit tests.
+"""The test files of each check.
+
+Bug cases are recognized by their folder, and conformance tests by their class. The rest are unit
+tests.
 """
 
 ELSEWHERE = (
@@ -68,22 +70,29 @@ ELSEWHERE = (
     # Needs `filterwarnings` marks, which this runner does not apply.
     "tests/compatibility/test_first_release.py",
 )
-"""Not points: tests of the other checks themselves, of text and packaging, and those that run a
-whole cluster for seconds.
+"""Test files that are not inputs of any check.
+
+They test the other checks, the docs or the packaging, or run a whole cluster for seconds.
 """
 
-HASHED = re.compile(
-    r"hash_seed|every_hash|spends|seconds|processes|the_explorer_writes|seeded_fault"
+EXCLUDED_TESTS = (
+    "test_several_processes_write_read_list_and_delete_at_once",
+    "test_a_walk_is_the_same_under_every_hash_seed",
+    "test_the_same_seed_gives_the_same_run_under_any_hash_seed",
+    "test_the_story_of_a_seeded_fault_breaks_where_the_fault_is",
+    "test_each_seeded_fault_has_its_story",
+    "test_the_explorer_writes_a_story_that_passes_and_breaks_with_the_fault",
 )
-"""Tests that run other processes, in which there is no fault, that look at a clock, or that plant
-faults of their own.
+"""Tests that are not inputs of any check.
+
+They either run subprocesses, which do not have the mutant, or inject or list mutants themselves.
 """
 
 
 def check_of(item: pytest.Item) -> str:
-    """The check that a test belongs to, "" if to none."""
+    """Return the name of the check that a test belongs to, or "" if there is none."""
     path, _, name = item.nodeid.partition("::")
-    if HASHED.search(name) or is_of_the_explorer(item):
+    if name.partition("[")[0] in EXCLUDED_TESTS or is_of_the_explorer(item):
         return ""
     for check, files in FILES.items():
         if path in files:
@@ -102,8 +111,9 @@ def check_of(item: pytest.Item) -> str:
 
 
 def is_of_the_explorer(item: pytest.Item) -> bool:
-    """A counterexample that the explorer has found is no story told by hand, and it is played with
-    a fault.
+    """Return whether a test replays a counterexample that the model checker found.
+
+    Such a test is not a scripted scenario, and it is replayed with its own mutant.
     """
     callspec = getattr(item, "callspec", None)
     path = callspec.params.get("path") if callspec is not None else None
@@ -111,7 +121,7 @@ def is_of_the_explorer(item: pytest.Item) -> bool:
 
 
 def kit_tests(cls: type) -> set[str]:
-    """The tests that a class has from a public kit."""
+    """Return the names of the tests that a class inherits from a public conformance suite."""
     found: set[str] = set()
     for base in cls.__mro__:
         if base.__module__.startswith("pinfold."):
@@ -120,7 +130,7 @@ def kit_tests(cls: type) -> set[str]:
 
 
 class TestPoints:
-    """A plugin of pytest: it has the tests, and hears how each ended."""
+    """A pytest plugin that holds the collected tests by check, and records a test's failure."""
 
     __test__ = False
 
@@ -138,15 +148,13 @@ class TestPoints:
         return list(self.items.get(name, {}))
 
     def first(self, name: str) -> Callable[[Mutant], list[str]]:
-        """The tests of a check that were made for a mutant: those of its case, and those that it
-        names.
+        """Return a function that lists the tests of check `name` that target a mutant.
+
+        These are the tests of the mutant's bug case, and those in `Mutant.tests`.
         """
 
         def made_for(mutant: Mutant) -> list[str]:
-            wanted = [
-                *mutant.tests,
-                *([f"::test_{mutant.case.lower()}_"] if mutant.case else []),
-            ]
+            wanted = [*mutant.tests, *([f"::test_{mutant.case.lower()}_"] if mutant.case else [])]
             return [
                 point for point in self.items.get(name, {}) if any(word in point for word in wanted)
             ]

@@ -1,5 +1,7 @@
-"""The TLA+ model as a check: what the machines reach in a slice, planted or not, against what TLC
-reaches in the model.
+"""The TLA+ model as a check of the kill matrix.
+
+It compares the states that the implementation reaches in a slice (a small configuration) with those
+that TLC reaches in the model.
 """
 
 from __future__ import annotations
@@ -24,15 +26,16 @@ SLICES: dict[str, tuple[int, int, int, dict[str, int], int, int]] = {
     "starts": (1, 1, 1, {"create": 1, "restart": 1}, 0, 0),
     "moves": (2, 1, 2, {"create": 1, "move": 1}, 0, 0),
 }
-"""Nodes, sessions, copies, budget, pins and touches: as in specs/bind/slices.py, small enough for a
-cell each.
+"""Each slice's nodes, sessions, copies, budget, pins and touches, as in specs/bind/slices.py.
+
+Each is small enough for the time limit of one cell.
 """
 DRIVER = "slices"
 ORACLE = "specs/pinfold.tla"
 
 
 def modules() -> Any:
-    """The programs of specs/bind, which are no package."""
+    """Import and return the modules of specs/bind, which is not a package."""
     if str(BIND) not in sys.path:
         sys.path.insert(0, str(BIND))
     import equality
@@ -50,7 +53,9 @@ def slice_of(name: str) -> Any:
 
 
 def points() -> list[str]:
-    """The slices; none where Java or TLC is missing, as `make spec` says in a sentence."""
+    """Return the names of the slices, or none if Java or TLC is missing (`make spec` says
+    which).
+    """
     _, _, tlc, _ = modules()
     try:
         tlc.find_java()
@@ -62,8 +67,9 @@ def points() -> list[str]:
 
 @cache
 def folder_of(name: str) -> Path:
-    """Where TLC's states of a slice are kept, by what they depend on when it is first asked: a run
-    goes by one model.
+    """Return the folder that caches TLC's states for a slice, named by a hash of the model.
+
+    The hash is computed once, so that a whole run uses one version of the model.
     """
     one = slice_of(name)
     text = (
@@ -75,7 +81,7 @@ def folder_of(name: str) -> Path:
 
 
 def warm() -> None:
-    """Let TLC enumerate each slice once."""
+    """Run TLC on each slice whose states are not cached yet."""
     equality, _, tlc, _ = modules()
     for name in points():
         folder, one = folder_of(name), slice_of(name)
@@ -93,7 +99,8 @@ def run(point: str, mutant: Mutant) -> Death | None:
     states = values.StatePool()
     try:
         found = equality.enumerate_implementation(slice_of(point), states)
-    except Exception as error:  # noqa: BLE001  a machine that breaks under a step of the model has failed the check
+    # Any exception in a step that the model allows is a kill.
+    except Exception as error:  # noqa: BLE001
         oracle = oracle_of(error) if isinstance(error, InvariantViolation) else CRASH
         return Death("TLC", DRIVER, point, oracle, line_of(error))
     reached = {

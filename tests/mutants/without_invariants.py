@@ -1,5 +1,6 @@
-"""The machines without their own invariants: what a check sees by itself, and not because a machine
-stopped at once.
+"""A switch that disables the state machines' built-in invariants.
+
+It shows what a check detects with its own oracle, when no invariant stops the run first.
 """
 
 from __future__ import annotations
@@ -24,9 +25,7 @@ CHECKS = (
 
 @contextmanager
 def blind(on: bool = True) -> Iterator[None]:
-    """With `on`, nobody asks `core/directory/invariants.py` and `core/node/invariants.py` while the
-    block runs.
-    """
+    """Disable the directory's and the node's invariants in a `with` block, if `active` is true."""
     with pytest.MonkeyPatch.context() as patch:
         for check in CHECKS if on else ():
             everywhere(patch, check, lambda *given, **named: None)

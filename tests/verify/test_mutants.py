@@ -1,6 +1,4 @@
-"""The kill matrix itself: the registry is whole, known killers kill and pass without a fault, and
-what does not kill is told.
-"""
+"""Tests of the kill matrix: its registry, its oracles, its forked jobs and its verdicts."""
 
 from __future__ import annotations
 
@@ -22,8 +20,8 @@ from pinfold.verify.mutants import MUTANTS as SEEDED
 from pinfold.verify.mutants.declaration import Mutant
 from proofs.canaries import CANARIES
 from tests.cases.mutants import MUTANTS as OF_CASES
-from tests.model_based.test_mutants_die import MUTANTS as OF_MODELS
-from tests.mutants import fast, from_rows, kills, matrix, model_check, more
+from tests.model_based import test_mutants_die as model
+from tests.mutants import fast, from_rows, kills, matrix, model_check, more, tests_run
 from tests.mutants.checks import Check
 from tests.mutants.forked import Job, Say, run_all
 from tests.mutants.kills import CRASH, INVARIANTS, Death, independent, line_of, oracle_of, pair_of
@@ -34,7 +32,7 @@ from tests.mutation.guards import guards
 
 ROOT = Path(__file__).resolve().parents[2]
 ONE = "evicts_ignore_refs"
-"""A mutant that dies soon."""
+"""A mutant that its killers detect quickly."""
 RULES_WITH_SOURCE_EDITS = {"Purge"}
 """The protocol rules whose mutants are in tests/mutation/guards.toml instead."""
 LAST_RATIONALE = "Paused directory"
@@ -84,10 +82,10 @@ def test_what_plants_mended_defects_again_is_there() -> None:
 
 def test_every_fault_that_is_written_down_is_a_mutant_once() -> None:
     known = mutants()
-    written = [*OF_CASES, *OF_MODELS]
+    written = [*OF_CASES, *model.MUTANTS]
     there = {one.name for one in written} | {from_rows.name_of(one) for one in CANARIES}
-    assert there - set(known) == {"words_leave_before_they_are_durable"}, (
-        "which is a half of `speaks_before_the_commit`"
+    assert there - set(known) == {model.words_leave_before_they_are_durable.name}, (
+        "the one exception is the driver's half of `speaks_before_the_commit`"
     )
     assert {name for name in SEEDED if name not in known} == set()
     assert len([name for name in known if name.startswith("store ")]) == len(BAD_STORES)
@@ -101,13 +99,10 @@ def test_what_is_planted_is_taken_away_again_and_is_found_where_it_is() -> None:
         mutants()["aborts_keep_the_epoch"]
     )
     assert "core/directory/records/transitions.py:with_new_epoch" in replaced_by(
-        mutants()["an_epoch_lasts_for_ever"]
+        mutants()[model.an_epoch_lasts_for_ever.name]
     )
     assert replaced_by(NOTHING) == set()
     assert dict(vars(transitions)) == before
-
-
-# ---- independence
 
 
 def death(driver: str, oracle: str, seconds: float = 1.0) -> Death:
@@ -131,7 +126,7 @@ def test_the_oracle_is_the_file_that_judged() -> None:
     def judged(work: Any) -> str:
         try:
             work()
-        except Exception as error:  # noqa: BLE001  what is asked is whose it is
+        except Exception as error:  # noqa: BLE001  # the test needs the oracle of any exception
             return oracle_of(error)
         return ""
 
@@ -141,7 +136,7 @@ def test_the_oracle_is_the_file_that_judged() -> None:
     assert judged(lambda: transitions.with_new_version(None)) == CRASH  # type: ignore[arg-type]
     assert judged(violated) == "tests/verify/test_mutants.py"
     assert judged(lambda: more.windows_have_no_end.apply(None)) == CRASH, (
-        "a fault that breaks by itself"
+        "an error in a mutant's own code is a crash"
     )
 
 
@@ -157,9 +152,6 @@ def test_model_checker_violation_has_its_own_oracle() -> None:
 def test_paths_that_classify_oracles_exist() -> None:
     prefixes = (*kills.PRODUCT, *kills.OWN_ORACLES, *kills.FAULTS, *kills.WORLDS, kills.BAD)
     assert [prefix for prefix in prefixes if not any(ROOT.glob(f"{prefix}*"))] == []
-
-
-# ---- processes
 
 
 def test_children_say_what_they_found_and_are_ended_when_their_time_is_up() -> None:
@@ -184,11 +176,8 @@ def test_children_say_what_they_found_and_are_ended_when_their_time_is_up() -> N
     assert time.monotonic() - begun < 30
 
 
-# ---- the tiers
-
-
 def wrong_if(name: str, driver: str, oracle: str, broken: Any) -> Check:
-    """A check with one point, at which it fails when `broken()`."""
+    """Return a check with one input, which kills the mutant if `is_broken()` is true."""
 
     def run(point: str, mutant: Mutant) -> Death | None:
         return Death(name, driver, point, oracle, "seen") if broken() else None
@@ -197,8 +186,8 @@ def wrong_if(name: str, driver: str, oracle: str, broken: Any) -> Check:
 
 
 def attempted(check: Check) -> list[str]:
-    """What the fast tier says of one mutant, whose killers are a good check and `check`."""
-    mutant = mutants()["an_epoch_lasts_for_ever"]
+    """Return the fast run's problems for a mutant whose killers are a working check and `check`."""
+    mutant = mutants()[model.an_epoch_lasts_for_ever.name]
     shipped = transitions.with_new_epoch
     good = wrong_if("good", "a", "a.py", lambda: transitions.with_new_epoch is not shipped)
     killers = {
@@ -211,9 +200,7 @@ def attempted(check: Check) -> list[str]:
     ).wrong
 
 
-def test_the_fast_tier_tells_a_killer_that_kills_no_more_and_a_check_that_fails_without_a_fault() -> (
-    None
-):
+def test_fast_run_reports_stale_killers_and_false_alarms() -> None:
     shipped = transitions.with_new_epoch
     assert (
         attempted(wrong_if("other", "b", "b.py", lambda: transitions.with_new_epoch is not shipped))
@@ -227,7 +214,8 @@ def test_the_fast_tier_tells_a_killer_that_kills_no_more_and_a_check_that_fails_
         )[0]
     )
     assert (
-        "other fails without a fault" in attempted(wrong_if("other", "b", "b.py", lambda: True))[0]
+        "other fails on the unmodified code"
+        in attempted(wrong_if("other", "b", "b.py", lambda: True))[0]
     )
 
 
@@ -250,14 +238,14 @@ def test_the_verdict_names_who_lives_who_is_lonely_and_which_check_is_idle() -> 
 
 
 def test_the_known_killers_are_two_independent_ones_each_of_mutants_that_there_are() -> None:
-    """That every mutant has them is what `make mutants` says."""
+    """`make mutants` checks that every mutant has such a pair."""
     killers = fast.known()
     assert [name for name, (one, two) in killers.items() if not independent(one, two)] == []
     assert set(killers) <= set(mutants())
 
 
 def test_the_tests_that_were_made_for_a_mutant_are_there() -> None:
-    """A name that is out of date would only make the deep tier slower, and so be seen by nobody."""
+    """A stale name would only slow down the deep run, and so would go unnoticed."""
     files = [
         *ROOT.glob("tests/**/test_*.py"),
         *ROOT.glob("tests/scenarios/*.txt"),
@@ -272,6 +260,7 @@ def test_the_tests_that_were_made_for_a_mutant_are_there() -> None:
         for word in mutant.tests
         for part in word.strip("[]").split("::")
     }
+    words.update(tests_run.EXCLUDED_TESTS)
     assert [word for word in sorted(words) if word not in there] == []
 
 
@@ -297,9 +286,7 @@ def test_what_a_kill_said_is_kept_without_the_paths_of_this_machine(tmp_path: Pa
 
 
 def test_a_fault_is_not_found_out_by_what_it_remembers_of_another_point() -> None:
-    """Two mutants had a killer that killed only where another point had been before: planted once
-    for all, they remembered.
-    """
+    """A stateful mutant must not be killed because of state that it kept from an earlier input."""
     seen: list[str] = []
 
     def run(point: str, mutant: Mutant) -> Death | None:
