@@ -1,6 +1,4 @@
-"""What tests share: where the public traces are, how far Hypothesis goes, how transcripts are
-recorded.
-"""
+"""Shared test configuration: Hypothesis profiles, command-line options and fixtures."""
 
 import os
 from collections.abc import Generator, Iterator
@@ -15,17 +13,17 @@ from pinfold.verify.mutants import MUTANTS, planted
 
 ROOT = Path(__file__).resolve().parent.parent
 
-# `ci` is the default everywhere: the same examples on each run, so a red test is red for everybody.
-# `--hypothesis-profile=nightly` looks for new ones.
+# `ci` is the default everywhere. It draws the same examples on every run, so a failure reproduces
+# on every host. `--hypothesis-profile=nightly` searches for new examples.
 settings.register_profile(
     "ci",
     derandomize=True,
     max_examples=100,
     stateful_step_count=40,
-    deadline=None,  # a shared machine stalls; a slow example is not a wrong one
+    deadline=None,  # examples can be slow on a shared host
     database=None,
     print_blob=True,
-    suppress_health_check=[HealthCheck.too_slow],  # for the same reason as the deadline
+    suppress_health_check=[HealthCheck.too_slow],  # examples can be slow on a shared host
 )
 settings.register_profile(
     "nightly",
@@ -33,7 +31,7 @@ settings.register_profile(
     derandomize=False,
     max_examples=5_000,
     stateful_step_count=200,
-    # What failed once is tried first.
+    # Replay earlier failures first.
     database=DirectoryBasedExampleDatabase(ROOT / ".hypothesis" / "examples"),
 )
 settings.load_profile("ci")
@@ -42,24 +40,24 @@ settings.load_profile("ci")
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("pinfold")
     group.addoption(
-        "--record", action="store_true", help="write the transcripts in tests/scenarios anew"
+        "--record", action="store_true", help="rewrite the transcripts in tests/scenarios"
     )
     group.addoption(
         "--mutant",
         default="",
         metavar="NAME",
-        help="plant a fault of pinfold.verify.mutants under the transcripts",
+        help="replay the transcripts with this mutant from pinfold.verify.mutants",
     )
     group.addoption(
         "--require-traces",
         action="store_true",
-        help="fail, instead of skip, where the public traces are absent",
+        help="fail instead of skipping if the public traces are missing",
     )
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
 def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
-    """One worker more than cores, because many tests wait for leases and timeouts."""
+    """Use one more worker than there are cores, because many tests wait for timeouts."""
     return (yield) + ("PYTEST_XDIST_AUTO_NUM_WORKERS" not in os.environ)
 
 
@@ -77,13 +75,13 @@ def pytest_terminal_summary(terminalreporter, config):
 
 @pytest.fixture
 def record(request: pytest.FixtureRequest) -> bool:
-    """Whether transcripts are to be written anew (`--record`) instead of compared."""
+    """Whether `--record` is set, which rewrites transcripts instead of comparing them."""
     return bool(request.config.getoption("--record"))
 
 
 @pytest.fixture
 def mutant(request: pytest.FixtureRequest) -> Iterator[str]:
-    """The fault that is planted while the test runs (`--mutant NAME`), "" where there is none."""
+    """Activate the mutant given by `--mutant` during the test. Yield its name, or "" if none."""
     name = str(request.config.getoption("--mutant"))
     if name and name not in MUTANTS:
         pytest.fail(f"there is no mutant {name!r}", pytrace=False)
@@ -93,8 +91,10 @@ def mutant(request: pytest.FixtureRequest) -> Iterator[str]:
 
 @pytest.fixture
 def traces(request: pytest.FixtureRequest) -> Path:
-    """The folder of the public request traces; the only door to them, so that no skip hides their
-    absence.
+    """The folder of the public request traces.
+
+    Tests must reach the traces only through this fixture, so that `--require-traces` detects every
+    skip.
     """
     # An absolute value replaces ROOT.
     folder = ROOT / os.environ.get("PINFOLD_TRACES", "../shared/data")

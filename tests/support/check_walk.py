@@ -1,9 +1,8 @@
-"""Every shape of a record, spoilt in every way, against every command and report: which checks say
-no.
+"""Exercise the transition preconditions on every record shape, variation and event.
 
-A shape brings one group into a state of the table, by real commands and reports. A spoiler makes
-one thing about it wrong or different. Then each event that names the group is given to a copy of
-that directory, on its own. A no changes nothing.
+A shape brings one group into a state of the transition table through real commands and reports. A
+variation then changes one condition, such as adding a pin. Finally, each event that concerns the
+group is applied to a separate copy of the directory. A refusal must change nothing.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ def writing(w: World) -> None:
 
 
 def rewritten(w: World) -> None:
-    """Written anew while a pinned old copy is still there."""
+    """Write the group again while a pinned old copy still exists."""
     w.put("A")
     w.pin("A")
     w.lapse(N1)
@@ -61,7 +60,7 @@ def replicated(w: World) -> None:
 
 
 def replicated_owner_away(w: World) -> None:
-    """The only copy that can be read is a replica of a referred group."""
+    """Make a replica the only readable copy of a referenced group."""
     replicated(w)
     w.ref("A")
     w.lapse(N1)
@@ -78,7 +77,7 @@ def moving_with_replica(w: World) -> None:
 
 
 def moved(w: World) -> None:
-    """The source is retiring."""
+    """Complete a move, which leaves the source RETIRING."""
     w.put("A")
     w.moved("A", N2)
 
@@ -90,7 +89,7 @@ def moved_under_a_pin(w: World) -> None:
 
 
 def uploaded(w: World) -> None:
-    """The source is retiring."""
+    """Move the group to the shared store, which leaves the source RETIRING."""
     w.put("A")
     w.moved("A", STORE)
 
@@ -118,14 +117,17 @@ def moving_in_with_replica(w: World) -> None:
 
 
 def moving_on(w: World) -> None:
-    """On to a third node while the first source is still retiring."""
+    """Start a move to a third node while the first source is still RETIRING."""
     moved(w)
     w.now += BACKOFF_MS
     w.move("A", N3)
 
 
 def retired_source_comes_back(w: World) -> None:
-    """A retiring source was away when the authoritative copy was lost under a move into a node."""
+    """Bring back a RETIRING source that was absent when the authoritative copy was lost.
+
+    The loss occurs during a move from the shared store to a node.
+    """
     uploaded(w)
     w.lapse(N1)
     w.move("A", N3)
@@ -136,7 +138,7 @@ def retired_source_comes_back(w: World) -> None:
 
 
 def moving_in_lost_and_found(w: World) -> None:
-    """The source is lost under a move, and then a replica is there that was on its way."""
+    """Lose the source during a move from the store, then complete a pending replica."""
     moving_in_replica_coming(w)
     source_lost(w)
     w.done(next(copy.id for copy in w.state.copies[A] if copy.node == N2))
@@ -174,7 +176,7 @@ def evicting(w: World) -> None:
 
 
 def evicting_late(w: World) -> None:
-    """Evicted while its source is retiring under a pin."""
+    """Evict the group while a move's source is RETIRING and pinned."""
     moved_under_a_pin(w)
     w.do(c.Evict(A))
 
@@ -213,9 +215,6 @@ SHAPES: Final[tuple[Callable[[World], None], ...]] = (
 )
 
 
-# ---- spoilers
-
-
 def as_it_is(w: World) -> None:
     pass
 
@@ -229,13 +228,13 @@ def referred(w: World) -> None:
 
 
 def leaving(w: World) -> None:
-    """An eviction waits for a hold."""
+    """Request an eviction that must wait for a ref."""
     w.do(c.Ref(A))
     w.do(c.Evict(A, wait=True))
 
 
 def full(w: World) -> None:
-    """No room at any node."""
+    """Use up the capacity of every live node."""
     for name in (N1, N2, N3):
         for at in range(
             w.state.nodes[name].capacity - w.state.used.get(name, 0)
@@ -255,7 +254,7 @@ def _away(name: NodeName) -> Callable[[World], None]:
 
 
 def failed(w: World) -> None:
-    """What is being made fails: the next move is too soon."""
+    """Fail every incoming copy, so that the next move is subject to backoff."""
     for copy in w.state.copies.get(A, ()):
         if copy.role is Role.INCOMING:
             w.failed(copy.id)
@@ -281,11 +280,8 @@ SPOILERS: Final[tuple[Callable[[World], None], ...]] = (
 )
 
 
-# ---- events
-
-
 def bodies(w: World) -> Iterator[c.Body]:
-    """Commands about the group."""
+    """Yield a command of every kind that concerns the group."""
     for target in (N1, N2, N3, STORE, OTHER_STORE):
         yield c.Move(A, target)
         yield c.Move(A, target, True)
@@ -306,7 +302,7 @@ def bodies(w: World) -> Iterator[c.Body]:
 
 
 def facts(w: World) -> Iterator[tuple[NodeName, reports.Fact]]:
-    """What nodes may say about each of its copies, true or not."""
+    """Yield every fact, true or false, that a node could report about the group's copies."""
     for copy in w.state.copies.get(A, ()):
         speaker = N1 if copy.store else copy.node
         for manifest in (MANIFEST, OTHER_MANIFEST, b""):
@@ -319,7 +315,7 @@ def facts(w: World) -> Iterator[tuple[NodeName, reports.Fact]]:
 
 
 def happenings(w: World) -> Iterator[tuple[Any, int]]:
-    """`(event, how many ms later)`."""
+    """Yield the events to try, each as `(event, delay in ms)`."""
     for body in bodies(w):
         yield w.command(body), 0
     for name, fact in facts(w):
@@ -341,12 +337,11 @@ def happenings(w: World) -> Iterator[tuple[Any, int]]:
         yield Tick(), late
 
 
-# ---- the walk
-
-
 def walk() -> int:
-    """Everything; how many events were given. Each is checked: all invariants, nothing goes back, a
-    no changes no record.
+    """Try every combination of shape, variation and event, and return the number of steps.
+
+    After each step, check all invariants, that no version or counter regresses, and that a refusal
+    changes no record.
     """
     steps = 0
     for shape in SHAPES:

@@ -1,6 +1,4 @@
-"""A client machine with the world around it played by hand: a test reads what the client sends and
-answers it.
-"""
+"""A test harness for the client state machine, in which the test plays directory and nodes."""
 
 from __future__ import annotations
 
@@ -57,7 +55,10 @@ def config_of(**changes: Any) -> ClientConfig:
 
 
 class Script:
-    """A client, the time, and what it has sent and answered since somebody looked."""
+    """A client state machine with a virtual clock, its sent messages and its replies to calls.
+
+    `sent` holds only the messages that the test has not yet taken.
+    """
 
     def __init__(self, **changes: Any) -> None:
         self.client = Client(config_of(**changes))
@@ -71,12 +72,12 @@ class Script:
         self.alarm = ready.alarm
         self.sent += [(send.target, send.message) for send in ready.send]
         for reply in ready.reply:
-            assert reply.target not in self.replies, f"second answer to call {reply.target}"
+            assert reply.target not in self.replies, f"second reply to call {reply.target}"
             self.replies[reply.target] = reply.message
         assert audit_client_state(self.client.state, self.client.config) == ()
         due = next_alarm(StepContext(self.client.state, self.client.config, self.now))
         assert due is None or (ready.alarm is not None and ready.alarm <= due), (
-            "something is due, and no alarm is set"
+            "a timer is due, but no alarm is set in time for it"
         )
         return ready
 
@@ -87,7 +88,7 @@ class Script:
         self.step(CancelCall(call))
 
     def pass_ms(self, ms: int) -> None:
-        """Let time pass, with a Tick at each alarm on the way."""
+        """Advance the clock, and deliver a `Tick` at each alarm and at the end."""
         until = self.now + ms
         while self.alarm is not None and self.alarm <= until:
             self.now = max(self.now, self.alarm)
@@ -96,9 +97,7 @@ class Script:
         self.step(Tick())
 
     def take(self, kind: type) -> Any:
-        """The oldest message of `kind` that was sent and not looked at; messages before it are
-        forgotten.
-        """
+        """Remove and return the oldest sent message of `kind`, discarding all earlier messages."""
         while self.sent:
             _, message = self.sent.pop(0)
             if isinstance(message, kind):
@@ -106,14 +105,14 @@ class Script:
         raise AssertionError(f"no {kind.__name__} was sent")
 
     def body(self, kind: type) -> c.Command:
-        """The oldest command with a body of `kind`."""
+        """Remove and return the oldest command whose body is a `kind`, discarding earlier ones."""
         while True:
             command: c.Command = self.take(c.Command)
             if isinstance(command.body, kind):
                 return command
 
     def none_sent(self, kind: type) -> bool:
-        """Whether neither a message nor a command body of `kind` was sent since somebody looked."""
+        """Return whether no message or command body of `kind` is waiting in `sent`."""
         found = [
             m
             for _, m in self.sent
@@ -136,7 +135,7 @@ class Script:
         )
 
     def open(self, session: int = 7, lease_ms: int = 9_000) -> None:
-        """Answer the `OpenSession` that must have been sent."""
+        """Accept the `OpenSession` request that the client must have sent."""
         opening = self.take(c.OpenSession)
         self.tell(opening.token, a.SessionOpened(SessionId(session), lease_ms))
 
@@ -146,9 +145,7 @@ class Script:
         return reply.refusal.reason
 
     def routed(self, *puts: PutGroup, revision: int = 6, **changes: Any) -> c.Locate:
-        """Answer the `Locate` that must have been sent: these groups can be read, the others are
-        not known.
-        """
+        """Answer the client's `Locate` with routes for `puts`, and other groups as unknown."""
         query: c.Locate = self.take(c.Locate)
         known = {put.spec.group: route_of(put, **changes) for put in puts}
         missing = tuple(

@@ -1,8 +1,9 @@
-"""A pytest plugin that notes what the machines go through in tests: `pytest -p
-tests.support.coverage_plugin --machine-coverage FILE`.
+"""A pytest plugin that records which state machine behavior the tests exercise.
 
-One line of JSON for each test file, as `{"file": ..., "taken": [...], "refused": [...], "given":
-[...], "events": [...]}`.
+  pytest -p tests.support.coverage_plugin --machine-coverage FILE
+
+FILE gets one JSON line per test file, with the key `file` and the lists `taken`, `refused`, `given`
+and `events` (see `Coverage`).
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         type=Path,
         default=None,
         metavar="FILE",
-        help="where to write what was gone through",
+        help="file to which state machine coverage is written",
     )
 
 

@@ -200,7 +200,7 @@ class FakeGpu:
             stream.synchronize()
 
     def delay(self):
-        """Queued work is always late."""
+        """Do nothing, because the fake device already defers all queued work."""
 
     @contextmanager
     def capture(self):
@@ -210,7 +210,7 @@ class FakeGpu:
 
 
 class RealGpu:
-    """Counts the bytes of `copy_` and `cpu`, the two calls with which pinfold crosses the bus."""
+    """A real GPU that counts the bytes of `copy_` and `cpu`, pinfold's only bus transfers."""
 
     def __init__(self, monkeypatch):
         self.bus_bytes = self.pageable_bytes = 0
@@ -232,6 +232,7 @@ class RealGpu:
         return target
 
     def delay(self):
+        """Keep the current stream busy, so that work queued next finishes late."""
         torch.cuda._sleep(200_000_000)
 
 

@@ -1,9 +1,8 @@
-"""One directory and a world around it, played by hand: nodes are names, what they report is what
-the test says.
+"""A test harness for the directory state machine, in which the test plays nodes and clients.
 
-Each step is committed to a memory store and checked: every invariant, what may never go back, that
-a restart from the store would give the same facts and indexes (DUR-1), and that a refused command
-has left facts and policy order as they were (REFUSE-1).
+Each step is committed to a memory store. The harness then checks all invariants, that no version or
+counter regresses, that a restart would load the same records and indexes (DUR-1), and that a
+refused command changes neither the records nor the eviction order (REFUSE-1).
 """
 
 from __future__ import annotations
@@ -88,12 +87,12 @@ INDEXES = (
     "last_used",
     "prioritized",
 )
-# They leave the number unused; `BadRequest` may do either.
+# These refusals leave the sequence number unused. `BadRequest` may or may not use it.
 DOOR = ("Early", "WindowFull", "Overloaded", "SessionEnded")
 
 
 def spec_of(name: str, blocks: int = 1, **more: Any) -> c.Spec:
-    """A group whose key is its name."""
+    """Return the spec of a group whose key has `name` as its prefix."""
     key = Key("t", "m", "1", LAYOUT, name, blocks)
     more.setdefault("block_ids", tuple(f"{name}{index}" for index in range(blocks)))
     return c.Spec(group_id(key), key, (BLOCK,) * blocks, **more)
@@ -115,7 +114,7 @@ def entry(
 
 
 class World:
-    """A directory with registered, ready nodes and one session. `step` is the only way in."""
+    """A directory with registered, ready nodes and one session. All events go through `step`."""
 
     def __init__(
         self,
@@ -142,8 +141,6 @@ class World:
         self.session = self.open()
         for name in nodes or (N1, N2):
             self.register(name, capacity=capacity)
-
-    # ---- stepping
 
     @property
     def state(self) -> DirectoryState:
@@ -181,7 +178,7 @@ class World:
         self._commit(ready)
 
     def restart(self, pause_ms: int = 0) -> None:
-        """The process dies and comes back `pause_ms` later: only what is in the store is known."""
+        """Crash the directory, and restart it from the metadata store `pause_ms` later."""
         durable = Directory.load(self.store.load())
         self.store.reopen()
         self.now += pause_ms
@@ -194,9 +191,9 @@ class World:
     def restore(
         self, backup: dict[str, dict[Any, Any]] | None = None, *, adopt: bool = True
     ) -> None:
-        """The metadata are lost.
+        """Replace the metadata store with `backup`, and restore the directory from it.
 
-        What is restored is `backup`, an empty one for none at all; by default as they were at last.
+        An empty `backup` means that all metadata is lost. None means the current metadata.
         """
         tables = self.store.load() if backup is None else backup
         self.store = MemoryStore(RECORD_TYPES, store_id="hand")
@@ -214,15 +211,16 @@ class World:
         self.session = self.open()
 
     def changes_nothing(self, event: Any) -> Ready:
-        """The event leaves facts, indexes and policy order as they were, and persists nothing but a
-        lease lifted.
+        """Apply an event, and assert that records, indexes and eviction order are unchanged.
+
+        The only write allowed is the deletion of a persisted lease.
         """
         before = self.state.copy()
         ready = self.step(event)
         self.same(before)
         lifted = sum(len(getattr(before, name)) - len(getattr(self.state, name)) for name in LEASES)
         assert len(ready.persist) == (2 if lifted else 0), (
-            "the lease and the meta record, or nothing"
+            "only a lease deletion and the meta record may be persisted"
         )
         return ready
 
@@ -232,20 +230,19 @@ class World:
                 assert getattr(self.state, name) == getattr(before, name), (
                     f"REFUSE-1: {name} has changed"
                 )
-        # Whatever a holder says lifts its own, however it is answered (rule 10).
+        # Any message from a holder deletes its persisted lease, whatever the response (see
+        # "Directory restart and restore" in protocol.md).
         for name in LEASES:
             was, now = getattr(before, name), getattr(self.state, name)
             assert now == {key: was.get(key) for key in now}, f"REFUSE-1: {name} has changed"
         assert self.state.meta.revision == before.meta.revision
-
-    # ---- time
 
     def tick(self, after_ms: int = 0) -> Ready:
         self.now += after_ms
         return self.step(Tick())
 
     def advance(self, ms: int, alive: bool = True) -> None:
-        """Time passes in pieces of at most half a second; nodes and sessions renew if `alive`."""
+        """Advance the clock in steps of at most 500 ms. If `alive`, nodes and sessions renew."""
         while ms > 0:
             piece = min(ms, 500)
             ms -= piece
@@ -261,8 +258,6 @@ class World:
         for session in list(self.state.sessions):
             self.ask(c.KeepAlive(CLIENT, "renew", session))
 
-    # ---- sessions and commands
-
     def open(self, name: str = "", token: str = "", lease_ms: int = 10_000) -> SessionId:
         self.tokens += 1
         opened = self.ask(
@@ -274,7 +269,7 @@ class World:
         return opened.session
 
     def ask(self, event: Any) -> Any:
-        """A query or session call: its one answer, to whoever asked."""
+        """Send a query or session request, and return the single response to its sender."""
         told = [reply for reply in self.step(event).reply if isinstance(reply.message, Told)]
         own = [
             reply.message.answer
@@ -285,7 +280,7 @@ class World:
         return own[0]
 
     def query(self, event: Any) -> Any:
-        """A query: its answer, and nothing has changed but, perhaps, access data."""
+        """Return a query's response, and assert that it changed nothing but access statistics."""
         before = self.state.copy()
         answer = self.ask(event)
         self.same(before, but=("access", "touches"))
@@ -295,13 +290,13 @@ class World:
     def command(
         self, body: Any, session: SessionId | None = None, sequence: int = 0, low: int = 0
     ) -> c.Command:
-        """The next command of a session, without sending it."""
+        """Build a session's next command without sending it."""
         session = self.session if session is None else session
         sequence = sequence or self.sequences.get(session, 0) + 1
         return c.Command(CLIENT, session, sequence, low or sequence, body)
 
     def send(self, command: c.Command) -> Answered:
-        """Send a command: its one answer. A refused one is held to REFUSE-1."""
+        """Send a command and return its single response. Check REFUSE-1 if it is refused."""
         before = self.state.copy()
         replies = [
             reply.message
@@ -318,7 +313,7 @@ class World:
         return answered
 
     def do(self, body: Any, session: SessionId | None = None) -> Any:
-        """The next command of a session, sent once: its answer."""
+        """Send `body` once as the session's next command, and return the answer."""
         command = self.command(body, session)
         answered = self.send(command)
         if (command.session, command.sequence) in self.state.answers:
@@ -326,13 +321,11 @@ class World:
         return answered.answer
 
     def refused(self, body: Any, reason: str, session: SessionId | None = None) -> Any:
-        """The command is refused for this reason; returns the refusal."""
+        """Assert that the command is refused for `reason`, and return the refusal."""
         answer = self.do(body, session)
         assert isinstance(answer, Refused), answer
         assert answer.refusal.reason == reason, answer.refusal
         return answer.refusal
-
-    # ---- nodes
 
     def register(
         self, name: NodeName, boot: str = "b1", capacity: int = 100, ready: bool = True, **more: Any
@@ -353,8 +346,9 @@ class World:
     def beat(
         self, name: NodeName, number: int | None = None, incarnation: int = 0, last: bool = False
     ) -> Any:
-        """A heartbeat, as a rule of a node that has taken every order; the notice that answers
-        it.
+        """Send a node's heartbeat, and return the directory's response, or None if there is none.
+
+        By default the heartbeat acknowledges every order.
         """
         taken = self.state.numbers.get(name, 0) if number is None else number
         inc = incarnation or self.incarnation(name)
@@ -362,7 +356,7 @@ class World:
         return ready.send[-1].message if ready.send else None
 
     def entries(self, name: NodeName) -> list[InventoryEntry]:
-        """What `name` has if it has done all that the record says."""
+        """Return the inventory of a node whose copies match the directory's records."""
         found = []
         for copy_id, group in self.state.copies_at.get(name, {}).items():
             copy = self.copy(copy_id)
@@ -382,7 +376,7 @@ class World:
         term: int | None = None,
         incarnation: int = 0,
     ) -> Ready:
-        """A whole inventory in one part; by default a true one, taken now."""
+        """Send a complete inventory in one part, by default a current and accurate one."""
         self.snapshots += 1
         return self.step(
             Inventory(
@@ -420,7 +414,7 @@ class World:
         return self.report(self._speaker(copy), reports.CopyLost(copy, reason))
 
     def lapse(self, name: NodeName) -> None:
-        """Everybody but `name` renews until its lease is over."""
+        """Advance the clock until a node's lease expires, while renewing all other leases."""
         due = self.state.node_due[name]
         while self.state.nodes[name].alive:
             self.now += 500
@@ -431,8 +425,6 @@ class World:
                 self.ask(c.KeepAlive(CLIENT, "renew", session))
             self.tick()
             assert self.state.meta.clock_ms < due + 1_000
-
-    # ---- looking
 
     def group(self, name: str, blocks: int = 1) -> Group:
         return self.state.groups[id_of(name, blocks)]
@@ -447,11 +439,11 @@ class World:
         )
 
     def role(self, copy: CopyId) -> Role | None:
-        """None: it has left the record."""
+        """Return a copy's role, or None if no record lists the copy."""
         return self.copy(copy).role if copy in self.state.group_of else None
 
     def orders(self, kind: type[T], name: NodeName | None = None) -> list[T]:
-        """Bodies of the orders of one kind that were ever sent."""
+        """Return the bodies of all orders of `kind` sent so far, to node `name` or to any node."""
         return [
             message.body
             for target, message in self.sent
@@ -462,8 +454,6 @@ class World:
 
     def counter(self, name: str) -> int:
         return self.state.counters.get(name, 0)
-
-    # ---- stories that many tests begin with
 
     def create(
         self,
@@ -485,7 +475,7 @@ class World:
         manifest: bytes = MANIFEST,
         **more: Any,
     ) -> CopyId:
-        """A sealed group that nobody holds; its copy."""
+        """Create, seal and unpin a group, and return its copy ID."""
         created = self.create(name, node, blocks, **more)
         self.sealed(created.copy, manifest)
         self.do(c.Unpin(created.hold))
@@ -508,7 +498,7 @@ class World:
         return hold
 
     def move(self, name: str, target: NodeName = N2, **more: Any) -> CopyId:
-        """A move that has begun; its id."""
+        """Start a move and return its ID."""
         accepted = self.do(c.Move(id_of(name), target, **more))
         assert not isinstance(accepted, Refused), accepted
         assert not accepted.done
@@ -517,7 +507,7 @@ class World:
         return move
 
     def moved(self, name: str, target: NodeName = N2, **more: Any) -> CopyId:
-        """A move that has committed."""
+        """Start a move, commit it, and return its ID."""
         move = self.move(name, target, **more)
         self.done(move)
         return move

@@ -1,9 +1,8 @@
-"""A random walk of one directory among honest nodes, under everything that rule 7 to 10 allow to go
-wrong.
+"""A random walk of one directory with simulated nodes, under every fault that the protocol allows.
 
-Messages are lost, repeated and reordered; nodes lapse, return in the same boot or a new one, lose
-copies; the directory restarts. `World` checks every step. At the end faults stop, and everything
-must come to rest with directory and nodes of one mind (LIVE-1).
+Messages are lost, duplicated and reordered. Nodes lose their leases, rejoin with the same or a new
+boot ID, and lose copies. The directory restarts. `DirectoryHarness` checks every step. At the end
+the faults stop, and the system must quiesce with the directory and the nodes in agreement (LIVE-1).
 """
 
 from __future__ import annotations
@@ -38,7 +37,10 @@ NAMES = ("A", "B", "C", "D")
 
 @define
 class Held:
-    """What a node has of one copy. `job`: it is being made, and ends as CopyDone or CopyFailed."""
+    """A simulated node's state for one copy.
+
+    `job` means that the copy is still being made, which ends in `CopyDone` or `CopyFailed`.
+    """
 
     condition: Condition
     manifest: bytes
@@ -48,13 +50,11 @@ class Held:
 
 @define
 class HonestNode:
-    """As much of a node as a directory can see: it takes orders by number, and says what is
-    true.
-    """
+    """A node as seen by the directory: it executes orders by number and reports truthfully."""
 
     name: NodeName
     boot: int = 1
-    incarnation: int = 0  # 0: this boot is not registered yet
+    incarnation: int = 0  # 0 until this boot has registered
     over: int = 0
     term: int = 0
     number: int = 0
@@ -64,7 +64,7 @@ class HonestNode:
 
 
 class Walk:
-    """`run(steps)`, then `settle()`. Everything is drawn from `seed`."""
+    """A random walk determined by `seed`. Call `run(steps)`, then `settle()`."""
 
     def __init__(
         self,
@@ -102,8 +102,6 @@ class Walk:
         self.specs: dict[CopyId, c.Spec] = {}
         self.backup: dict[str, dict[Any, Any]] = {}
         self.story: list[str] = []
-
-    # ---- one step
 
     def run(self, steps: int) -> None:
         acts: list[tuple[int, Callable[[], None]]] = [
@@ -143,7 +141,7 @@ class Walk:
             self.collect()
 
     def collect(self) -> None:
-        """Orders go on their way; some are lost, some come twice."""
+        """Route the directory's new messages to the nodes, dropping or duplicating some orders."""
         while self.read < len(self.world.sent):
             target, message = self.world.sent[self.read]
             self.read += 1
@@ -176,14 +174,12 @@ class Walk:
             node.term, node.incarnation, node.number = term, incarnation, 0
 
     def next_of(self, queue: list[Any]) -> int:
-        """As a rule the oldest: a network that always reorders would let nothing happen."""
+        """Pick a queue index, usually the oldest, because constant reordering prevents progress."""
         return 0 if self.random.random() < 0.8 else self.random.randrange(len(queue))
 
     def one(self, items: Any) -> Any:
         found = list(items)
         return self.random.choice(found) if found else None
-
-    # ---- callers
 
     def do(self, body: Any) -> Any:
         session = self.one(
@@ -250,7 +246,7 @@ class Walk:
         self.do(c.Drain(self.random.choice(NODES), self.random.random() < 0.4))
 
     def repeat(self) -> None:
-        """A late duplicate: the same answer, or no word, and nothing happens."""
+        """Resend an old command. It must change nothing, and return any stored response again."""
         command = self.one(self.commands)
         if command is not None:
             stored = self.world.state.answers.get((command.session, command.sequence))
@@ -269,8 +265,6 @@ class Walk:
         self.world.query(
             c.Explain(CLIENT, "e", self.world.session, c.Move(id_of(self.name(), 2), N2))
         )
-
-    # ---- nodes
 
     def take_order(self, chosen: int | None = None) -> None:
         if not self.orders:
@@ -325,11 +319,11 @@ class Walk:
             )
 
     def entry(self, copy: CopyId, manifest: bytes, tier: Tier) -> InventoryEntry:
-        """A whole copy, with what it is."""
+        """Build the inventory entry of a verified copy, including its spec."""
         return InventoryEntry(copy, Condition.VERIFIED, manifest, tier, 2, self.specs[copy])
 
     def pump(self) -> None:
-        """A quiet moment: what is under way arrives, most of what is being made is done."""
+        """Run a few rounds that deliver messages in flight and complete most pending copies."""
         for _ in range(6):
             self.take_order()
             self.deliver()
@@ -449,8 +443,6 @@ class Walk:
             )
         )
 
-    # ---- faults
-
     def time(self) -> None:
         self.world.tick(self.random.choice((0, 1, 50, 200, 400)))
 
@@ -479,18 +471,14 @@ class Walk:
         self.backup = self.world.store.load()
 
     def restore(self) -> None:
-        """The metadata are lost. The last backup is restored; before the first one, nothing is."""
+        """Restore the directory from the last backup, or from nothing if there is no backup yet."""
         self.world.restore(self.backup)
         self.sessions.append(self.world.session)
         self.holds.clear()
         self.commands.clear()
 
-    # ---- rest
-
     def settle(self) -> None:
-        """Faults stop, every process runs, callers let go: everything must come to rest, and add
-        up.
-        """
+        """Stop all faults, close all sessions, and assert that directory and nodes converge."""
         world = self.world
         for session in list(world.state.sessions):
             world.ask(c.CloseSession(CLIENT, "close", session))
@@ -509,8 +497,8 @@ class Walk:
             ):
                 return
         raise AssertionError(
-            f"no rest: {self.differences()} unsettled {len(world.state.unsettled)} timed "
-            f"{world.state.timed}"
+            f"no quiescence: differences {self.differences()}, unsettled "
+            f"{len(world.state.unsettled)}, timed {world.state.timed}"
         )
 
     def busy(self) -> bool:
@@ -538,7 +526,7 @@ class Walk:
             self.collect()
 
     def readable(self) -> dict[GroupId, bytes]:
-        """The content of each group of which a whole copy is where the record says."""
+        """Return the manifest of each group that has an intact copy where its record says."""
         state = self.world.state
         there = {
             copy
@@ -555,7 +543,7 @@ class Walk:
         }
 
     def differences(self) -> list[str]:
-        """Copies that only one of the two sides has."""
+        """Return the copies that only the directory, or only a node or the store, has."""
         state = self.world.state
         found = []
         for name, node in self.nodes.items():

@@ -14,7 +14,7 @@ from pinfold.local import LocalCache
 
 
 class Shared:
-    """The connections of several engines to one cluster."""
+    """One engine's connection to a `LocalCache` that several engines share."""
 
     def __init__(self, cache: LocalCache) -> None:
         self._cache = cache
@@ -23,11 +23,11 @@ class Shared:
         return getattr(self._cache, name)
 
     def close(self) -> None:
-        """Others go on."""
+        """Do nothing, because other engines still use the cache."""
 
 
 def share(cache: LocalCache, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever connects now has this cluster."""
+    """Make all later engine connections use `cache`."""
     monkeypatch.setattr(chunks, "connect", lambda *_, **__: Shared(cache))
 
 

@@ -1,4 +1,4 @@
-"""What the tests of byte work share: samples in their places, effects, and a patient poll."""
+"""Helpers for tests of the storage I/O executors: sample copies, operations and polling."""
 
 import select
 from time import monotonic
@@ -23,11 +23,11 @@ def dram(number: int, first_slot: int = 0) -> Sample:
 
 
 def settle(work: Work, count: int) -> list[Completion]:
-    """Poll until `count` completions have come."""
+    """Poll until `count` completions have arrived, and return them."""
     done: list[Completion] = []
     ends = monotonic() + 20
     while len(done) < count:
-        assert monotonic() < ends, f"only {done} came"
+        assert monotonic() < ends, f"timed out with only these completions: {done}"
         if isinstance(work, ThreadedExecutor):
             select.select([work], [], [], 1)
         done += work.poll()

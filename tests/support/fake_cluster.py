@@ -1,6 +1,4 @@
-"""A small model of a directory and a node for the client machine to talk to: it answers by itself,
-applies each number once and in order, and remembers everything that it did.
-"""
+"""A fake directory and node that respond to the client state machine and record all effects."""
 
 from __future__ import annotations
 
@@ -29,7 +27,7 @@ from tests.support.client_harness import NODE, Script
 
 @define
 class FakeCopy:
-    """`sealed` None: being written."""
+    """A copy on the fake node. `sealed` is its manifest hash, or None during the write."""
 
     put: c.Spec
     blocks: dict[int, tuple[int, Any]] = field(factory=dict)
@@ -39,11 +37,9 @@ class FakeCopy:
 
 @define
 class FakeCluster:
-    """A directory that applies numbers exactly once and in order, and a node that keeps bytes by
-    copy id.
+    """A directory that applies commands exactly once and in order, and a node that stores blocks.
 
-    `applied` counts how often each thing that a command asked for was done: a body's request name
-    -> times.
+    `applied` maps the request name of a command body to the number of times it was applied.
     """
 
     window: int = 32
@@ -57,14 +53,14 @@ class FakeCluster:
     promises: dict[str, GroupId] = field(factory=dict)
     applied: dict[str, int] = field(factory=dict)
     overloaded: int = 0
-    """How many of the next commands are refused at the door."""
+    """The number of upcoming commands to refuse as `Overloaded`."""
     full: int = 0
-    """How many of the next creates find no room."""
+    """The number of upcoming creates to refuse as `NoSpace`."""
     node_down: bool = False
     node_address: Peer = NODE
 
     def receive(self, target: Peer, message: Any) -> list[Any]:
-        """What comes back to the client for one message."""
+        """Process one message from the client, and return the responses."""
         if target == self.node_address:
             answers = [] if self.node_down else [self.node(message)]
             return answers + self.promised()
@@ -100,8 +96,6 @@ class FakeCluster:
             )
         return [a.Told(0, 1, self.revision, message.token, answer)]
 
-    # -- sessions
-
     def open(self, message: c.OpenSession) -> a.QueryAnswer:
         session = self.tokens.get(message.token)
         if session is None:
@@ -113,7 +107,7 @@ class FakeCluster:
         return a.SessionOpened(SessionId(session), 9_000)
 
     def end(self, session: int) -> int:
-        """Close or expire a session: its holds are gone, and what it was writing is over."""
+        """End a session, abort its unsealed writes, and return the number of holds released."""
         self.sessions.pop(session, None)
         mine = [hold for hold in self.holds if hold.session == session]
         for hold in mine:
@@ -129,8 +123,6 @@ class FakeCluster:
 
     def release(self, hold: HoldId) -> None:
         del self.holds[hold]
-
-    # -- commands
 
     def command(self, message: c.Command) -> a.Answered:
         session = self.sessions.get(message.session)
@@ -227,7 +219,7 @@ class FakeCluster:
         )
 
     def promised(self) -> list[a.Told]:
-        """Whoever waits for a group is told when it can be read, or that it is gone."""
+        """Return a notification for each waiter whose group has become readable or is gone."""
         told = []
         for token, group in list(self.promises.items()):
             readable = self.route(group) is not None
@@ -259,13 +251,11 @@ class FakeCluster:
         )
 
     def evict(self, group: GroupId) -> None:
-        """The directory gives a group up behind everybody's back (unless it is held)."""
+        """Evict a group without notifying the client, unless the group is held."""
         held = any(group == held for _, held, _ in self.holds.values())
         if not held and group in self.groups:
             self.revision += 1
             self.copies[self.groups.pop(group)].over = True
-
-    # -- the node
 
     def node(self, message: Any) -> Any:
         name = NodeName("n1")
@@ -324,9 +314,7 @@ class FakeCluster:
 
 
 def run_to_quiet(script: Script, cluster: FakeCluster, rounds: int = 500) -> None:
-    """A perfect network: deliver everything at once, and let time pass, until nobody has anything
-    to do.
-    """
+    """Deliver all messages without faults, and advance the clock until the client is idle."""
     for _ in range(rounds):
         sent, script.sent = script.sent, []
         for target, message in sent:
@@ -337,7 +325,9 @@ def run_to_quiet(script: Script, cluster: FakeCluster, rounds: int = 500) -> Non
             continue
         if not (state.calls or state.numbers or state.queue or state.releases or state.exchanges):
             return
-        assert script.alarm is not None, "nothing is on its way, and no alarm is set"
+        assert script.alarm is not None, (
+            "the client is stuck: no message is in flight and no alarm is set"
+        )
         script.now = max(script.now + 1, script.alarm)
         script.step(Tick())
-    raise AssertionError("it never becomes quiet")
+    raise AssertionError("the client never became idle")

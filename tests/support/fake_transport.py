@@ -1,4 +1,4 @@
-"""A cluster model behind a connection: a wire that is a queue between threads."""
+"""A fake transport that connects a client's thread to a `FakeCluster` through a queue."""
 
 from __future__ import annotations
 
@@ -12,25 +12,23 @@ from tests.support.fake_cluster import FakeCluster
 
 
 class QueueWire:
-    """Everything that is sent is answered by `cluster` in the next `poll`, unless it is
-    `silent`.
-    """
+    """A transport whose next `poll` returns `cluster`'s responses, unless `silent` is set."""
 
     def __init__(self, cluster: FakeCluster) -> None:
         self.cluster = cluster
         self.silent = False
         self.closed = False
         self.poison: type | None = None
-        """Messages of this type can't travel."""
+        """A message type for which `send` raises, as if it could not be serialized."""
         self.fatal: BaseException | None = None
-        """Raised by the next `poll`."""
-        self.lock = threading.Lock()  # over the cluster, which tests look into
+        """An exception for the next `poll` to raise."""
+        self.lock = threading.Lock()  # protects `cluster`, which tests inspect
         self._answers: deque[Any] = deque()
         self._woken = threading.Event()
 
     def send(self, target: str, message: Any) -> None:
         if self.poison is not None and isinstance(getattr(message, "body", message), self.poison):
-            raise MisuseError("a value that can't travel")
+            raise MisuseError("a value that cannot be serialized")
         if not self.silent:
             with self.lock:
                 self._answers += [

@@ -1,7 +1,8 @@
-"""Who looks for each invariant, and what has been seen to break it: the second table of
-`specs/invariants.md`, and what its test compares.
+"""Generate the second table of `specs/invariants.md`: each invariant's checkers and mutants.
 
-    python -m tests.support.invariant_page          writes the table anew
+A test compares the page with this module's output. To regenerate the table:
+
+  python -m tests.support.invariant_page
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ END: Final = "<!-- end of the table -->"
 
 LOOKERS: Final[dict[str, tuple[str, ...]]] = {
     "proofs": ("proofs/properties.py",),
-    "explorer": (
+    "model checker": (
         "pinfold/verify/checker/properties.py",
         "pinfold/verify/checker/quiescence.py",
         "pinfold/verify/checker/search.py",
@@ -36,13 +37,13 @@ LOOKERS: Final[dict[str, tuple[str, ...]]] = {
     "histories": ("pinfold/verify/history/check.py",),
     "TLA+": ("specs/pinfold.tla", "specs/pinfold_live.tla"),
 }
-"""Who looks -> the files in which an invariant is looked for under its id."""
+"""For each verification tool, the files in which it checks invariants by their IDs."""
 
 ID: Final = re.compile(r"\b([A-Z]+)-?(\d)\b")
 
 
 def named(text: str) -> set[str]:
-    """The ids of invariants in a text; TLA+ writes them without the dash."""
+    """Return the invariant IDs that occur in `text`. TLA+ writes them without the hyphen."""
     return {f"{word}-{number}" for word, number in ID.findall(text)} & set(INVARIANTS)
 
 
@@ -56,8 +57,10 @@ def looked_for(files: tuple[str, ...]) -> set[str]:
 
 
 def killed_by() -> dict[str, tuple[int, int, list[str]]]:
-    """Invariant -> mutants that break it, those of them with two known killers, and the checks that
-    these are.
+    """Map each invariant to statistics of the mutants that break it.
+
+    The values are the number of mutants, the number with at least two known killers, and the names
+    of the checks that kill those.
     """
     killers = json.loads(KILLERS.read_text(encoding="utf-8"))
     found: dict[str, tuple[int, int, list[str]]] = {}
@@ -80,7 +83,7 @@ def table() -> Iterator[str]:
 
 
 def page() -> str:
-    """`specs/invariants.md` with its table as it should be."""
+    """Return the text of `specs/invariants.md` with an up-to-date table."""
     before, _, rest = PAGE.read_text(encoding="utf-8").partition(BEGIN)
     after = rest.partition(END)[2]
     return "\n".join([before + BEGIN, "", *table(), "", END]) + after

@@ -1,10 +1,12 @@
-"""What the machines go through, in the explorer and in tests: `specs/coverage.md`, and what its
-test compares.
+"""Generate `specs/coverage.md`: state machine coverage by the model checker and the tests.
 
-    pinfold check --all --json > explored.json
-    python -m tests.support.machine_coverage explored.json > coverage.md && mv coverage.md specs/coverage.md
+A test compares the page with this module's results. To regenerate the page:
 
-Without a file the column of the explorer stays as it is.
+  pinfold check --all --json > explored.json
+  python -m tests.support.machine_coverage explored.json > coverage.md
+  mv coverage.md specs/coverage.md
+
+Without a file argument, the model checker's column keeps its current values.
 """
 
 from __future__ import annotations
@@ -59,19 +61,25 @@ AREAS: Final[dict[str, tuple[str, ...]]] = {
         "core/client/test_cluster_change",
     ),
 }
-"""Areas of tests that together reach everything that can be reached, in little time. Other tests
-reach it too.
-"""
+"""Test files by area. They are a fast subset of the suite that covers every reachable item."""
+
+MUTANT_TESTS: Final = (
+    "tests/core/test_scenarios.py::test_the_story_of_a_seeded_fault_breaks_where_the_fault_is",
+    "tests/core/test_scenarios.py::test_the_explorer_writes_a_story_that_passes_and_breaks_with_the_fault",
+)
+"""Tests in `AREAS` that run with a mutant, and so must not count toward coverage."""
 
 ARGUED: Final[dict[str, str]] = {
     "*/RETURN/*: is_absent": "inventories apply RETURN only to absent copies",
     "*/DUE/RETIRING: no_pins_on_it": "housekeeping skips a copy until its last pin ends",
     "*/DUE/RETIRING: grace_over": "housekeeping visits a copy only when it is due",
     "WRITING/*/INCOMING: is_target": (
-        "in WRITING the only INCOMING copy is the writer's: `create` frees any other"
+        "in WRITING the only INCOMING copy is the writer's: `start_write` frees any other"
     ),
-    "MIGRATING_*/*/INCOMING: is_target": "`find` treats any other INCOMING copy as a replica",
-    "*/ADOPT: can_take_over": "`begin` checks this before it chooses ADOPT instead of MOVE",
+    "MIGRATING_*/*/INCOMING: is_target": (
+        "`find_transition` treats any other INCOMING copy as a replica"
+    ),
+    "*/ADOPT: can_take_over": "`begin_move` checks this before it chooses ADOPT instead of MOVE",
     "REMOTE/*: authority_present": (
         "the authoritative copy is in a shared store, which is never absent"
     ),
@@ -81,28 +89,26 @@ ARGUED: Final[dict[str, str]] = {
         "housekeeping skips a possible last copy until the record changes"
     ),
     "*/FOUND/REPLICA: matches_manifest": (
-        "`adopting` treats a copy with different content as AUTHORITATIVE"
+        "adoption treats a copy with different content as AUTHORITATIVE"
     ),
     "EVICTED/FOUND/AUTHORITATIVE: is_newest": "no copy is listed that could be newer",
     "EVICTED/DELETE: list_empty": "an EVICTED group has no copies (MOVE-1)",
     "EVICTED/DELETE: unreferenced": "refs block eviction, and become LOST with the last copy",
     "NotStored": "the directory's event loop returns it, not a state machine",
 }
-"""What nobody reaches, by pattern, and why it can't be reached. What is argued and reached all the
-same fails the test.
-"""
+"""Patterns of unreachable items, each with the reason. Reaching such an item fails a test."""
 
 KINDS: Final = ("rows", "checks", "reasons", "events")
 HEADS: Final = {
-    "rows": ("Transitions", "row", "taken"),
-    "checks": ("Failed preconditions", "row: check", "refused"),
+    "rows": ("Transitions", "transition", "taken"),
+    "checks": ("Failed preconditions", "transition: precondition", "refused"),
     "reasons": ("Refusal reasons by state machine", "reason", "given"),
-    "events": ("Events", "machine: event", "events"),
+    "events": ("Events", "state machine: event", "events"),
 }
 
 
 def items(kind: str) -> list[str]:
-    """All there is of one kind, in a stated order."""
+    """Return all items of one kind, such as all transitions, in a fixed order."""
     if kind == "rows":
         return [row.name for row in table.TRANSITIONS]
     if kind == "checks":
@@ -111,14 +117,15 @@ def items(kind: str) -> list[str]:
 
 
 def argument(item: str) -> str:
-    """Why it can't be reached, or ""."""
+    """Return the reason why `item` is unreachable, or "" if none is listed."""
     return next((why for pattern, why in ARGUED.items() if fnmatchcase(item, pattern)), "")
 
 
 def reached_by_tests() -> dict[str, dict[str, list[str]]]:
-    """Kind -> item -> areas; of a reason: the machines that give it, each with areas.
+    """Run the tests in `AREAS`, and return the areas that reach each item, by kind and item.
 
-    Runs the tests of all areas; one that fails is told where it fails.
+    For a refusal reason, the list holds the state machines that return it, each with its areas.
+    Test failures are ignored here, because the normal test run reports them.
     """
     files = [f"tests/{name}.py" for names in AREAS.values() for name in names]
     environment = {
@@ -137,8 +144,7 @@ def reached_by_tests() -> dict[str, dict[str, list[str]]]:
             "no:cacheprovider",
         ]
         command += [
-            "-k",
-            "not seeded_fault and not writes_a_story",
+            *(f"--deselect={test}" for test in MUTANT_TESTS),
             "--machine-coverage",
             str(target),
             *files,
@@ -147,7 +153,7 @@ def reached_by_tests() -> dict[str, dict[str, list[str]]]:
             command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False
         )
         assert ended.returncode in (0, 1), (
-            f"the tests can't be run:\n{ended.stdout[-3_000:]}{ended.stderr[-3_000:]}"
+            f"cannot run the coverage tests:\n{ended.stdout[-3_000:]}{ended.stderr[-3_000:]}"
         )
         seen = [json.loads(line) for line in target.read_text().splitlines()]
     area_of = {f"tests/{name}.py": area for area, names in AREAS.items() for name in names}
@@ -168,7 +174,7 @@ def reached_by_tests() -> dict[str, dict[str, list[str]]]:
 
 
 def reached_by_explorer(document: dict[str, Any]) -> dict[str, dict[str, str]]:
-    """Kind -> item -> in how many worlds, and the smallest of them."""
+    """Return, by kind and item, the number of worlds that reach it and the smallest of them."""
     names = {
         "rows": "rows_taken",
         "checks": "checks_refused",
@@ -191,11 +197,11 @@ def reached_by_explorer(document: dict[str, Any]) -> dict[str, dict[str, str]]:
     return found
 
 
-# ---- the page
-
-
 def read_page() -> dict[str, dict[str, tuple[str, str]]]:
-    """Kind -> item -> what the page says of explorer and tests (or the argument)."""
+    """Parse the page into the model checker's cell and the tests' cell, by kind and item.
+
+    For an unreachable item, the tests' cell holds the reason.
+    """
     found: dict[str, dict[str, tuple[str, str]]] = {kind: {} for kind in KINDS}
     kind = ""
     for line in PAGE.read_text(encoding="utf-8").splitlines() if PAGE.is_file() else ():
@@ -221,7 +227,7 @@ def page(explored: dict[str, dict[str, str]], tested: dict[str, dict[str, list[s
         ),
         "",
         (
-            "The *explorer* column gives the number of fast model-checking worlds that reached "
+            "The *model checker* column gives the number of fast worlds that reached "
             "the item in the last recorded"
         ),
         (
@@ -230,7 +236,7 @@ def page(explored: dict[str, dict[str, str]], tested: dict[str, dict[str, list[s
         ),
         "Refusals from `Explain` dry runs do not count.",
         "",
-        "| | all | explorer | tests | unreachable |",
+        "| | all | model checker | tests | unreachable |",
         "|---|---|---|---|---|",
     ]
     rows: list[str] = []
@@ -244,7 +250,7 @@ def page(explored: dict[str, dict[str, str]], tested: dict[str, dict[str, list[s
             f"| {title.lower()} | {len(names)} | {len(by_explorer)} | {len(by_tests)} | "
             f"{len(argued)} |"
         )
-        rows += ["", f"## {title}", "", f"| {head} | explorer | tests |", "|---|---|---|"]
+        rows += ["", f"## {title}", "", f"| {head} | model checker | tests |", "|---|---|---|"]
         for item in names:
             areas = ", ".join(tested[kind].get(item, ()))
             rows.append(

@@ -1,9 +1,8 @@
-"""One node and a world around it, by hand: byte work waits until the test completes it, in any
-order.
+"""A test harness for the node state machine, in which the test completes storage I/O in any order.
 
-Bytes are real, small and in a dictionary keyed by tier and slot (or by tier, place and copy id
-where files are named by copy id), so a slot that is reused under a reader gives wrong bytes here as
-it would in memory.
+Blocks are real but small, and are stored in a dictionary. Its key is the tier and slot or, for
+tiers that name files by copy ID, the tier, place, copy ID and block. Reusing a slot during a read
+therefore returns wrong bytes, as it would in real memory.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ def manifest_of(name: str, blocks: int = 2) -> bytes:
 
 
 def config_of(dram: int = 8, ssd: int = 8, **more: Any) -> NodeConfig:
-    """A node with a slab and a file tier, and a slack that tests can count with."""
+    """Return the configuration of a node with a slab tier, a file tier and round watermarks."""
     given: dict[str, Any] = {
         "name": NodeName("n1"),
         "address": Peer("node/n1"),
@@ -92,13 +91,14 @@ def config_of(dram: int = 8, ssd: int = 8, **more: Any) -> NodeConfig:
 
 
 def slots_in(runs: Runs) -> list[int]:
-    """Their numbers."""
+    """Return the slot numbers that `runs` covers."""
     return [first + i for first, count in runs for i in range(count)]
 
 
 class NodeWorld:
-    """`step` checks all invariants and that a step that says nothing about bytes persists nothing
-    either.
+    """A node with a virtual clock and fake storage.
+
+    `step` checks all invariants, and that the node persists no records.
     """
 
     def __init__(self, config: NodeConfig | None = None, boot: str = "b1") -> None:
@@ -113,8 +113,6 @@ class NodeWorld:
         self.sent: list[tuple[Peer, Any]] = []
         self.replies: list[tuple[Peer, Any]] = []
         self.ready = Ready()
-
-    # ---- stepping
 
     def step(self, event: Any) -> Ready:
         before = self.node.state.copy()
@@ -143,8 +141,9 @@ class NodeWorld:
         return ready
 
     def refused(self, event: Any, reason: str, guard: str = "") -> requests.NodeRefused:
-        """The event is refused for this reason (and by this guard, if one is named), and nothing
-        has changed.
+        """Assert that the request is refused for `reason` and changes nothing.
+
+        If `guard` is not "", it must be the name of the failed check.
         """
         self.changes_nothing(event)
         answer = self.replies[-1][1]
@@ -165,8 +164,6 @@ class NodeWorld:
         self.numbers += 1
         return self.step(orders.Order(0, self.term, self.incarnation, self.numbers, body))
 
-    # ---- what was said
-
     def facts(self) -> list[Any]:
         return [f for _, m in self.sent if isinstance(m, reports.Report) for f in m.facts]
 
@@ -177,15 +174,13 @@ class NodeWorld:
         return [message for _, message in self.replies if isinstance(message, kind)]
 
     def work(self, kind: type[T]) -> T:
-        """The oldest waiting byte work of this kind."""
+        """Return the oldest pending storage operation of `kind`."""
         found = [work for work in self.works.values() if isinstance(work, kind)]
-        assert found, f"no {kind.__name__} is under way"
+        assert found, f"no {kind.__name__} is pending"
         return found[0]
 
     def running(self, kind: type[T]) -> list[T]:
         return [work for work in self.works.values() if isinstance(work, kind)]
-
-    # ---- bytes
 
     def keys(self, instance: Instance, blocks: int) -> list[tuple[Any, ...]]:
         if instance.slots:
@@ -203,7 +198,7 @@ class NodeWorld:
         )
 
     def complete(self, work: Any) -> Ready:
-        """Do waiting byte work and tell the node of its end."""
+        """Perform a pending storage operation, and deliver its completion to the node."""
         del self.works[work.job]
         return self.step(self.perform(work))
 
@@ -237,7 +232,7 @@ class NodeWorld:
         return events.InstanceReleased(work.job, work.instance.copy)
 
     def object(self, copy: CopyId) -> reports.InventoryEntry:
-        """What an object of a store says of itself."""
+        """Return the inventory entry that describes an object in the shared store."""
         spec, manifest = self.objects[copy]
         return reports.InventoryEntry(
             copy, reports.Condition.VERIFIED, manifest, Tier.REMOTE_SSD, len(spec.sizes), spec
@@ -267,25 +262,23 @@ class NodeWorld:
             self.complete(next(iter(self.works.values())))
 
     def scribble(self, instance: Instance) -> None:
-        """Damage what is stored."""
+        """Overwrite the stored blocks of `instance` with garbage."""
         for key in self.keys(instance, 64):
             if key in self.bytes:
                 self.bytes[key] = b"damaged"
-
-    # ---- stories that many tests begin with
 
     def reserve(self, copy: CopyId, name: str, blocks: int = 2, tier: Tier = Tier.DRAM) -> None:
         self.order(orders.Reserve(copy, spec_of(name, blocks), tier, WRITER))
 
     def put(self, copy: CopyId, name: str, blocks: int = 2, tier: Tier = Tier.DRAM) -> None:
-        """Reserve, write and seal; byte work of others goes on waiting."""
+        """Reserve, write and seal a copy. Storage operations of other copies stay pending."""
         self.reserve(copy, name, blocks, tier)
         self.do(write_of(copy, name, range(blocks)))
         self.do(requests.EndWrite(WRITER, f"end {copy}", copy, manifest_of(name, blocks)))
         assert reports.Sealed(copy, manifest_of(name, blocks)) in self.facts()
 
     def do(self, event: Any) -> None:
-        """Step and complete the byte work that the step itself asked for, but for local moves."""
+        """Deliver an event, and complete the storage operations it starts, except for clones."""
         for work in self.step(event).transfer:
             if not isinstance(work, CloneInstance):
                 self.complete(work)
@@ -317,7 +310,7 @@ def read_of(copy: CopyId, *blocks: int, token: str = "read") -> requests.Read:
 
 
 def fetch_of(name: str, copy: CopyId, blocks: int = 2, deadline_ms: int = 5_000) -> orders.Fetch:
-    """Fetch `copy` from copy `C9` at node n2."""
+    """Build an order to fetch `copy` from copy `C9` on node n2."""
     return orders.Fetch(
         copy,
         spec_of(name, blocks),

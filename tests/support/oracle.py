@@ -1,9 +1,9 @@
-"""A second opinion on the table: the same rows as a machine of the `transitions` library, and cases
-for all that checks can say.
+"""An independent oracle for the transition table, and test cases for every precondition outcome.
 
-The library decides, from the table's data alone, whether an event is legal, which check refuses it,
-and where it ends. Where a row may end in more than one state, the choice is stated here once more,
-in words of our own (`lands_in`).
+The oracle loads the table into a state machine of the `transitions` library. From the table's data
+alone, that library decides whether an event is legal, which precondition refuses it, and what the
+next state is. If a transition has several possible next states, `expected_next_state` reimplements
+the choice.
 """
 
 from __future__ import annotations
@@ -30,13 +30,14 @@ HERE = NodeName("n1")
 
 @define
 class Case:
-    """One record, one copy concerned, and the numbers beside them, as plain fields that can be set
-    one by one.
-    """
+    """A transition's inputs (group, affected copy and facts) as editable dictionaries."""
 
     group: dict[str, Any] = field(factory=dict)
     copy: dict[str, Any] = field(factory=dict)
     known: dict[str, Any] = field(factory=dict)
+
+    def fields_of(self, part: str) -> dict[str, Any]:
+        return {"group": self.group, "copy": self.copy, "facts": self.known}[part]
 
     def g(self) -> Group:
         return Group(**self.group)
@@ -49,7 +50,7 @@ class Case:
 
 
 def blank(row: Transition, role: Role) -> Case:
-    """A case of a row in which nothing is said by any check yet."""
+    """Return a default case for a transition, before any precondition's outcome is set."""
     replica_in_the_making = row.event in (On.COPY_DONE, On.ENDED) and row.role is Role.REPLICA
     moving = row.state in (State.MIGRATING_OUT, State.MIGRATING_IN)
     target = SUBJECT if row.event in (On.COPY_DONE, On.ENDED, On.SEALED) else ELSE
@@ -80,7 +81,7 @@ def blank(row: Transition, role: Role) -> Case:
 
 def _set(part: str, name: str, yes: Any, no: Any) -> Callable[[Case, bool], None]:
     def put(case: Case, says: bool) -> None:
-        getattr(case, part)[name] = yes if says else no
+        case.fields_of(part)[name] = yes if says else no
 
     return put
 
@@ -107,75 +108,72 @@ def _grace(case: Case, says: bool) -> None:
 
 
 def _nothing(case: Case, says: bool) -> None:
-    """What the role of the copy concerned, or the row, says by itself."""
+    """Set nothing, because the copy's role or the transition determines the outcome."""
 
 
 SETTERS: Final[dict[str, Callable[[Case, bool], None]]] = {
     "is_target": _set("group", "target", SUBJECT, ELSE),
     "is_incoming": _nothing,
-    "matches_manifest": _set("known", "manifest", MANIFEST, OTHER_MANIFEST),
+    "matches_manifest": _set("facts", "manifest", MANIFEST, OTHER_MANIFEST),
     "not_leaving": _set("group", "leaving", False, True),
     "copy_is_readable": _can_be_read,
-    "some_copy_readable": _set("known", "readable", 1, 0),
-    "nothing_readable": _set("known", "readable", 0, 1),
-    "not_being_brought": _set("known", "authority", ELSE, NO_COPY),
+    "some_copy_readable": _set("facts", "readable", 1, 0),
+    "nothing_readable": _set("facts", "readable", 0, 1),
+    "not_being_brought": _set("facts", "authority", ELSE, NO_COPY),
     "policy_allows_moving": _policy,
-    "not_recompute": _set("known", "policy", MovePolicy.SOURCE, MovePolicy.RECOMPUTE),
-    "epoch_as_expected": _set("known", "wanted_epoch", EPOCH, EPOCH - 1),
+    "not_recompute": _set("facts", "policy", MovePolicy.SOURCE, MovePolicy.RECOMPUTE),
+    "epoch_as_expected": _set("facts", "wanted_epoch", EPOCH, EPOCH - 1),
     "authority_present": _present,
-    "unpinned_or_allowed": _set("known", "readable_pins", 0, 1),
-    "unpinned": _set("known", "readable_pins", 0, 1),
-    "unreferenced": _set("known", "refs", 0, 1),
+    "unpinned_or_allowed": _set("facts", "readable_pins", 0, 1),
+    "unpinned": _set("facts", "readable_pins", 0, 1),
+    "unreferenced": _set("facts", "refs", 0, 1),
     "backed_off": _set("group", "move_after", NOW, NOW + 1),
-    "not_at_target": _set("known", "at_target", False, True),
-    "has_room": _set("known", "room", True, False),
+    "not_at_target": _set("facts", "at_target", False, True),
+    "has_room": _set("facts", "room", True, False),
     "target_is_node": _set("copy", "store", False, True),
     "can_take_over": _can_be_read,
     "is_replica": _nothing,
     "not_last_readable": _last,
-    "no_pins_on_it": _set("known", "pins", 0, 1),
+    "no_pins_on_it": _set("facts", "pins", 0, 1),
     "grace_over": _grace,
-    "not_the_last": _set("known", "readable", 1, 0),
-    "is_newest": _set("known", "newest", SUBJECT.revision - 1, SUBJECT.revision),
+    "not_the_last": _set("facts", "readable", 1, 0),
+    "is_newest": _set("facts", "newest", SUBJECT.revision - 1, SUBJECT.revision),
     "is_absent": _set("copy", "absent", True, False),
-    "list_empty": _set("known", "others", 0, 1),
+    "list_empty": _set("facts", "others", 0, 1),
 }
-"""How to make each check say yes or no."""
+"""For each precondition, a function that makes it pass or fail in a `TransitionCase`."""
 
 DIMENSIONS: Final[dict[On, dict[str, tuple[tuple[str, str, Any], ...]]]] = {
     On.ADOPT: {"store": (("copy", "store", False), ("copy", "store", True))},
     On.COPY_DONE: {"store": (("copy", "store", False), ("copy", "store", True))},
     On.ENDED: {
-        "gone": (("known", "gone", False), ("known", "gone", True)),
-        "others": (("known", "others", 0), ("known", "others", 1)),
-        "authority": (("known", "authority", ELSE), ("known", "authority", NO_COPY)),
-        "promote": (("known", "promote", NO_COPY), ("known", "promote", SPARE)),
-        "kind": (("known", "promote_store", False), ("known", "promote_store", True)),
+        "gone": (("facts", "gone", False), ("facts", "gone", True)),
+        "others": (("facts", "others", 0), ("facts", "others", 1)),
+        "authority": (("facts", "authority", ELSE), ("facts", "authority", NO_COPY)),
+        "promote": (("facts", "promote", NO_COPY), ("facts", "promote", SPARE)),
+        "kind": (("facts", "promote_store", False), ("facts", "promote_store", True)),
     },
     On.FOUND: {"store": (("copy", "store", False), ("copy", "store", True))},
-    On.EVICT: {"others": (("known", "others", 0), ("known", "others", 1))},
+    On.EVICT: {"others": (("facts", "others", 0), ("facts", "others", 1))},
     On.DUE: {
         "absent": (("copy", "absent", False), ("copy", "absent", True)),
-        "others": (("known", "others", 0), ("known", "others", 1)),
+        "others": (("facts", "others", 0), ("facts", "others", 1)),
     },
     On.GONE: {
-        "others": (("known", "others", 0), ("known", "others", 1)),
-        "promote": (("known", "promote", NO_COPY), ("known", "promote", SPARE)),
-        "kind": (("known", "promote_store", False), ("known", "promote_store", True)),
+        "others": (("facts", "others", 0), ("facts", "others", 1)),
+        "promote": (("facts", "promote", NO_COPY), ("facts", "promote", SPARE)),
+        "kind": (("facts", "promote_store", False), ("facts", "promote_store", True)),
         "target": (("group", "target", NO_COPY), ("group", "target", ELSE)),
     },
 }
-"""What else decides where a row ends: for each event the values that are tried, in every
-combination.
-"""
+"""For each event, the other inputs that determine the next state. All combinations are tried."""
 
 
 def cases(row: Transition) -> Iterator[tuple[Case, Role, dict[str, bool]]]:
-    """Every combination of what a row's checks can say and of what decides its end, for each role
-    that it speaks of.
+    """Yield a case for each role, combination of precondition outcomes, and entry in `DIMENSIONS`.
 
-    A combination that no record can have (a FREEING copy that is readable), or that is another
-    row's, is left out.
+    Combinations that are impossible (such as a readable FREEING copy) or that select another
+    transition are skipped.
     """
     for role in Role if row.role is None else (row.role,):
         dimensions = DIMENSIONS.get(row.event, {})
@@ -183,7 +181,7 @@ def cases(row: Transition) -> Iterator[tuple[Case, Role, dict[str, bool]]]:
             for values in product(*dimensions.values()):
                 case = blank(row, role)
                 for part, name, value in values:
-                    getattr(case, part)[name] = value
+                    case.fields_of(part)[name] = value
                 for check, yes in zip(row.checks, says, strict=True):
                     SETTERS[check.name](case, yes)
                 g, c, k = case.g(), case.c(), case.k()
@@ -194,11 +192,8 @@ def cases(row: Transition) -> Iterator[tuple[Case, Role, dict[str, bool]]]:
                     yield case, role, wanted
 
 
-# ---- where a row ends
-
-
 def lands_in(row: Transition, case: Case) -> State:
-    """The state in which a row with several ends must end."""
+    """Return the state in which `transition` must end for this case."""
     if len(row.next_states) == 1:
         return row.next_states[0]
     k, c = case.k(), case.c()
@@ -220,13 +215,11 @@ def lands_in(row: Transition, case: Case) -> State:
     return emptied
 
 
-# ---- the machine
-
-
 class Oracle:
-    """A model of the `transitions` library.
+    """The transition table as a model of the `transitions` library.
 
-    `says` is what each check says, `end` the state that the row is to end in.
+    `outcomes` holds the result of each precondition, and `next_state` the state in which the
+    transition should end.
     """
 
     def __init__(self) -> None:
@@ -244,7 +237,7 @@ class Oracle:
                 self._add(row, trigger_of(row.event, role))
 
     def _add(self, row: Transition, trigger: str) -> None:
-        """For each check a transition to nowhere that names its refusal, then one for each end."""
+        """Add library transitions: one that refuses per precondition, and one per next state."""
         asked: list[Callable[[], bool]] = []
         for check in row.checks:
             says = self._answer(check.name)
@@ -276,7 +269,11 @@ class Oracle:
     def verdict(
         self, state: State, on: On, role: Role, says: dict[str, bool], end: State
     ) -> tuple[str, State]:
-        """`(refusal, state after)`; refusal "" when it happens, "no row" when it is not legal."""
+        """Return the refusal and the next state.
+
+        The refusal is "" if the event is allowed, and "no row" if the table has no transition for
+        it.
+        """
         self.says, self.end, self.refusal = says, end.name, ""
         self.machine.set_state(state.name)
         try:

@@ -1,6 +1,4 @@
-"""What tests with real processes share: a small fast cluster, and the command line called in this
-process.
-"""
+"""Helpers for tests with real processes: a small, fast cluster, and an in-process CLI runner."""
 
 import json
 import random
@@ -18,10 +16,10 @@ from pinfold.cli import main
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 PINFOLD = Path(sys.executable).with_name("pinfold")
-"""The command."""
+"""The path of the `pinfold` executable."""
 
 WAIT_S = 20.0
-"""Only a failure waits so long."""
+"""The default timeout. Only a failing test waits this long."""
 
 FAST = {
     "blocks.bytes": "4KiB",
@@ -39,19 +37,19 @@ FAST = {
 
 
 def small(*nodes: str, **more: str) -> LocalCluster:
-    """Not started yet."""
+    """Return a small cluster with short timeouts, not yet started."""
     values = FAST | {name.replace("__", "."): value for name, value in more.items()}
     return LocalCluster(ClusterOptions(nodes=nodes or ("n1", "n2"), values=values))
 
 
 def with_defaults(*nodes: str) -> LocalCluster:
-    """As it is shipped. Not started yet."""
+    """Return a cluster with the default settings, not yet started."""
     return LocalCluster(ClusterOptions(nodes=nodes))
 
 
 @define
 class Said:
-    """What one command line has said and how it ended."""
+    """The exit code and output of one CLI command."""
 
     code: int
     out: str
@@ -66,7 +64,7 @@ Cli = Callable[..., Said]
 
 
 def in_process(capfd: pytest.CaptureFixture[str], before: Sequence[str] = ()) -> Cli:
-    """`cli("ls", "--json")` runs the command line in this process."""
+    """Return a function that runs the CLI in this process, as in `cli("ls", "--json")`."""
 
     def cli(*arguments: str, code: int | None = 0) -> Said:
         capfd.readouterr()
@@ -81,24 +79,24 @@ def in_process(capfd: pytest.CaptureFixture[str], before: Sequence[str] = ()) ->
 
 
 def until(what: Callable[[], Any], why: str, wait_s: float = WAIT_S) -> Any:
-    """What `what` gives as soon as it gives something true."""
+    """Poll `condition` until it returns a truthy value, and return that value."""
     end = time.monotonic() + wait_s
     while True:
         found = what()
         if found:
             return found
-        assert time.monotonic() < end, f"waited in vain until {why}"
+        assert time.monotonic() < end, f"timed out waiting until {why}"
         time.sleep(0.05)
 
 
-# ---- what `deploy/` starts, without what usually starts it
-
-
 def below(folder: Path, text: str) -> str:
-    """The same, with `folder` before each absolute path."""
+    """Return `text` with `folder` prepended to each absolute path.
+
+    Tests use this to run the commands in `deploy/` without their usual supervisor.
+    """
     return re.sub(r"(?<![\w/.:])/(?=\w)", f"{folder}/", text)
 
 
 def network() -> str:
-    """How loopback addresses begin that nobody else uses: there each port is free."""
+    """Return the first three octets of a random loopback subnet, where all ports should be free."""
     return ".".join(["127", *(str(random.randint(1, 250)) for _ in range(2))])

@@ -1,6 +1,4 @@
-"""Real records (one group of a directory, its copies and holds), and the views of them that the
-proofs speak of.
-"""
+"""Generate real directory records, and convert them to the views that the proofs reason about."""
 
 from __future__ import annotations
 
@@ -49,13 +47,13 @@ from tests.support.directory_harness import MANIFEST, OTHER_MANIFEST, spec_of
 
 NOW = 1_000
 REVISION = 50
-"""Of the directory before the step; the step's is one more."""
+"""The directory's revision before the step. The step's revision is one higher."""
 SPEC = spec_of("view")
 
 
 @define
 class Record:
-    """One group of a directory."""
+    """One group's record, with its copies and holds, inside a directory state."""
 
     state: DirectoryState
     name: GroupId = SPEC.group
@@ -73,12 +71,12 @@ class Record:
 
 
 def number_of(manifest: bytes) -> int:
-    """The number that stands for a manifest hash; 0 is none."""
+    """Return the integer that represents a manifest hash in a view, or 0 for no manifest."""
     return int.from_bytes(manifest, "big")
 
 
 def record_of(group: Group, copies: tuple[Copy, ...], pins: dict[CopyId, int], refs: int) -> Record:
-    """A directory that has this record, and the holds."""
+    """Build a directory state that contains this group, its copies and its holds."""
     targets = [(HoldKind.PIN, copy) for copy, count in pins.items() for _ in range(count)] + [
         (HoldKind.REF, NO_COPY)
     ] * refs
@@ -101,11 +99,8 @@ def record_of(group: Group, copies: tuple[Copy, ...], pins: dict[CopyId, int], r
     return Record(Directory.load(tables))
 
 
-# ---- records that the invariants allow
-
-
 def _roles(state: State) -> list[Role]:
-    """Of the copies beside target and authority."""
+    """Return the roles allowed in `state` for copies other than the target and the owner's."""
     if state is State.EVICTED:
         return []
     return (
@@ -117,7 +112,7 @@ def _roles(state: State) -> list[Role]:
 
 @st.composite
 def records(draw: st.DrawFn, state: State) -> Record:
-    """Any record in this state that the invariants allow, with up to five copies."""
+    """Generate any record in `state` that satisfies the invariants, with up to five copies."""
     created = draw(st.integers(1, 20))
     roles = draw(st.lists(st.sampled_from(_roles(state)), max_size=3)) if _roles(state) else []
     if state is State.EVICTING and not roles:
@@ -126,7 +121,7 @@ def records(draw: st.DrawFn, state: State) -> Record:
     if state in READABLE and not carried:
         roles.append(Role.AUTHORITATIVE)
     if state is State.WRITING or state in MOVING:
-        roles.append(Role.INCOMING)  # the last one is the target
+        roles.append(Role.INCOMING)  # the last copy is the target
     young = draw(
         st.lists(
             st.integers(created, REVISION), min_size=len(roles), max_size=len(roles), unique=True
@@ -200,11 +195,8 @@ def _copy(draw: st.DrawFn, state: State, role: Role, name: CopyId, *, target: bo
     )
 
 
-# ---- what may happen to one
-
-
 def subjects(row: Transition, record: Record) -> list[Copy]:
-    """The copies that a row may concern, as its callers choose them."""
+    """Return the copies that the ledger's callers could pass as a transition's affected copy."""
     if row.event in w.NO_COPY_EVENTS:
         return [NULL_COPY]
     if row.event is On.FOUND:
@@ -247,11 +239,11 @@ def subjects(row: Transition, record: Record) -> list[Copy]:
 
 
 def known_of(draw: st.DrawFn, row: Transition, record: Record) -> dict[str, Any]:
-    """What callers add to the facts, event by event."""
+    """Draw the facts that the ledger's callers supply for this transition's event."""
     known: dict[str, Any] = {}
     if row.event is On.EVICT:
         state = record.state
-        # As `moving.evict`.
+        # The same count as in `migration.try_evict_group`.
         known["others"] = sum(
             1 for copy in record.copies if not copy.absent or copy.id in state.pinned
         )
@@ -283,13 +275,11 @@ def known_of(draw: st.DrawFn, row: Transition, record: Record) -> dict[str, Any]
 
 
 def told(row: Transition, record: Record, c: Copy, known: dict[str, Any]) -> Facts:
-    """What the door reads off; for `NO_SCAN_EVENTS` events it reads none."""
+    """Return the facts that the ledger would pass. `NO_SCAN_EVENTS` get none from the copy list."""
     if row.event in w.NO_SCAN_EVENTS:
         return Facts(REVISION + 1, NOW, **known)
     return ledger.gather_facts(record.turn(), record.group, c, **known)
 
-
-# ---- the views of it
 
 NOBODY = CopyBefore(0, w.FREEING, 0, 0, 0, 0, False, False)
 
@@ -313,7 +303,7 @@ def seen(record: Record, copy: Copy | None) -> CopyBefore:
 def views(
     row: Transition, record: Record, c: Copy, k: Facts
 ) -> list[tuple[w.View, tuple[Copy | None, ...]]]:
-    """Every view of the record at this event, each with the copies that it shows."""
+    """Return every view of the record for this event, each with the other copies that it shows."""
     others = [copy for copy in record.copies if copy.id != c.id]
     base = _base(row, record, c, k)
     arbitrary: list[Copy | None] = [*others] or [None]
@@ -336,7 +326,7 @@ def views(
 
 def _base(row: Transition, record: Record, c: Copy, k: Facts) -> dict[str, Any]:
     group = record.group
-    # For `NO_SCAN_EVENTS` rows the view knows the list all the same, the row does not.
+    # A view describes the copy list even for `NO_SCAN_EVENTS`, whose transitions do not see it.
     read = ledger.gather_facts(record.turn(), group, c)
     others = [copy for copy in record.copies if copy.id != c.id]
     return {
@@ -379,7 +369,7 @@ def _base(row: Transition, record: Record, c: Copy, k: Facts) -> dict[str, Any]:
 def after_of(
     row: Transition, v: w.View, shown: tuple[Copy | None, ...], c: Copy, after: Record, takes: bool
 ) -> w.RecordAfter:
-    """The end of a view, read off the real record after the step."""
+    """Build a view's `RecordAfter` from the real record after the step."""
     g = after.group
     pins = after.state.pinned
     ends = []

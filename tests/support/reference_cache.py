@@ -1,8 +1,7 @@
-"""What `pinfold replay` must count: a cache of block groups in a few dozen plain lines, sharing no
-code with pinfold.
+"""A minimal reference cache whose counts `pinfold replay` must match.
 
-Used by tests/workloads/test_reference_cache.py, which says how it is known to be right, and by the
-tests of the replay.
+It shares no code with pinfold. The replay tests use it, and tests/workloads/test_reference_cache.py
+validates it.
 """
 
 from __future__ import annotations
@@ -15,18 +14,20 @@ Prefix = tuple[int, int]
 
 
 class ReferenceCache:
-    """One cache, LRU among leaves. `capacity` in slots of one block, None: unbounded; marks in per
-    mille of it.
+    """A cache of block groups that evicts the least recently used leaf.
 
-    `hit_blocks` counts blocks in the leading run of groups that were there when a request came;
-    `blocks` counts all. The parent of a group that is there is there too: leaves go first, and what
-    is pinned is the beginning of a prompt. So there is always a leaf to evict if there is anything,
-    and behind the first missing group of a prompt all are missing.
+    `capacity` is in slots of one block, or None for no limit. The watermarks `high` and `low` are
+    in thousandths of it. `hit_blocks` counts the blocks in each request's leading run of cached
+    groups, and `blocks` counts all requested blocks.
+
+    The parent of a cached group is always cached, because leaves are evicted first and pins cover a
+    prefix of a prompt. So if any group is unpinned there is a leaf to evict, and all groups after a
+    prompt's first miss are misses too.
     """
 
     def __init__(self, capacity: int | None = None, high: int = 950, low: int = 900) -> None:
         self.capacity, self.high, self.low = capacity, high, low
-        # Key -> parent, the longest untouched first.
+        # Maps each key to its parent, least recently used first.
         self.present: OrderedDict[Prefix, Prefix | None] = OrderedDict()
         self.children: dict[Prefix, int] = {}
         self.pinned: set[Prefix] = set()
@@ -45,7 +46,8 @@ class ReferenceCache:
                 self.skipped += len(keys) - keys.index(key)
                 break
         self.pinned.clear()
-        self._relieve()  # the pins that end here may have been all that kept it above its high mark
+        # The released pins may have been all that kept usage above the high watermark.
+        self._relieve()
         hit_blocks = sum(size for _, size in keys[:hits])
         self.blocks += len(hash_ids)
         self.hit_blocks += hit_blocks
@@ -56,7 +58,7 @@ class ReferenceCache:
         self.pinned.add(key)
 
     def _put(self, key: Prefix, parent: Prefix | None) -> bool:
-        """Create a group, making room first; False if there is none."""
+        """Insert a group, evicting first if necessary. Return False if it cannot fit."""
         size = key[1]
         if self.capacity is not None and self.used + size > self.capacity:
             if size <= self.capacity:
@@ -73,16 +75,15 @@ class ReferenceCache:
         return True
 
     def _relieve(self) -> None:
-        """Above the high mark, evict down to the low one."""
+        """Evict down to the low watermark if usage exceeds the high watermark."""
         if self.capacity is not None and self.used * 1000 > self.high * self.capacity:
             self._evict(self.low * self.capacity // 1000)
 
     def _evict(self, target: int) -> None:
-        """Let unpinned leaves go, the longest untouched first, until `used` is at most `target` or
-        there is none.
+        """Evict unpinned leaves in LRU order until `used` is at most `target` or none is left.
 
-        One walk does it: a parent that has become a leaf is next if its place was passed already,
-        and is come to otherwise.
+        One pass suffices. A parent that becomes a leaf is evicted next if the pass is already
+        beyond its position, and is reached later otherwise.
         """
         places = {key: place for place, key in enumerate(self.present)}
         for key in list(self.present):
@@ -96,7 +97,7 @@ class ReferenceCache:
         return key in self.present and key not in self.pinned and self.children[key] == 0
 
     def _drop(self, key: Prefix) -> Prefix | None:
-        """Let a leaf go, and return its parent."""
+        """Evict a leaf and return its parent."""
         parent = self.present.pop(key)
         del self.children[key]
         if parent is not None:
@@ -113,7 +114,7 @@ def replay(
     high: int = 950,
     low: int = 900,
 ) -> ReferenceCache:
-    """Serve the requests' hash ids in order and return the cache with its counts."""
+    """Serve each request's hash IDs in order, and return the cache with its counters."""
     cache = ReferenceCache(capacity, high, low)
     for hash_ids in chains:
         cache.request(hash_ids, group_blocks)

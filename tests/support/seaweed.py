@@ -18,7 +18,10 @@ fetch = build_opener(ProxyHandler({})).open
 
 @contextmanager
 def environment(endpoint):
-    """Without these variables, obstore would contact AWS and the instance metadata service."""
+    """Point the AWS environment variables at `endpoint`, with dummy keys and no proxies.
+
+    Without them, obstore would contact AWS and the instance metadata service.
+    """
     with pytest.MonkeyPatch.context() as patch:
         for name in [
             name
@@ -35,7 +38,7 @@ def environment(endpoint):
 
 @contextmanager
 def seaweed(folder):
-    """Yields the server's process once BUCKET is writable."""
+    """Run SeaweedFS in `folder`, and yield its process once `BUCKET` is writable."""
     from obstore.exceptions import BaseError
     from obstore.store import S3Store
 
@@ -91,7 +94,7 @@ def seaweed(folder):
                 lambda: succeeds(
                     lambda: fetch(f"{os.environ['AWS_ENDPOINT_URL']}/status", timeout=30).close()
                 ),
-                "it is up",
+                "SeaweedFS is up",
                 90,
             )
             create = Request(

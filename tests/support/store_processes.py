@@ -1,5 +1,6 @@
-"""What the store tests run in other processes: `python store_processes.py WORD FOLDER [NUMBER]`,
-one line on stdout per fact.
+"""Subprocesses for the metadata store tests: `python store_processes.py COMMAND FOLDER [NUMBER]`.
+
+Each command prints one line per result.
 """
 
 import os
@@ -19,14 +20,14 @@ def say(*words: object) -> None:
 
 
 def hold(folder: str) -> None:
-    """Open for writing, say so, wait to be ended."""
+    """Open the store for writing, print "open", and wait until stdin closes."""
     with LmdbStore(folder, KIT_SCHEMA):
         say("open")
         sys.stdin.read()
 
 
 def look(folder: str) -> None:
-    """Read one record of many, say so, wait to be killed."""
+    """Read the first record of a scan, print "reads", and wait to be killed."""
     with LmdbStore(folder, KIT_SCHEMA, readonly=True) as store:
         scan = store.scan()
         next(scan)
@@ -35,8 +36,9 @@ def look(folder: str) -> None:
 
 
 def usurp(folder: str, term: int) -> None:
-    """Claim a term as if the other writer's lock were lost (a lock file deleted by hand, a file
-    system without locks).
+    """Claim a term as if the other writer's lock were lost.
+
+    That happens if the lock file is deleted manually, or on a file system without locks.
     """
     os.unlink(os.path.join(folder, "pinfold.lock"))
     with LmdbStore(folder, KIT_SCHEMA, verify=False) as store:
@@ -45,9 +47,7 @@ def usurp(folder: str, term: int) -> None:
 
 
 def stream(folder: str) -> None:
-    """Commit for ever, three writes at a time; say each number after its commit was answered
-    DONE.
-    """
+    """Commit batches of three records forever, and print each batch's number once it is DONE."""
     store = LmdbStore(folder, KIT_SCHEMA)
     for n in count():
         batch = [("small", (n, part), Small(n, "x" * 300)) for part in range(3)]
@@ -58,9 +58,7 @@ def stream(folder: str) -> None:
 
 
 def fill(folder: str, limit: int) -> None:
-    """Commit under a limit on the size of files until it is reached, then without it; say what
-    happened.
-    """
+    """Commit until a file size limit is hit, lift the limit, retry, and print the outcomes."""
     store = LmdbStore(folder, KIT_SCHEMA)
     store.fence(1)
     resource.setrlimit(resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY))
@@ -81,8 +79,10 @@ def commit(store: LmdbStore, number: int) -> Outcome:
 
 
 def fork(folder: str) -> None:
-    """A child inherits the store: it may not use it, and its end changes nothing for the parent;
-    nor does it keep the lock.
+    """Fork with an open store, and print what the child and the parent can still do.
+
+    The child must not be able to use the store, its exit must not affect the parent, and it must
+    not keep the lock.
     """
     store = LmdbStore(folder, KIT_SCHEMA)
     store.commit([("small", 1, Small(1))])
@@ -101,7 +101,7 @@ def fork(folder: str) -> None:
             except StoreError as error:
                 say("child", type(error).__name__)
         store.close()
-        if os.fork() == 0:  # an orphan that outlives both
+        if os.fork() == 0:  # an orphan that outlives parent and child
             for descriptor in (0, 1, 2):
                 os.close(descriptor)
             time.sleep(5)
@@ -110,11 +110,11 @@ def fork(folder: str) -> None:
     os.waitpid(child, 0)
     store.commit([("small", 3, Small(3))])
     say("parent", sorted(store.load()["small"]), store.term)
-    os._exit(0)  # without closing, as a killed process
+    os._exit(0)  # exit without closing the store, like a killed process
 
 
 def denied(folder: str) -> None:
-    """Open as a user who may not."""
+    """Open the store as a user without permission, and print the errors."""
     if os.getuid() == 0:
         os.setgroups([])
         os.setgid(65534)
@@ -126,6 +126,16 @@ def denied(folder: str) -> None:
             say(type(error).__name__, error.exit_code)
 
 
+COMMANDS = {
+    "hold": hold,
+    "look": look,
+    "usurp": usurp,
+    "stream": stream,
+    "fill": fill,
+    "fork": fork,
+    "denied": denied,
+}
+
 if __name__ == "__main__":
     word, where, *numbers = sys.argv[1:]
-    globals()[word](where, *map(int, numbers))
+    COMMANDS[word](where, *map(int, numbers))

@@ -1,4 +1,4 @@
-"""Strategies made from types, so that a new message or record is tested without a word."""
+"""Hypothesis strategies derived from types, which cover new messages and records automatically."""
 
 from collections.abc import Callable, Sequence
 from enum import IntEnum
@@ -13,9 +13,10 @@ from pinfold.core.plain import INT_MAX, serialized_fields
 def any_value(
     hint: Any, known: Callable[[Any], Sequence[Any]] = lambda _: ()
 ) -> st.SearchStrategy[Any]:
-    """Values of a type, payloads left out.
+    """Return a strategy for values of type `hint`, without payloads.
 
-    `known`: those of a type that mean something, which then come more often.
+    `meaningful` returns the values of a type that matter to the test, which are then drawn more
+    often.
     """
     found = known(hint)
     value = _any_value(hint, known)

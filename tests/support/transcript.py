@@ -1,9 +1,10 @@
-"""Transcripts: a script of commands with what came of them below, re-run and compared
-(specs/scenarios.md is the manual).
+"""Replay transcripts and compare their output with the recording (see specs/scenarios.md).
 
-commands            one a line; `#` begins a comment
-----
-output              up to the next blank line; written by `pytest --record`
+A transcript is a script of commands with the recorded output below them:
+
+  commands    one per line; `#` starts a comment
+  ----
+  output      up to the next blank line; written by `pytest --record`
 """
 
 from __future__ import annotations
@@ -50,14 +51,14 @@ KINDS = {
 
 @attrs.define
 class Block:
-    """Some lines of script and what is written below them."""
+    """A block of a transcript: script lines and the output recorded below them."""
 
     script: list[str]
     output: list[str]
 
 
 def parse(text: str) -> list[Block]:
-    """Blocks are parted by blank lines; a block without `----` has no output."""
+    """Split a transcript into blocks at blank lines. A block without `----` has no output."""
     blocks = []
     for piece in text.strip("\n").split("\n\n"):
         lines = piece.strip("\n").split("\n")
@@ -75,7 +76,7 @@ def unparse(blocks: list[Block]) -> str:
 
 
 def replay(text: str) -> list[Block]:
-    """Run a script from its beginning: the same blocks with what came of them now."""
+    """Run a transcript from the start, and return its blocks with the actual output."""
     story = Story()
     done = []
     for block in parse(text):
@@ -88,26 +89,31 @@ def replay(text: str) -> list[Block]:
 
 
 def compare(path: Path, record: bool) -> None:
-    """Replay one file; differences fail, or are written down if `record`."""
+    """Replay a transcript file and assert that its output matches, or rewrite it if `record`."""
     text = path.read_text(encoding="utf-8")
     now = unparse(replay(text))
     if record:
         path.write_text(now, encoding="utf-8")
     else:
         assert now == text, (
-            f"{path.name}: if the change is meant, write it anew with --record and read the "
-            "difference"
+            f"{path.name}: if the change is meant, rewrite the transcript with --record and "
+            "review the diff"
         )
 
 
 class Story:
-    """Executes the words of one line at a time."""
+    """An interpreter that executes a transcript one line at a time."""
 
     def __init__(self) -> None:
         self.world: Any = None
         self.sent: dict[str, dict[int, commands.Command]] = {}
         self.sessions: dict[str, SessionId] = {}
         self.tokens = 0
+
+    @property
+    def cluster(self) -> StoryWorld:
+        """`world` with its precise type, for transcripts that start with the verb `world`."""
+        return self.world
 
     def do(self, words: list[str]) -> None:
         verb = VERBS.get(words[0])
@@ -119,16 +125,14 @@ class Story:
             self.caller(words[0], words[1:])
 
     def take(self) -> list[str]:
-        """The output since it was last taken."""
+        """Return the output produced since the last call."""
         if self.world is None:
             return []
         lines, self.world.lines = self.world.lines, []
         return [line.rstrip() for line in lines]
 
-    # ---- the world
-
     def begin(self, words: list[str]) -> None:
-        """world NODE=SLOTS... [store:NAME=SLOTS...] [CONFIG=VALUE...]"""
+        """Start a cluster: `world NODE=SLOTS... [store:NAME=SLOTS...] [CONFIG=VALUE...]`."""
         fields = {field.name: field for field in attrs.fields(DirectoryConfig)}
         nodes, stores, config = {}, {}, {}
         for word in words:
@@ -146,38 +150,38 @@ class Story:
         self.world = StoryWorld(nodes, stores, config)
 
     def explore(self, words: list[str]) -> None:
-        """explore WORLD: one of specs/worlds; from here on each line is one of its steps
-        (`pinfold.verify.checker.play`).
+        """Load a model checker world from specs/worlds: `explore WORLD`.
+
+        Each following line is one step (see `pinfold.verify.checker.play`).
         """
         self.world = Replay(load_world(words[0]))
 
     def simulate(self, words: list[str]) -> None:
-        """simulate SEED PROFILE: a simulated cluster; from here on each line is one of its actions
-        (`pinfold/verify/simulator`).
+        """Start a simulated cluster: `simulate SEED PROFILE`.
+
+        Each following line is one action (see `pinfold.verify.simulator`).
         """
         self.world = ScenarioRunner(int(words[0]), words[1])
 
     def model(self, words: list[str]) -> None:
-        """model NAME: a state machine of tests/model_based; from here on each line is one of its
-        rules.
-        """
+        """Start a state machine from tests/model_based: `model NAME`. Each later line is a rule."""
         self.world = ModelPlay(MODELS[words[0]])
 
     def show(self, words: list[str]) -> None:
-        """show GROUP... | NODE...: the record, or what a node has."""
-        world = self.world
-        state = world.directory.state
-        for word in words or [world.names.groups[group] for group in state.groups]:
-            if word in world.nodes:
-                entries = world.nodes[word].node.inventory()
+        """Print a group's record or a node's inventory: `show GROUP... | NODE...`."""
+        cluster = self.cluster
+        state = cluster.directory.state
+        for word in words or [cluster.names.groups[group] for group in state.groups]:
+            if word in cluster.nodes:
+                entries = cluster.nodes[word].node.inventory()
                 listed = ", ".join(
-                    f"{world.names.copy(entry.copy)} {entry.condition.name}" for entry in entries
+                    f"{cluster.names.copy(entry.copy)} {entry.condition.name}" for entry in entries
                 )
-                world.say(f"{word} has [{listed}]")
+                cluster.say(f"{word} has [{listed}]")
                 continue
             group = state.groups.get(self.group(word))
             if group is None:
-                world.say(f"{word} has no record")
+                cluster.say(f"{word} has no record")
             else:
                 live = [
                     hold for hold in iter_holds(state) if hold.group == group.id and not hold.lost
@@ -187,113 +191,110 @@ class Story:
                     for copy in state.copies[group.id]
                 }
                 refs = sum(hold.copy == NO_COPY for hold in live)
-                line = world.names.group(group, state.copies[group.id], pins)
-                world.say(line + (f" refs={refs}" if refs else ""))
+                line = cluster.names.group(group, state.copies[group.id], pins)
+                cluster.say(line + (f" refs={refs}" if refs else ""))
 
     def put(self, words: list[str]) -> None:
-        """put GROUP[:BLOCKS] NODE: created, written, sealed and let go by caller `a`, without a
-        word.
-        """
-        world = self.world
-        world.quiet = True
+        """Store and unpin a group as client `a`, without output: `put GROUP[:BLOCKS] NODE`."""
+        cluster = self.cluster
+        cluster.quiet = True
         self.caller("a", ["Create", *words])
-        copy = world.directory.state.copies[self.group(words[0])][-1]
-        world.settle()
-        name = world.names.copy(copy.id)
+        copy = cluster.directory.state.copies[self.group(words[0])][-1]
+        cluster.settle()
+        name = cluster.names.copy(copy.id)
         self.caller("a", ["write", name])
-        world.settle()
+        cluster.settle()
         self.caller("a", ["end", name])
-        world.settle()
+        cluster.settle()
         self.caller("a", ["Unpin", f"a.{max(self.sent['a'])}"])
-        world.settle()
-        world.quiet = False
+        cluster.settle()
+        cluster.quiet = False
 
     def rest(self, words: list[str]) -> None:
-        """rest: nothing moves any more, and directory and nodes are of one mind."""
-        world = self.world
-        world.settle()
+        """Run to quiescence, and print any mismatch between the directory and the nodes: `rest`."""
+        cluster = self.cluster
+        cluster.settle()
         nodes = {
             NodeName(name): node.node.inventory()
-            for name, node in world.nodes.items()
+            for name, node in cluster.nodes.items()
             if not node.crashed
         }
-        found = audit_cluster(world.directory.state, nodes, world.config)
-        world.say(*(world.names.named(f"{finding.kind}: {finding.what}") for finding in found))
+        found = audit_cluster(cluster.directory.state, nodes, cluster.config)
+        cluster.say(*(cluster.names.named(f"{finding.kind}: {finding.what}") for finding in found))
         if not found:
-            world.say("at rest")
-
-    # ---- wire, work, faults
+            cluster.say("at rest")
 
     def letter(self, words: list[str]) -> Letter:
-        """The oldest letter under way that has all these words."""
-        for letter in self.world.wire:
+        """Return the oldest message in flight whose text contains all of `words`."""
+        for letter in self.cluster.wire:
             if all(word in letter.text.split() for word in words):
                 assert isinstance(letter, Letter)
                 return letter
         raise AssertionError(
-            f"nothing under way has the words {words}: "
-            f"{[letter.text for letter in self.world.wire]}"
+            f"no message in flight contains {words}: "
+            f"{[letter.text for letter in self.cluster.wire]}"
         )
 
     def drop(self, words: list[str]) -> None:
-        self.world.wire.remove(self.letter(words))
+        self.cluster.wire.remove(self.letter(words))
 
     def filter(self, verb: str, words: list[str]) -> None:
-        self.world.filters.append((verb, tuple(words)))
+        self.cluster.filters.append((verb, tuple(words)))
 
     def free(self, words: list[str]) -> None:
-        """free: the filters end, and what was kept is under way again."""
-        self.world.filters.clear()
-        self.world.wire += self.world.kept
-        self.world.kept = []
+        """Remove all message filters, and put delayed messages back in flight: `free`."""
+        self.cluster.filters.clear()
+        self.cluster.wire += self.cluster.kept
+        self.cluster.kept = []
 
     def work(self, name: str, words: list[str]) -> Any:
-        """The oldest work of a node whose text has all these words."""
-        for work in self.world.nodes[name].works.values():
-            if all(word in self.world.names.message(work).split() for word in words):
+        """Return a node's oldest pending storage operation whose text contains all of `words`."""
+        for work in self.cluster.nodes[name].works.values():
+            if all(word in self.cluster.names.message(work).split() for word in words):
                 return work
         raise AssertionError(f"{name} has no such work: {words}")
 
     def fail(self, words: list[str]) -> None:
-        """fail NODE REASON [WORDS]: a piece of byte work ends without success."""
+        """Fail one pending storage operation: `fail NODE REASON [WORDS]`."""
         work = self.work(words[0], words[2:])
         instance = getattr(work, "target", None) or getattr(work, "instance", None)
         copy = instance.copy if instance is not None else NO_COPY
-        self.world.finish(words[0], work, events.WorkFailed(work.job, copy, Reason[words[1]]))
+        self.cluster.finish(words[0], work, events.WorkFailed(work.job, copy, Reason[words[1]]))
 
     def damage(self, words: list[str]) -> None:
-        """damage NODE: its bytes rot."""
-        for key in list(self.world.shared):
+        """Corrupt all blocks that a node stores: `damage NODE`."""
+        for key in list(self.cluster.shared):
             if key[0] == words[0]:
-                self.world.shared[key] = b"rotten"
+                self.cluster.shared[key] = b"rotten"
 
     def crash(self, words: list[str]) -> None:
         for word in words:
             if word == "directory":
-                self.world.crash_directory()
+                self.cluster.crash_directory()
             else:
-                self.world.crash(word)
+                self.cluster.crash(word)
 
     def start(self, words: list[str]) -> None:
         for word in words:
             if word == "directory":
-                self.world.start_directory()
+                self.cluster.start_directory()
             else:
-                self.world.boot(word)
-
-    # ---- callers
+                self.cluster.boot(word)
 
     def caller(self, name: str, words: list[str]) -> None:
-        """CALLER [#NUMBER[/LOW]] KIND [VALUE...] [FIELD=VALUE...], CALLER again NUMBER, CALLER
-        write|end|read COPY [at NODE]
+        """Execute a line that starts with a client's name.
+
+        CLIENT [#NUMBER[/LOW]] KIND [VALUE...] [FIELD=VALUE...]
+        CLIENT again NUMBER
+        CLIENT write|end|read COPY [at NODE]
         """
         if words[0] == "open":
             self.open(name, words[1:])
             return
         if name not in self.sessions:
-            quiet, self.world.quiet = self.world.quiet, True
+            quiet, self.cluster.quiet = self.cluster.quiet, True
             self.open(name, [])
-            self.world.quiet = quiet
+            self.cluster.quiet = quiet
         if words[0] in ("write", "end", "read"):
             self.to_node(name, words)
             return
@@ -312,7 +313,7 @@ class Story:
         self.say_to_directory(name, body)
 
     def open(self, name: str, words: list[str]) -> None:
-        """CALLER open [name=NAME] [lease_ms=N]"""
+        """Open a client's session: `CLIENT open [name=NAME] [lease_ms=N]`."""
         given = dict(word.split("=") for word in words)
         event = commands.OpenSession(
             Peer(f"client/{name}"),
@@ -321,23 +322,23 @@ class Story:
             int(given.get("lease_ms", LEASE_MS)),
         )
         self.tokens += 1
-        before = len(self.world.inbox)
+        before = len(self.cluster.inbox)
         self.say_to_directory(name, event)
-        if len(self.world.inbox) > before:
-            answer = self.world.inbox[-1].answer
+        if len(self.cluster.inbox) > before:
+            answer = self.cluster.inbox[-1].answer
             self.sessions[name] = answer.session
             self.sent.setdefault(name, {})
 
     def say_to_directory(self, name: str, event: Any) -> None:
-        letter = self.world.put(f"client/{name}", DIRECTORY, event)
+        letter = self.cluster.put(f"client/{name}", DIRECTORY, event)
         if letter is not None:
-            self.world.deliver(letter)
+            self.cluster.deliver(letter)
 
     def to_node(self, name: str, words: list[str]) -> None:
         copy = self.copy(words[1])
         group, _, _ = words[1].rpartition(".")
         node = words[3] if words[2:3] == ["at"] else self.place(copy)
-        count = self.world.names.blocks[group]
+        count = self.cluster.names.blocks[group]
         client, token = Peer(f"client/{name}"), f"{name}-{self.tokens}"
         self.tokens += 1
         blocks = tuple(range(count))
@@ -350,20 +351,18 @@ class Story:
             event = requests.EndWrite(client, token, copy, manifest_of(group, count))
         else:
             event = requests.Read(client, token, copy, blocks)
-        letter = self.world.put(client, f"node/{node}", event)
+        letter = self.cluster.put(client, f"node/{node}", event)
         if letter is not None:
-            self.world.deliver(letter)
+            self.cluster.deliver(letter)
 
     def place(self, copy: CopyId) -> str:
-        for name, node in self.world.nodes.items():
+        for name, node in self.cluster.nodes.items():
             if copy in node.node.state.copies:
                 return str(name)
-        raise AssertionError(f"no node has {copy}; say `at NODE`")
-
-    # ---- values
+        raise AssertionError(f"no node has {copy}; add `at NODE`")
 
     def build(self, kind: str, *words: str, caller: str = "") -> Any:
-        """A command or query from its words: positions follow the class's fields."""
+        """Parse a command or query. Positional values follow the order of the class's fields."""
         cls = KINDS[kind]
         fields = [
             field.name
@@ -390,7 +389,7 @@ class Story:
     def value(self, field: str, text: str) -> Any:
         if field == "spec":
             name, _, blocks = text.partition(":")
-            return self.world.names.learn_group(name, int(blocks or BLOCKS))
+            return self.cluster.names.learn_group(name, int(blocks or BLOCKS))
         if field in ("group", "after"):
             return self.group(text)
         if field == "groups":
@@ -408,14 +407,14 @@ class Story:
         return int(text) if text.lstrip("-").isdigit() else text
 
     def group(self, name: str) -> GroupId:
-        for group, known in self.world.names.groups.items():
+        for group, known in self.cluster.names.groups.items():
             if known == name:
                 assert isinstance(group, bytes)
                 return group
-        return self.world.names.learn_group(name, BLOCKS).group  # type: ignore[no-any-return]
+        return self.cluster.names.learn_group(name, BLOCKS).group
 
     def copy(self, text: str) -> CopyId:
-        return named_copy(self.world.names, text)
+        return named_copy(self.cluster.names, text)
 
 
 VERBS: dict[str, Callable[[Story, list[str]], None]] = {
@@ -426,28 +425,30 @@ VERBS: dict[str, Callable[[Story, list[str]], None]] = {
     "show": Story.show,
     "put": Story.put,
     "rest": Story.rest,
-    "run": lambda story, words: story.world.settle(),
-    "after": lambda story, words: story.world.advance(int(words[0])),
-    "tick": lambda story, words: story.world.tick(
+    "run": lambda runner, words: runner.cluster.settle(),
+    "after": lambda runner, words: runner.cluster.advance(int(words[0])),
+    "tick": lambda runner, words: runner.cluster.tick(
         DIRECTORY if words[0] == "directory" else f"node/{words[0]}"
     ),
-    "deliver": lambda story, words: story.world.deliver(story.letter(words)),
+    "deliver": lambda runner, words: runner.cluster.deliver(runner.letter(words)),
     "drop": Story.drop,
-    "repeat": lambda story, words: story.world.wire.append(story.letter(words)),
-    "keep": lambda story, words: story.filter("keep", words),
-    "lose": lambda story, words: story.filter("lose", words),
-    "twice": lambda story, words: story.filter("twice", words),
+    "repeat": lambda runner, words: runner.cluster.wire.append(runner.letter(words)),
+    "keep": lambda runner, words: runner.filter("keep", words),
+    "lose": lambda runner, words: runner.filter("lose", words),
+    "twice": lambda runner, words: runner.filter("twice", words),
     "free": Story.free,
-    "cut": lambda story, words: story.world.cut.update(words),
-    "mend": lambda story, words: story.world.cut.difference_update(words),
-    "stall": lambda story, words: setattr(story.world.nodes[words[0]], "stalled", True),
-    "resume": lambda story, words: setattr(story.world.nodes[words[0]], "stalled", False),
-    "finish": lambda story, words: story.world.finish(words[0], story.work(words[0], words[1:])),
+    "cut": lambda runner, words: runner.cluster.cut.update(words),
+    "mend": lambda runner, words: runner.cluster.cut.difference_update(words),
+    "stall": lambda runner, words: setattr(runner.cluster.nodes[words[0]], "stalled", True),
+    "resume": lambda runner, words: setattr(runner.cluster.nodes[words[0]], "stalled", False),
+    "finish": lambda runner, words: runner.cluster.finish(
+        words[0], runner.work(words[0], words[1:])
+    ),
     "fail": Story.fail,
     "damage": Story.damage,
     "crash": Story.crash,
     "start": Story.start,
-    "backup": lambda story, words: story.world.back_up(),
-    "restore": lambda story, words: story.world.restore(),
+    "backup": lambda runner, words: runner.cluster.back_up(),
+    "restore": lambda runner, words: runner.cluster.restore(),
 }
-"""The verbs of the format. Any other first word is a caller."""
+"""The handler of each transcript verb. Any other first word is a client's name."""

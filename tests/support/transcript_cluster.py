@@ -1,5 +1,6 @@
-"""The cluster of a transcript: a directory, real nodes, callers who are names, and a wire that the
-story moves by hand.
+"""The cluster behind a transcript: a directory, nodes, and a network that the script controls.
+
+The directory and the nodes are the real state machines. Clients are only names.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ DIRECTORY = Peer("directory/0")
 
 @define
 class Letter:
-    """One message under way."""
+    """A message in flight, with its text in transcript notation."""
 
     source: str
     target: str
@@ -35,9 +36,7 @@ class Letter:
 
 
 class StoryNode(NodeWorld):
-    """A node whose tiers share one dictionary with those of all other nodes, so that a remote store
-    is one store.
-    """
+    """A node that keeps its blocks in a dictionary common to all nodes, to model a shared store."""
 
     def __init__(
         self,
@@ -68,9 +67,9 @@ class StoryNode(NodeWorld):
 
 
 class StoryWorld(VirtualTime):
-    """Machines and wire.
+    """The state machines and the network of a transcript.
 
-    Every step is printed to `lines` unless it is idle or `quiet`; every step is checked.
+    Every step is checked, and is printed to `lines` unless it is idle or `quiet` is set.
     """
 
     def __init__(
@@ -101,8 +100,6 @@ class StoryWorld(VirtualTime):
         self.settle()
         self.quiet = False
 
-    # ---- life and death
-
     def start_directory(self) -> None:
         tables = self.store.load()
         state = Directory.load(tables) if tables.get("meta") else Directory.blank("story")
@@ -113,7 +110,7 @@ class StoryWorld(VirtualTime):
         self.kept_tables = self.store.load()
 
     def restore(self) -> None:
-        """The metadata are lost, and those of the last backup are restored; without one, none."""
+        """Replace the metadata with the last backup, or with nothing if there is no backup."""
         state = Directory.load(self.kept_tables) if self.kept_tables else Directory.blank("story")
         self.store = MemoryStore(RECORD_TYPES, store_id="story")
         self.store.commit(
@@ -152,8 +149,6 @@ class StoryWorld(VirtualTime):
         self.nodes[name].crashed = True
         self.alarms[f"node/{name}"] = None
 
-    # ---- steps
-
     def step_directory(self, event: Any, source: str = "") -> None:
         directory = self.directory
         if directory is None:
@@ -188,7 +183,7 @@ class StoryWorld(VirtualTime):
         self.post(f"node/{name}", ready)
 
     def tell(self, machine: str, source: str, event: Any, ready: Ready) -> None:
-        """The step as text: the event, then its effects in the order in which they happen."""
+        """Print a step: the event, then its outputs in execution order."""
         shown: list[str] = []
         for table, key, record in ready.persist:
             text = self.names.write(table, key, record)
@@ -216,14 +211,15 @@ class StoryWorld(VirtualTime):
         if not self.quiet:
             self.lines += lines
 
-    # ---- the wire
-
     def post(self, source: str, ready: Ready) -> None:
         for sent in (*ready.send, *ready.reply):
             self.put(source, sent.target, sent.message)
 
     def put(self, source: str, target: str, message: Any) -> Letter | None:
-        """On the wire, unless a filter of the story says otherwise."""
+        """Put a message in flight, unless a partition or filter intercepts it.
+
+        Return its packet, or None if it was intercepted or is addressed to a client.
+        """
         text = f"{short(source)} {short(target)} {self.names.message(message)}"
         if target.startswith("client/"):
             self.inbox.append(message)
@@ -261,8 +257,6 @@ class StoryWorld(VirtualTime):
             if name in self.nodes:
                 self.step_node(name, letter.message, letter.source)
 
-    # ---- rest
-
     def work(self) -> bool:
         for name, world in self.nodes.items():
             if world.works and not world.stalled and not world.crashed:
@@ -291,7 +285,7 @@ class StoryWorld(VirtualTime):
             self.step_node(short(peer), events.Tick())
 
     def _run_due_events(self) -> bool:
-        """One letter in its order, or byte work, or an alarm that is due."""
+        """Run one event, preferring a message, then a storage operation, then a due alarm."""
         self.steps += 1
         if self.wire:
             self.deliver(self.wire[0])
@@ -311,7 +305,7 @@ IDLE = (
     requests.Blocks,
     commands.KeepAlive,
 )
-"""Events that are worth a line only when something follows from them."""
+"""Events that are printed only if they produce output."""
 
 
 def short(peer: str) -> str:
@@ -319,5 +313,5 @@ def short(peer: str) -> str:
 
 
 def named_copy(names: Names, text: str) -> CopyId:
-    """The copy that the story calls `text`."""
+    """Return the ID of the copy that the transcript calls `text`."""
     return next(copy for copy, name in names.copies.items() if name == text)

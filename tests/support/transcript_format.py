@@ -1,8 +1,7 @@
-"""One-line text forms for transcripts: every message, record and effect, with names instead of
-numbers (specs/scenarios.md).
+"""Format messages, records and effects as transcript lines (see specs/scenarios.md).
 
-Copies are named by their group and the order of their making (`A.1`), holds by who took them and
-under which number (`a.3`).
+IDs are replaced by names. A copy is named after its group and its order of creation (`A.1`), and a
+hold after its client and sequence number (`a.3`).
 """
 
 from __future__ import annotations
@@ -51,9 +50,7 @@ SILENT = {
     "writer",
     "group_slots",
 }
-"""Fields that transcripts leave out: they repeat what stands beside them, or are numbers that tell
-nothing.
-"""
+"""Fields that transcripts omit, because they are redundant or carry no useful information."""
 
 
 MEANT = ("spec", "manifest")
@@ -64,13 +61,11 @@ SAYS = (
     reports.InventoryEntry,
     requests.EndWrite,
 )
-"""Group and manifest are said where they are news; in orders and byte work they are those of the
-copy.
-"""
+"""The messages that print `IMPLIED_FIELDS`. In orders and storage I/O, the copy implies them."""
 
 
 class Names:
-    """What the story has called things so far."""
+    """A formatter that remembers the names given to groups, copies, sessions and manifests."""
 
     def __init__(self) -> None:
         self.copies: dict[CopyId, str] = {}
@@ -103,15 +98,13 @@ class Names:
         return f"{self.sessions.get(hold.session, hold.session)}.{hold.sequence}{tail}"
 
     def named(self, text: str) -> str:
-        """Numbers inside a sentence, as names."""
+        """Replace the copy IDs and hold IDs in `text` with their names."""
         text = re.sub(
             r"c(\d+)\.(\d+)\.(\d+)", lambda m: self.copy(CopyId(*map(int, m.groups()))), text
         )
         return re.sub(
             r"h(\d+)\.(\d+)\.(\d+)", lambda m: self.hold(HoldId(*map(int, m.groups()))), text
         )
-
-    # ---- values
 
     def value(self, value: Any, field: str = "") -> str:
         if isinstance(value, CopyId):
@@ -142,7 +135,7 @@ class Names:
         return self.named(text.removeprefix("client/").removeprefix("node/"))
 
     def message(self, value: Any) -> str:
-        """`Kind field=value ...`; fields at their default are left out."""
+        """Format a message as `Kind field=value ...`, omitting fields that have their default."""
         if isinstance(value, Refusal):
             return self.refusal(value)
         if isinstance(value, answers.Refused):
@@ -185,8 +178,6 @@ class Names:
             f"refused {refusal.reason}" + (f" ({', '.join(beside)})" if beside else "")
         )
 
-    # ---- records
-
     def group(self, group: Group, copies: tuple[Copy, ...], pins: dict[CopyId, int]) -> str:
         parts = [self.groups[group.id], group.state.name, f"e{group.epoch}"]
         if group.reason:
@@ -206,7 +197,7 @@ class Names:
         return f"{self.copy(copy.id)} {copy.role.name}{absent} at {copy.node}{held}"
 
     def write(self, table: str, key: Any, record: Any) -> str:
-        """One record write of a commit; "" for what every commit has (answers, meta)."""
+        """Format one record write of a commit. Return "" for bookkeeping (answers and meta)."""
         if isinstance(record, GroupRecord):
             return self.group(record.group, record.copies, {})
         if isinstance(record, Hold):

@@ -1,6 +1,4 @@
-"""What the tests of the ZeroMQ wire share: fast limits, short messages, a loop over several wires,
-fixtures that close them.
-"""
+"""Helpers for tests of the ZeroMQ transport: limits, sample messages, polling and fixtures."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -26,12 +24,12 @@ PATIENT = Limits(
     heartbeat_timeout_ms=8_000,
     linger_ms=200,
 )
-"""A machine that stands still for seconds is no dead peer: what most tests want."""
+"""Limits for most tests, under which a peer that stalls for seconds is not declared dead."""
 FAST = attrs.evolve(PATIENT, connect_ms=500, heartbeat_ms=100, heartbeat_timeout_ms=400)
-"""For tests about peers that are away, or have stopped."""
+"""Short timeouts, for tests of unreachable or stopped peers."""
 Wire = ClientWire | ServerWire
 WAIT_S = 10.0
-"""Only a failure waits so long."""
+"""The polling timeout. Only a failing test waits this long."""
 
 
 def stat(number: int = 0) -> requests.NodeStat:
@@ -51,20 +49,22 @@ def blocks(number: int, *data: Any) -> requests.Blocks:
 
 
 def say(wire: Wire, target: str, message: Any) -> None:
-    """Send a message that leaves at once, without reading anything."""
+    """Send a message and flush it immediately, without receiving anything."""
     wire.send(target, message)
     wire._flush_outboxes()
 
 
 def run(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
-    """Turn the loops of several wires in one thread until what peers have sent is enough; gives
-    `(source, message)` pairs.
+    """Poll several transports in one thread until the received messages satisfy `until`.
+
+    Return them as `(source, message)` pairs.
     """
     got: list[Any] = []
     end = time.monotonic() + WAIT_S
     while not until(got):
         assert time.monotonic() < end, (
-            f"waited in vain; got {len(got)}; {[(w.take_problems(), w.counters) for w in wires]}"
+            f"timed out after {len(got)} messages; "
+            f"{[(w.take_problems(), w.counters) for w in wires]}"
         )
         for wire in wires:
             got += [pair for pair in wire.poll(2) if not isinstance(pair[1], PeerReturned)]
@@ -79,10 +79,13 @@ def arrived(count: int) -> Callable[[list[Any]], bool]:
 def wires_fixture(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Callable[..., Any]]:
-    """Makes wires, and closes them whatever happens.
+    """Yield a factory of transports, and close them all after the test.
 
-    Processes on one machine have a short way; `far`: as between machines; `walled`: with a firewall
-    between them, which lets only ZeroMQ's port through.
+    The parameter selects the network:
+
+    - `near`: one host, with direct Unix sockets.
+    - `far`: different hosts, with direct TCP sockets.
+    - `walled`: a firewall that allows only ZeroMQ's port.
     """
     if request.param != "near":
         monkeypatch.setattr("pinfold.transport.dialer.connect_unix", lambda *_: None)
