@@ -1,13 +1,11 @@
-"""What a state machine of Hypothesis did, as a transcript that can be pasted into tests/scenarios,
-and played again from it.
+"""Print a Hypothesis state machine's steps as a transcript for tests/scenarios, and replay them.
 
-    model node                          a machine of this folder, by name
-    reserve blocks=3 tier=DRAM          one of its rules; its invariants are checked after each
-    rest                                its teardown: everything is let go, and what must be true at
-                                        the end is checked
+  model node                    start the state machine with this name
+  reserve blocks=3 tier=DRAM    run one rule, then check the invariants
+  rest                          release everything, then check the final state
 
-A rule whose precondition does not hold does nothing, so that a transcript of a fault is a run of
-the right machine too.
+A rule whose precondition is false does nothing, so the transcript of a bug also replays on correct
+code.
 """
 
 from __future__ import annotations
@@ -27,14 +25,14 @@ Body = Callable[..., None]
 
 
 class Told(RuleBasedStateMachine):
-    """A machine that notes its steps, and prints them with a failure.
+    """A state machine that records its steps, and prints them as a transcript on failure.
 
-    `teardown` is the subclass's `end`.
+    Subclasses override `check_final_state` instead of `teardown`.
     """
 
     NAME = ""
     COMMAND = ""
-    """How its tests are run."""
+    """The shell command that runs this model's tests."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,7 +40,7 @@ class Told(RuleBasedStateMachine):
         self.depth = 0
 
     def end(self) -> None:
-        """Everything is let go; what must be true then."""
+        """Release everything, and check the conditions that must hold at the end."""
 
     def teardown(self) -> None:
         note(f"REPRODUCE: {self.COMMAND}")
@@ -64,7 +62,7 @@ class Told(RuleBasedStateMachine):
 
 
 def rule(**strategies: st.SearchStrategy[Any]) -> Callable[[Body], Any]:
-    """A rule of Hypothesis whose steps are noted."""
+    """Declare a Hypothesis rule whose calls are recorded."""
     return lambda body: hypothesis_rule(**strategies)(_told(body))
 
 
@@ -113,9 +111,9 @@ def _value(hint: Any, text: str) -> Any:
 def scripted(
     machine: type[RuleBasedStateMachine], play: Callable[[Any], None]
 ) -> type[RuleBasedStateMachine]:
-    """The model without chance: Hypothesis finds one rule, `play`, and it does something once.
+    """Return a deterministic subclass of `machine`, whose only rule calls `play` once.
 
-    Of what a failure prints nothing then depends on which examples a release of Hypothesis draws.
+    The output of a failure then does not depend on the examples that a Hypothesis release draws.
     """
     known = machine.setup_state()
     plain = {each.function.__name__: each.function for each in (*known.rules, *known.initializers)}
@@ -129,9 +127,9 @@ def scripted(
 
 
 class ModelPlay:
-    """A machine played by hand, line by line.
+    """A replay of a state machine's transcript, line by line.
 
-    `lines`: what it has said since somebody took them away.
+    `lines` holds the output that has not been taken yet.
     """
 
     def __init__(self, model: type[Told], machine: Told | None = None) -> None:
@@ -143,7 +141,7 @@ class ModelPlay:
         }
 
     def execute_line(self, args: Sequence[str]) -> None:
-        """One line: a rule with its arguments, or `rest`."""
+        """Execute one line, which is a rule with its arguments or `rest`."""
         if list(args) == ["rest"]:
             self.machine.end()
             self.lines.append("at rest")

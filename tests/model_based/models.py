@@ -1,4 +1,4 @@
-"""The state machines that transcripts can play, by name."""
+"""The Hypothesis state machines that transcripts can replay, by name."""
 
 from tests.model_based.failure_transcript import Told
 from tests.model_based.test_client_model import ClientModel

@@ -1,6 +1,4 @@
-"""Whatever a peer says, a machine goes on: it takes it, refuses it or drops it, and stays within
-its law.
-"""
+"""Test that no message, however arbitrary, crashes a directory or node or breaks an invariant."""
 
 from typing import Any, get_args
 

@@ -1,11 +1,12 @@
-"""The client machine against a model of the other side, over a wire that loses, repeats and
-reorders.
+"""Test the client against a fake cluster, over a network that drops, duplicates and reorders.
 
-Always: the client's own audit finds nothing, no call is answered twice, nothing is applied twice
-(ONCE-1). At the end the wire is healed and time passes; then every call has its answer (ANSWER-1),
-what was told `Done` has happened once, what was told to have failed for sure has not happened,
-bytes are those that were written (BYTES-1), and the holds that are left are exactly those that
-callers were given (HOLD-1).
+After every step, the client's audit must pass, no call may have two replies, and no command may
+have been applied twice (ONCE-1). At the end the network heals and time passes. Then:
+
+- Every call has a reply (ANSWER-1).
+- A call that returned `Done` took effect once, and a definite failure had no effect.
+- The bytes read are the bytes written (BYTES-1).
+- The remaining holds are exactly those returned to callers (HOLD-1).
 """
 
 from __future__ import annotations
@@ -42,11 +43,11 @@ GROUP = {put.spec.key.prefix: group for group, put in PUTS.items()}
 GROUPS = st.sampled_from(NAMES)
 WIRE_MAX = 60
 PICK = st.integers(0, 1_000)
-"""One of those that are there, counted round."""
+"""An index into a collection, taken modulo its length."""
 
 
 class ClientModel(Told):
-    """Rules are what callers, the wire, the clock and the other side may do."""
+    """A state machine whose rules are the actions of callers, network, clock and cluster."""
 
     NAME = "client"
     COMMAND = "python -m pytest tests/model_based/test_client_model.py"
@@ -58,6 +59,7 @@ class ClientModel(Told):
         seed=st.integers(0, 2**32),
     )
     def begin(self, window: int, mode: Degradation, batch: int, seed: int) -> None:
+        """Create the client and the fake cluster."""
         self.script = Script(
             window=window,
             degradation=mode,
@@ -70,13 +72,12 @@ class ClientModel(Told):
         )
         self.script.client.state.random = seed
         self.cluster = FakeCluster(window=window)
-        self.wire: list[tuple[str, Any]] = []  # (target, message); "" is the client
+        # (target, message) pairs; the target "" is the client.
+        self.wire: list[tuple[str, Any]] = []
         self.calls = 0
         self.asked: dict[int, Op] = {}
         self.kept: list[HoldId] = []
         self.told: set[int] = set()
-
-    # -- callers
 
     def submit(self, op: Op, timeout_ms: int) -> None:
         self.calls += 1
@@ -122,8 +123,6 @@ class ClientModel(Told):
         if self.calls:
             self.step(CancelCall(1 + number % self.calls))
 
-    # -- the wire
-
     @rule(numbers=st.lists(PICK, min_size=1, max_size=6))
     def deliver(self, numbers: list[int]) -> None:
         for number in numbers:
@@ -138,23 +137,25 @@ class ClientModel(Told):
 
     @rule(number=PICK)
     def lose(self, number: int) -> None:
+        """Drop one message in flight."""
         if self.wire:
             self.wire.pop(number % len(self.wire))
 
     @rule(number=PICK)
     def repeat(self, number: int) -> None:
+        """Duplicate one message in flight."""
         if self.wire:
             self.wire.append(self.wire[number % len(self.wire)])
 
     @rule(peer=st.sampled_from([str(DIRECTORY), str(NODE)]))
     def unreachable(self, peer: str) -> None:
+        """Report to the client that a peer is unreachable."""
         self.step(PeerUnreachable(Peer(peer)))
 
     @rule(peer=st.sampled_from([str(DIRECTORY), str(NODE)]))
     def returned(self, peer: str) -> None:
+        """Report to the client that a peer is reachable again."""
         self.step(PeerReturned(Peer(peer)))
-
-    # -- the clock and the other side
 
     @rule(ms=st.sampled_from([1, 10, 100, 1_000, 5_000]))
     def pass_time(self, ms: int) -> None:
@@ -163,6 +164,7 @@ class ClientModel(Told):
 
     @rule()
     def alarm(self) -> None:
+        """Advance the clock to the client's next alarm."""
         if self.script.alarm is not None:
             self.script.now = max(self.script.now, self.script.alarm)
             self.step(Tick())
@@ -173,21 +175,22 @@ class ClientModel(Told):
 
     @rule()
     def overload(self) -> None:
+        """Make the cluster refuse the next two commands and the next create."""
         self.cluster.overloaded, self.cluster.full = 2, 1
 
     @rule()
     def expire(self) -> None:
+        """Expire every session at the directory."""
         for session in list(self.cluster.sessions):
             self.cluster.end(session)
 
-    # -- the machinery
-
     def step(self, event: Any) -> None:
-        self.script.step(event)  # audits, and refuses a second answer to a call
+        self.script.step(event)  # also audits the client, and rejects a second reply to a call
         self.drain()
 
     def drain(self) -> None:
-        self.wire = (self.wire + self.script.sent)[-WIRE_MAX:]  # a full wire loses the oldest
+        # A full network drops the oldest messages.
+        self.wire = (self.wire + self.script.sent)[-WIRE_MAX:]
         self.script.sent = []
         for call, reply in self.script.replies.items():
             if call not in self.told:
@@ -222,21 +225,21 @@ class ClientModel(Told):
     def nothing_is_applied_twice(self) -> None:
         if hasattr(self, "cluster"):
             for request, times in self.cluster.applied.items():
-                # These may take several commands.
+                # A put or get may use several commands.
                 assert times <= 1 or request.startswith(("put", "get")), request
 
     def end(self) -> None:
         if not hasattr(self, "script"):
             return
         self.cluster.overloaded = self.cluster.full = 0
-        for target, message in self.wire:  # what is still on the way arrives, late
+        for target, message in self.wire:  # deliver the messages still in flight
             for answer in (
                 [message] if target == "" else self.cluster.receive(Peer(target), message)
             ):
                 self.script.step(answer)
         for _ in range(2):
             run_to_quiet(self.script, self.cluster, rounds=3_000)
-            # A renewal tells of losses.
+            # Wait for a session renewal, which reports lost holds.
             self.script.pass_ms(self.script.client.state.session.lease_ms // 3 + 1)
         run_to_quiet(self.script, self.cluster)
         self.wire = []
@@ -258,7 +261,7 @@ class ClientModel(Told):
             for hold in self.cluster.holds
             if hold.session != self.script.client.state.session.id
         ]
-        for hold in orphans:  # of a session that the client has given up: they end with its lease
+        for hold in orphans:  # holds of an abandoned session end with its lease
             self.cluster.release(hold)
         assert sorted(self.cluster.holds) == left
         assert sorted(self.script.client.state.holds) == left

@@ -1,9 +1,10 @@
-"""A cluster of the real machines over a bad wire, with crashes, against a dictionary.
+"""Test a cluster of the real state machines against a dictionary, under network faults and crashes.
 
-Hypothesis draws what `actions` and `trouble` in `pinfold/verify/simulator` list, in any order and
-with any arguments; after each step the machines' invariants and what callers may rely on are
-checked, and at the end that everything comes to rest with nothing left over (LIVE-1). The simulator
-plays the same actions from a seed, deeper; here are a few of its seeds.
+Hypothesis draws the simulator's actions (`actions` and `fault_actions` in
+`pinfold/verify/simulator`) in any order and with any arguments. After each step, the invariants and
+the guarantees to callers are checked. At the end, the cluster must quiesce without leaks (LIVE-1).
+The simulator runs longer sequences of the same actions from a seed, and a few of its seeds run here
+too.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from tests.support.transcript import Story, replay, unparse
 
 
 class _Cluster(RuleBasedStateMachine):
-    """The rules are made below, one for each action."""
+    """The base class of `Cluster`, which adds one rule per simulator action."""
 
     seed = 0
     failed = False
@@ -49,8 +50,9 @@ class _Cluster(RuleBasedStateMachine):
             self.act(name, args)
 
     def guarded(self, what: Callable[[], Any]) -> Any:
-        """Run `what`; a failure tells how to see it again without Hypothesis, and what to paste
-        into tests/scenarios.
+        """Return `action()`. On failure, add a reproduction command and a scenario to the notes.
+
+        The command needs no Hypothesis, and the scenario can be pasted into tests/scenarios.
         """
         try:
             return what()
@@ -87,15 +89,11 @@ def _rule_of(name: str) -> Any:
 Cluster = type("Cluster", (_Cluster,), {name: _rule_of(name) for name in ACTIONS})
 
 TestCluster = Cluster.TestCase
-# Without shrinking: a run takes long for that, and the seeded driver shrinks a list of actions
-# faster (`--shrink`).
+# Skip shrinking: runs are too slow for it, and the simulator's `--shrink` is faster.
 TestCluster.settings = settings(
     max_examples=max(1, settings().max_examples * 2 // 5),
     phases=(Phase.explicit, Phase.reuse, Phase.generate),
 )
-
-
-# ---- what a failure prints
 
 
 @pytest.mark.parametrize(
@@ -105,6 +103,7 @@ TestCluster.settings = settings(
 def test_the_scenario_of_a_failure_breaks_alike_and_is_told_to_its_end_without_the_fault(
     mutant: str, seed: int
 ) -> None:
+    """With the mutant, the scenario raises the same violation. Without it, the scenario passes."""
     with planted(mutant):
         failure = make_plan(seed, profile="mixed", steps=120).execute()
         assert isinstance(failure, Failure)
@@ -116,9 +115,7 @@ def test_the_scenario_of_a_failure_breaks_alike_and_is_told_to_its_end_without_t
 
 
 def test_a_failing_model_prints_its_scenario() -> None:
-    """From the notes that Hypothesis prints below a failure, pasted as they are: it breaks with the
-    fault, and not without.
-    """
+    """The scenario in Hypothesis's failure notes fails with the mutant and passes without it."""
     with planted("evicts_ignore_pins"):
         failure = make_plan(0, profile="mixed", steps=120).execute()
         assert isinstance(failure, Failure)
@@ -155,9 +152,6 @@ def test_a_line_that_is_no_action_is_refused_in_a_sentence(line: str, why: str) 
         story.do(line.split())
     with pytest.raises(BadLine, match="unknown profile 'windy'"):
         Story().do(["simulate", "0", "windy"])
-
-
-# ---- the seeded driver
 
 
 def comes_to_rest(seed: int, steps: int) -> None:

@@ -1,6 +1,4 @@
-"""What a failing state machine prints can be pasted into tests/scenarios: it fails there with the
-fault, and is told without.
-"""
+"""Test that a failing model prints a transcript that fails with the bug and passes without it."""
 
 from __future__ import annotations
 
@@ -33,7 +31,7 @@ CLIENT = (
 
 
 def printed(name: str, lines: Sequence[str]) -> str:
-    """The transcript in the notes below a failure, as it stands there."""
+    """Run `lines` on a model, expect a failure, and return the transcript from its notes."""
     model = MODELS[name]
 
     def play(machine: Any) -> None:
@@ -61,7 +59,7 @@ def test_a_failing_node_prints_its_transcript() -> None:
 
 
 def test_a_failing_client_prints_its_transcript() -> None:
-    """The fault: a get that is cancelled does not give its PIN back."""
+    """The injected bug is that a cancelled get does not release its pin."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(client_steps, "release_hold", lambda turn, hold: None)
         text = printed("client", CLIENT)

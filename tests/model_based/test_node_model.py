@@ -1,11 +1,15 @@
-"""One node against a dictionary: byte work ends in any order, or fails, or finds damage; orders and
-requests come as they like.
+"""Test one node against a dictionary, with arbitrary orders, requests and storage I/O outcomes.
 
-The dictionary knows what was sealed under each copy id, and who was promised what. It says: bytes
-that are given are the sealed ones (BYTES-1); a copy that is whole and wanted can be read (COPY-1);
-memory under a guard stays as it was (USE-1); each request is answered once (ANSWER-1); and when
-everything is let go, nothing is left (CAP-1). The node's own invariants are checked by
-`NodeWorld.step`.
+Storage operations complete in any order, fail, or find corruption. The model knows the content
+sealed under each copy ID and the guards granted, and checks that:
+
+- Reads return the sealed bytes (BYTES-1).
+- A complete copy is readable unless the test freed or damaged it (COPY-1).
+- Guarded memory does not change (USE-1).
+- Each request gets one response (ANSWER-1).
+- Nothing leaks once everything is released (CAP-1).
+
+`NodeHarness.step` checks the node's own invariants.
 """
 
 from __future__ import annotations
@@ -50,7 +54,7 @@ FAILURES = st.sampled_from([Reason.FAILED, Reason.CORRUPT, Reason.LOST, Reason.N
 
 
 class KeepingWorld(NodeWorld):
-    """A world that knows which files are published, so that it can lose the rest."""
+    """A harness that tracks published SSD files, so that a restart can discard all other data."""
 
     def __init__(self, config: NodeConfig, boot: str) -> None:
         super().__init__(config, boot)
@@ -80,18 +84,18 @@ class NodeAgainstDictionary(Told):
         self.copies = 0
         self.tokens = 0
         self.names: dict[CopyId, tuple[str, int]] = {}
-        """What was ordered under each copy id: the only content that it may ever show."""
+        """The content name and block count ordered for each copy. No other content may be read."""
         self.whole: dict[CopyId, None] = {}
-        """Told to be sealed or done."""
+        """The copies that the node has reported as sealed or done."""
         self.doubtful: dict[CopyId, None] = {}
-        """Freed, failed or damaged, by us: the node may say no."""
+        """The copies that the test has freed, failed or damaged, whose reads may be refused."""
         self.reads: dict[str, CopyId] = {}
         self.heard = 0
         self.objects: dict[CopyId, CopyId] = {}
-        """Spilled copies -> their source."""
+        """Maps each spilled copy to its source."""
         self.asked: dict[str, int] = {}
         self.mapped: dict[int, tuple[CopyId, list[tuple[Any, bytes]]]] = {}
-        """Guards of processes -> copy, and the memory that they saw when they got them."""
+        """Maps each guard to its copy and to the memory contents at the time it was granted."""
         self.start({}, {})
 
     def start(self, kept: dict[Any, bytes], published: dict[CopyId, tuple[Spec, bytes]]) -> None:
@@ -130,8 +134,6 @@ class NodeAgainstDictionary(Told):
     def pick(self, number: int) -> CopyId:
         return list(self.names)[number % len(self.names)]
 
-    # ---- orders
-
     @rule(blocks=st.integers(1, 4), tier=LOCAL)
     def reserve(self, blocks: int, tier: Tier) -> None:
         copy = self.new_copy()
@@ -140,8 +142,9 @@ class NodeAgainstDictionary(Told):
 
     @rule(blocks=st.integers(1, 4), tier=LOCAL)
     def put(self, blocks: int, tier: Tier) -> None:
-        """A whole write at once, so that there is something to read, move and lose; other byte work
-        waits on.
+        """Write a whole copy, so that other rules have something to read, move and lose.
+
+        Other storage operations stay pending.
         """
         self.reserve(blocks, tier)
         copy = copy_id(self.copies)
@@ -156,6 +159,7 @@ class NodeAgainstDictionary(Told):
     @precondition(lambda self: self.wanted())
     @rule(number=PICK)
     def read_wanted(self, number: int) -> None:
+        """Read a copy that must be readable."""
         wanted = self.wanted()
         self.read_blocks(wanted[number % len(wanted)], 0)
 
@@ -171,9 +175,7 @@ class NodeAgainstDictionary(Told):
     @precondition(lambda self: self.world.messages(requests.Read))
     @rule(number=PICK, right=st.integers(0, 9))
     def peer_answers(self, number: int, right: int) -> None:
-        """Any `Read` that was ever sent is answered, perhaps again, once in a while with other
-        bytes.
-        """
+        """Answer one of the node's recent `Read` requests, possibly twice or with wrong bytes."""
         asks = self.world.messages(requests.Read)
         ask = asks[-1 - number % min(len(asks), 4)]
         name, blocks = self.names[copy_id(ask.copy.revision)]
@@ -224,14 +226,13 @@ class NodeAgainstDictionary(Told):
     @precondition(lambda self: self.names and self.world.numbers)
     @rule(number=PICK, incarnation=st.integers(-1, 1))
     def late_order(self, number: int, incarnation: int) -> None:
+        """Send an order with a stale number or a wrong incarnation, which must change nothing."""
         world = self.world
         stale = world.numbers if incarnation == 0 else world.numbers + 5
         body = orders.Free(self.pick(number))
         world.changes_nothing(
             orders.Order(0, world.term, world.incarnation + incarnation, stale, body)
         )
-
-    # ---- requests
 
     @precondition(lambda self: self.names)
     @rule(number=PICK, wrong=st.integers(0, 9), first=st.integers(0, 1))
@@ -281,6 +282,7 @@ class NodeAgainstDictionary(Told):
     @precondition(lambda self: self.mapped)
     @rule(number=PICK)
     def let(self, number: int) -> None:
+        """Release one guard."""
         guard = list(self.mapped)[number % len(self.mapped)]
         del self.mapped[guard]
         self.request(requests.Let(READER, self.token(), guard))
@@ -289,8 +291,6 @@ class NodeAgainstDictionary(Told):
     def process_exits(self) -> None:
         self.mapped.clear()
         self.world.step(events.ProcessExited("process:1/1"))
-
-    # ---- the world
 
     @precondition(lambda self: self.world.works)
     @rule(number=PICK)
@@ -318,7 +318,7 @@ class NodeAgainstDictionary(Told):
     @precondition(lambda self: self.world.bytes)
     @rule(number=PICK)
     def damage(self, number: int) -> None:
-        """Bits rot in a verified place that nobody has mapped."""
+        """Corrupt a stored copy that no process has mapped, then read it."""
         watched = [key for _, seen in self.mapped.values() for key, _ in seen]
         for copy in list(self.world.node.state.copies.values()):
             for place in copy.places:
@@ -347,6 +347,7 @@ class NodeAgainstDictionary(Told):
 
     @rule()
     def lapse_and_return(self) -> None:
+        """Expire the node's lease, then register the node again in a new term."""
         world = self.world
         world.step(orders.RegisterAgain(0, world.term, world.incarnation))
         world.term += 1
@@ -369,9 +370,9 @@ class NodeAgainstDictionary(Told):
     @precondition(lambda self: self.world.node.state.copies)
     @rule(sure=st.integers(0, 3))
     def restart(self, sure: int) -> None:
-        """A new boot: volatile tiers and half-made files are gone.
+        """Restart the node, which loses volatile tiers and unfinished files, if `sure` is 0.
 
-        One that is asked to end goes on serving.
+        If `sure` is 3, request a graceful stop instead. The node must keep serving.
         """
         if sure == 3:
             self.world.step(events.EndAsked())
@@ -387,13 +388,9 @@ class NodeAgainstDictionary(Told):
             self.doubtful[copy] = None
         self.start(kept, published)
 
-    # ---- what must be true
-
     @invariant()
     def facts_are_true(self) -> None:
-        """A copy that is told to be whole, and was not given up by us meanwhile, is readable from
-        then on.
-        """
+        """Check the reported facts, and record the copies that must be readable from now on."""
         for message in self.world.messages(reports.Report):
             for fact in message.facts:
                 if isinstance(fact, reports.Sealed | reports.CopyDone) and fact.copy in self.names:
@@ -401,7 +398,7 @@ class NodeAgainstDictionary(Told):
                     self.whole[fact.copy] = None
                 if isinstance(fact, reports.Freed):
                     held = [copy for copy, _ in self.mapped.values()]
-                    assert fact.copy not in held, "Freed was told under a guard"
+                    assert fact.copy not in held, "Freed was reported while a guard was held"
         self.world.sent = [sent for sent in self.world.sent if isinstance(sent[1], requests.Read)]
 
     @invariant()
@@ -417,7 +414,7 @@ class NodeAgainstDictionary(Told):
             copy = self.reads.get(answer.token)
             if isinstance(answer, requests.NodeRefused) and copy in self.whole:
                 assert copy in self.doubtful, (
-                    f"{copy} is whole and wanted, and refused: {answer.refusal}"
+                    f"{copy} must be readable, but the read was refused: {answer.refusal}"
                 )
 
     @invariant()
@@ -435,7 +432,7 @@ class NodeAgainstDictionary(Told):
                 assert copy.manifest == manifest_of(*self.names[copy.id])
 
     def end(self) -> None:
-        """Faults stop, everybody lets go: each request has one answer and nothing is left."""
+        """Stop all faults, release everything, and check for unanswered requests and leaks."""
         world = self.world
         self.process_exits()
         world.complete_all()

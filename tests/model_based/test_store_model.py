@@ -1,8 +1,9 @@
-"""Stores against a dictionary: seeded walks of commits, deletes, faults, crashes, terms and rivals.
+"""Test metadata stores against a dictionary, in seeded random walks.
 
-A walk knows what must be there. After an unknown outcome either of two things may be, and the walk
-asks which when the store has been opened again. What is given to a store, and what it gives, is
-spoilt afterwards: nobody may have kept it.
+The walks include commits, deletes, faults, crashes, new terms and rival writers. A commit with an
+unknown outcome may or may not have been applied, so the contents are checked after the store is
+reopened. Records passed to or returned by the store are mutated afterward, to detect a store that
+keeps references to them.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ UNFIT: tuple[Any, ...] = (
 
 
 class LmdbKit(StoreKit):
-    """Only what a walk needs: a crash is what closing leaves, and nothing can be injected."""
+    """A minimal LMDB fixture for the walks. A crash is just a close, and no faults are injected."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -71,8 +72,9 @@ class LmdbKit(StoreKit):
 
 
 class Walk:
-    """One store and what must be in it. `with_faults`: the kit can inject them, and send a
-    rival.
+    """A random walk over one store, with the contents that the store must have.
+
+    `with_faults` means that `kit` can inject faults and simulate a rival writer.
     """
 
     def __init__(self, seed: int, kit: StoreKit, with_faults: bool) -> None:
@@ -83,8 +85,6 @@ class Walk:
         self.with_faults = with_faults
         self.term = 0
         self.tables: dict[str, dict[Any, Any]] = {table: {} for table in KIT_SCHEMA}
-
-    # ---- what is committed
 
     def record(self, table: str) -> Any:
         pick = self.chance.pick
@@ -112,8 +112,6 @@ class Walk:
                 after[table][plain(key)] = deepcopy(record)
         return after
 
-    # ---- steps
-
     def commit(self) -> None:
         writes = self.writes(300 if self.chance.below(15) == 0 else self.chance.below(7))
         after = self.applied(writes)
@@ -128,7 +126,7 @@ class Walk:
 
     def look(self) -> None:
         loaded = self.store.load()
-        assert sorted(loaded) == sorted(self.tables), "every table, and no other"
+        assert sorted(loaded) == sorted(self.tables), "load must return exactly the schema's tables"
         for table, wanted in self.tables.items():
             found = {plain(key): record for key, record in loaded[table].items()}
             assert found == wanted, table
@@ -139,7 +137,7 @@ class Walk:
             loaded[table].clear()
 
     def look_along(self) -> None:
-        """A scan is of one instant, in order, whatever is committed meanwhile."""
+        """Check that a scan is a sorted snapshot, unaffected by concurrent commits."""
         wanted = self.tables
         scan = self.store.scan()
         if self.with_faults and self.chance.below(2):
@@ -239,13 +237,11 @@ class Walk:
         try:
             self.chance.pick(steps)()
         except StoreError as error:
-            raise AssertionError(f"a good store does what it is asked: {error}") from error
+            raise AssertionError(f"the store failed a valid operation: {error}") from error
 
 
 def plain(key: Any) -> tuple[str, Any]:
-    """A key as it must come back: what is made from one of the four types comes back as that
-    type.
-    """
+    """Normalize a key as a store must: a subclass of str, bytes, int or tuple becomes its base."""
     kind = next(kind for kind in (str, bytes, int, tuple) if isinstance(key, kind))
     return kind.__name__, kind(key)
 
@@ -277,7 +273,7 @@ def test_the_store_on_disk_does_what_a_dictionary_does(seed: int, tmp_path: Path
 
 
 def test_whoever_scans_holds_little_of_what_is_there() -> None:
-    """However much there is, the first record comes before the last has been made."""
+    """A scan yields its first record without materializing the rest."""
     store = MemoryStoreKit().new()
     store.commit([("small", number, Small(number, "", bytes(10_000))) for number in range(400)])
     tracemalloc.start()

@@ -1,9 +1,9 @@
-"""Tiers against a dictionary: seeded walks of writes, seals, reads, releases, damage, restarts and
-power losses.
+"""Test storage tiers against a dictionary, in seeded random walks.
 
-A walk knows which bytes of which instance were written, sealed, damaged or let go. Buffers that it
-gave are spoilt afterwards, and those that it was given are looked at again at the end. Some steps
-are done in another thread.
+The walks include writes, seals, reads, releases, corruption, restarts and power losses, and track
+which bytes of each instance were written, sealed, corrupted or released. Buffers passed to the tier
+are overwritten afterward, and buffers returned by it are checked again at the end. Some steps run
+in another thread.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ STRANGER = "README"
 
 @define
 class Kept:
-    """One instance: its blocks as they were written, and what became of them.
+    """The expected state of one instance: its written blocks, and whether it is sealed.
 
-    `damaged`: blocks of which a bit was turned.
+    `damaged` lists the blocks in which a bit was flipped.
     """
 
     sample: Sample
@@ -45,7 +45,7 @@ class Kept:
 
 
 class Walk:
-    """One tier and what must be in it."""
+    """A random walk over one tier, with the contents that the tier must have."""
 
     def __init__(self, seed: int, kit: TierConformance) -> None:
         self.chance = Rng(seed)
@@ -58,10 +58,8 @@ class Walk:
         if self.on_disk:
             (kit.folder / "tier" / STRANGER).write_text("not ours")
 
-    # ---- names and bytes
-
     def sample(self, number: int) -> Sample:
-        """Copy `number`; with slots that no other has, where the tier has slots."""
+        """Return sample copy `number`, placed in unused slots if the tier has slots."""
         taken = {slot for one in self.kept.values() for slot, _ in one.sample.instance.slots}
         free = [slot for slot in range(self.kit.slots) if slot not in taken]
         at = self.chance.below(max(1, len(free) - BLOCKS))
@@ -75,8 +73,6 @@ class Walk:
 
     def some_blocks(self) -> tuple[int, ...]:
         return tuple(self.chance.below(BLOCKS) for _ in range(self.chance.below(BLOCKS + 2)))
-
-    # ---- steps
 
     def write(self) -> None:
         number = self.chance.pick(COPIES)
@@ -111,7 +107,7 @@ class Walk:
         one.damaged -= set(blocks)
 
     def put(self) -> None:
-        """Write all of it, over whatever was written before, and seal it."""
+        """Write and seal a whole copy, overwriting any earlier unsealed blocks."""
         number = self.chance.pick(COPIES)
         one = self.kept.get(number) or Kept(self.sample(number))
         if not one.sealed:
@@ -179,9 +175,7 @@ class Walk:
             self.tier.load(sample.instance, sample.spec, (0,))
 
     def release_late(self) -> None:
-        """Once more, what was released: by its own slots, so that a newer instance does not
-        notice.
-        """
+        """Release old instances again. A newer instance of the same copy must be unaffected."""
         held = [one.sample.instance for one in self.kept.values()]
         for sample in self.gone[-3:]:
             if sample.instance not in held:
@@ -198,7 +192,8 @@ class Walk:
 
     def tell(self) -> None:
         found = [each.copy.revision for each in self.tier.scan().found]
-        looks = self.on_disk  # a scan of files reads them; one of memory tells what is known of it
+        # A disk scan reads the data and finds corruption; a memory scan does not.
+        looks = self.on_disk
         assert found == [
             number
             for number, one in sorted(self.kept.items())
@@ -209,7 +204,7 @@ class Walk:
             assert (self.kit.folder / "tier" / STRANGER).read_text() == "not ours"
 
     def again(self) -> None:
-        """Closed, and opened again: memory is empty, a disk has what was sealed."""
+        """Close and reopen the tier. Only sealed copies on disk must survive."""
         if self.on_disk:
             with pytest.raises(TierRefused):
                 self.kit.open_tier()
@@ -252,7 +247,7 @@ class Walk:
                 step()
         except TierError as error:
             raise AssertionError(
-                f"a good tier does what {step.__name__} asks of it: {error}"
+                f"the tier failed a valid operation in {step.__name__}: {error}"
             ) from error
 
 
@@ -289,7 +284,7 @@ def test_a_tier_that_is_full_has_room_for_as_much_as_before(kit: type[TierConfor
             try:
                 case.put(tier, first)
             except TierFull as error:
-                raise AssertionError("it is empty, and has no room") from error
+                raise AssertionError("the tier is empty but reports that it is full") from error
             for _ in range(chance.below(3)):
                 with pytest.raises(TierFull):
                     case.write(tier, second)
@@ -300,9 +295,7 @@ def test_a_tier_that_is_full_has_room_for_as_much_as_before(kit: type[TierConfor
 
 @pytest.mark.parametrize("seed", range(2))
 def test_after_a_power_loss_what_was_sealed_is_there_and_nothing_else(seed: int) -> None:
-    """Copies are written, sealed and released in any order; the power fails at points all along
-    it.
-    """
+    """Copies are written, sealed and released at random, and the power fails at random points."""
     chance = Rng(seed)
     with opened(SsdTierKit) as case:
         assert isinstance(case, SsdTierKit)
