@@ -1,4 +1,4 @@
-"""The circuit breaker of one peer, as a table of what happens to it."""
+"""Test the state transitions of a peer's circuit breaker."""
 
 from pinfold.core.client.pacing import (
     CLOSED,
@@ -36,8 +36,8 @@ def test_after_the_pause_one_probe_passes() -> None:
     assert breaker_phase(breaker, 400) == "half-open"
     assert breaker_blocked_until(breaker, 400) == 0
     breaker = breaker_after_send(breaker, 400, LIMITS)
-    assert breaker_blocked_until(breaker, 401) == 450  # the second one waits for the probe
-    assert breaker_blocked_until(breaker, 450) == 0  # a probe that got lost lets another one pass
+    assert breaker_blocked_until(breaker, 401) == 450  # other sends wait for the probe
+    assert breaker_blocked_until(breaker, 450) == 0  # a lost probe times out, allowing another
 
 
 def test_each_probe_that_fails_doubles_the_pause_up_to_its_limit() -> None:

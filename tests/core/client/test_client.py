@@ -1,4 +1,4 @@
-"""The client machine: numbers, deadlines, cancels. Each test is a story told by `Script`."""
+"""Test the client state machine's sequence numbers, batching, deadlines and cancellation."""
 
 import pickle
 from typing import Any
@@ -23,9 +23,6 @@ def referred(command: c.Command, group: GroupId = G) -> a.Referred:
     return a.Referred(group, hold_of(command), 3)
 
 
-# ---- exactly once
-
-
 def test_the_first_command_opens_a_session_and_is_number_one() -> None:
     s = Script()
     s.call("x", Do(c.Ref(G)))
@@ -38,6 +35,7 @@ def test_the_first_command_opens_a_session_and_is_number_one() -> None:
 
 
 def test_numbers_are_given_in_the_order_of_the_calls_and_low_is_the_lowest_unanswered() -> None:
+    """Numbers follow the call order, and `low` is the lowest unanswered number."""
     s = Script(batch_max=1)
     for call in range(4):
         s.call(call, Do(c.Ref(G)))
@@ -95,6 +93,7 @@ def test_a_refusal_at_the_door_repeats_the_same_number(reason: str) -> None:
 def test_a_command_that_the_store_could_not_take_is_told_at_once_and_its_number_is_ended_when_it_can() -> (
     None
 ):
+    """The call fails at once, and `Cancel` is resent until the metadata store accepts it."""
     s = Script()
     s.call("x", Do(c.Ref(G)))
     s.open()
@@ -157,6 +156,7 @@ def test_a_refusal_is_an_answer() -> None:
 
 
 def test_a_number_that_may_not_have_been_used_up_is_ended_by_a_cancel() -> None:
+    """After `TooLarge`, the client cannot know whether the sequence number was used."""
     s = Script()
     s.call("x", Do(c.Ref(G)))
     s.open()
@@ -165,7 +165,7 @@ def test_a_number_that_may_not_have_been_used_up_is_ended_by_a_cancel() -> None:
     assert s.failed("x") == "TooLarge"
     cancel = s.body(c.Cancel)
     assert cancel.sequence == command.sequence
-    s.refuse(cancel, "TooLarge")  # it was used up: the same answer again
+    s.refuse(cancel, "TooLarge")  # the sequence number was used, so the refusal is repeated
     assert not s.client.state.numbers
 
 
@@ -184,10 +184,8 @@ def test_an_answer_for_another_group_is_a_conflict_and_the_session_is_given_up()
     assert s.body(c.Ref).sequence == 1
 
 
-# ---- deadlines and cancels
-
-
 def test_at_the_deadline_the_caller_is_told_and_the_number_is_cancelled_until_answered() -> None:
+    """The caller gets its reply at the deadline, while the `Cancel` is resent until answered."""
     s = Script()
     s.call("x", Do(c.Ref(G)), timeout_ms=100)
     s.open()
@@ -241,12 +239,10 @@ def test_every_hold_of_a_cancelled_batch_is_given_back() -> None:
     )
 
 
-# ---- commands that share a number
-
-
 def together(*groups: GroupId, **changes: Any) -> tuple[Script, c.Command]:
-    """A script in which a `Ref` for each group has been sent under one number; the calls are 0, 1,
-    ...
+    """Return a harness that has sent one `Ref` per group as a single batch, and that batch.
+
+    The call IDs are 0, 1 and so on.
     """
     s = Script(**changes)
     s.step(Calls(tuple([Call(call, Do(c.Ref(group))) for call, group in enumerate(groups)])))
@@ -316,6 +312,7 @@ def test_a_batch_of_the_callers_own_has_a_number_of_its_own() -> None:
 
 
 def test_of_commands_that_cannot_travel_together_each_is_sent_by_itself() -> None:
+    """If the transport cannot send a merged batch, each command is resent on its own."""
     s, command = together(G, H)
     s.step(SendApart(command.sequence))
     assert s.body(c.Cancel).sequence == command.sequence

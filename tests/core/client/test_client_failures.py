@@ -1,4 +1,4 @@
-"""Every failure path of a put and a get gives everything back."""
+"""Test that no failure path of a put or get leaks a hold or an unfinished write."""
 
 import pytest
 
@@ -11,8 +11,9 @@ G = put_of("p", blocks=3).spec.group
 
 
 def story(event: str, at: int, keep_pin: bool) -> tuple[Script, FakeCluster, list[HoldId]]:
-    """Put a group, then get it; at the `at`-th message something happens; then the world is healthy
-    until all is quiet.
+    """Put and then get a group, injecting the fault `event` at message number `at`.
+
+    Then run without faults until the client is idle. Also return the holds that the calls returned.
     """
     s, cluster = Script(node_attempts=2), FakeCluster()
     s.call("put", put_of("p", blocks=3, keep_pin=keep_pin), timeout_ms=20_000)
@@ -49,7 +50,7 @@ def story(event: str, at: int, keep_pin: bool) -> tuple[Script, FakeCluster, lis
             s.cancel("put")
             s.cancel("get")
     run_to_quiet(s, cluster)
-    s.pass_ms(s.client.state.session.lease_ms // 3)  # the next renewal tells of what was lost
+    s.pass_ms(s.client.state.session.lease_ms // 3)  # the next renewal reports lost holds
     run_to_quiet(s, cluster)
     values = [reply.value for reply in s.replies.values() if isinstance(reply, Done)]
     return s, cluster, [value.hold for value in values if value.hold is not None]

@@ -1,6 +1,4 @@
-"""`GetGroup` and `ReadRoute`: routes that are stale, nodes that are lost, groups that move; and
-never a hold left behind.
-"""
+"""Test `GetGroup` and `ReadRoute` with stale routes, lost nodes and moves. No hold may leak."""
 
 from typing import Any
 
@@ -22,7 +20,7 @@ G = PUT.spec.group
 
 
 def begun(op: GetGroup | None = None, **changes: Any) -> Script:
-    """A script in which the route has been asked for, and found."""
+    """Start a get, and answer its route lookup."""
     s = Script(**changes)
     s.call("x", op or GetGroup(G))
     s.routed(PUT)
@@ -30,7 +28,7 @@ def begun(op: GetGroup | None = None, **changes: Any) -> Script:
 
 
 def pinning(op: GetGroup | None = None, **changes: Any) -> tuple[Script, c.Command]:
-    """A script in which the first Pin has been sent."""
+    """Start a get that pins the group, and return the harness and the `Pin` command."""
     s = Script(**changes)
     s.call("x", op or GetGroup(G, keep_pin=True))
     s.open()
@@ -38,7 +36,7 @@ def pinning(op: GetGroup | None = None, **changes: Any) -> tuple[Script, c.Comma
 
 
 def released(s: Script) -> None:
-    """Answer the Unpin that must have been sent; then nothing is held any more."""
+    """Answer the `Unpin` that the client must have sent, and assert that no hold remains."""
     unpin = s.body(c.Unpin)
     s.answer(unpin, a.Released(G, unpin.body.hold, 7))
     assert not s.client.state.holds
@@ -61,14 +59,17 @@ def test_a_read_asks_for_a_route_and_takes_no_pin() -> None:
         None,
     )
     assert s.none_sent(c.OpenSession)
-    s.call("y", GetGroup(G))  # now its route is known
+    s.call("y", GetGroup(G))  # the route is now cached
     assert s.none_sent(c.Locate)
     s.step(blocks_of(s.take(r.Read), PUT))
     assert isinstance(s.replies["y"], Done)
 
 
 def test_bytes_that_are_behind_others_on_a_busy_network_are_waited_for_and_not_for_ever() -> None:
-    """To ask again would make the line longer: on a full link nothing came in time any more."""
+    """A read is retried only after the node's other responses stop.
+
+    Earlier retries would lengthen the queue on a saturated link, until every read times out.
+    """
     s = begun()
     waiting = s.take(r.Read)
     for number in range(9):
@@ -260,6 +261,7 @@ def test_an_answer_with_other_blocks_than_were_asked_for_is_never_given_to_the_c
 def test_checksums_and_sizes_are_compared_with_the_records_manifest_by_whoever_knows_an_id_alone() -> (
     None
 ):
+    """A caller that knows only the group ID relies on the record's manifest for verification."""
     s = begun(route_attempts=1)
     answer = blocks_of(s.take(r.Read), PUT)
     answer.checksums = (1, 2, 4)
@@ -276,9 +278,6 @@ def test_checksums_and_sizes_are_compared_with_the_records_manifest_by_whoever_k
     assert s.failed("z") == "ManifestMismatch"
 
 
-# ---- while it moves
-
-
 @pytest.mark.parametrize("policy", [MovePolicy.WAIT, MovePolicy.TARGET])
 def test_a_patient_reader_waits_until_the_move_is_over_and_pins_again(policy: MovePolicy) -> None:
     s, pin = pinning(GetGroup(G, policy))
@@ -288,7 +287,7 @@ def test_a_patient_reader_waits_until_the_move_is_over_and_pins_again(policy: Mo
     s.tell(query.token, a.Awaited(G, "settled", 1, 9, Reason.NONE), revision=9)
     s.pass_ms(30)
     again = s.body(c.Pin)
-    assert again.sequence == 2  # it was answered: another intent, another number
+    assert again.sequence == 2  # a retry after a response needs a new sequence number
     s.answer(again, pinned(again, PUT))
     s.step(blocks_of(s.take(r.Read), PUT))
     assert isinstance(s.replies["x"], Done)
@@ -318,7 +317,7 @@ def test_a_group_in_a_store_is_brought_to_the_near_node_first() -> None:
     s.call("x", GetGroup(G, near=NodeName("n1")))
     s.routed(PUT, address=Peer(""))
     s.open()
-    replicate = s.body(c.Replicate)  # the store keeps what it has
+    replicate = s.body(c.Replicate)  # the store keeps its copy
     assert replicate.body == c.Replicate(G, NodeName("n1"))
     s.answer(replicate, a.ReplicaAccepted(G, CopyId(0, 8, 0), 8))
     query = s.take(c.Await)
@@ -359,6 +358,7 @@ def test_a_pin_on_a_group_in_a_store_is_released_before_it_is_brought() -> None:
 
 
 def test_while_the_near_node_has_no_room_only_the_deadline_ends_the_wait() -> None:
+    """`NoSpace` from the preferred node uses no attempt, so only the deadline ends the wait."""
     s = Script(route_attempts=2)
     s.call("x", GetGroup(G, near=NodeName("n1")))
     for attempt in range(6):
@@ -381,10 +381,7 @@ def test_a_group_in_a_store_comes_where_the_directory_chooses_if_no_node_is_near
     s.pass_ms(1_000)
     s.routed(PUT)
     s.step(blocks_of(s.take(r.Read), PUT))
-    assert s.replies["x"].value.data == PUT.data, "a put waits for such a node, too"
-
-
-# ---- deadlines, cancels, sessions
+    assert s.replies["x"].value.data == PUT.data, "NodeNotReady must be retried, as it is for a put"
 
 
 def test_a_cancelled_read_releases_its_pin() -> None:
@@ -432,11 +429,8 @@ def test_a_session_that_was_closed_by_the_caller_is_not_followed_by_another() ->
     assert s.failed("x") == "SessionEnded"
 
 
-# ---- without a directory
-
-
 def cached(**changes: Any) -> Script:
-    """A script that has read the group once."""
+    """Return a harness that has read the group once, so that its route is cached."""
     s = begun(**changes)
     s.step(blocks_of(s.take(r.Read), PUT))
     s.replies.clear()
@@ -448,7 +442,7 @@ SHY = BreakerLimits(failures=1, pause_ms=60_000)
 
 
 def without_directory(s: Script) -> None:
-    """Let one query time out, so that the directory's breaker opens."""
+    """Let one call time out, so that the directory's circuit breaker opens."""
     s.call("silence", Do(c.ReleaseRequest("r")), timeout_ms=400)
     s.pass_ms(400)
     s.sent.clear()
@@ -500,5 +494,5 @@ def test_local_only_stops_waiting_for_a_pin_when_the_directory_goes_silent() -> 
     s.pass_ms(300)
     s.step(blocks_of(s.take(r.Read), PUT))
     assert isinstance(s.replies["y"], Done)
-    s.answer(pin, pinned(pin, PUT))  # it had happened after all
+    s.answer(pin, pinned(pin, PUT))  # the pin was granted after all
     released(s)

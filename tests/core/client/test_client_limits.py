@@ -1,4 +1,4 @@
-"""The client machine's queries, limits, rates, breakers, routes and degradation."""
+"""Test the client state machine's queries, limits, breakers, route cache and degradation."""
 
 from collections import OrderedDict
 from collections.abc import Callable
@@ -36,9 +36,6 @@ P = PUT.spec.group
 
 def referred(command: c.Command, group: GroupId = G) -> a.Referred:
     return a.Referred(group, hold_of(command), 3)
-
-
-# ---- queries
 
 
 def test_a_query_is_filled_in_asked_and_answered() -> None:
@@ -80,6 +77,7 @@ def test_an_older_term_is_older_whatever_its_revision() -> None:
 
 
 def test_a_query_that_is_not_answered_fails_definitely_for_it_changes_nothing() -> None:
+    """A query changes nothing, so its timeout is a definite failure."""
     s = Script()
     s.call("q", Ask(c.Status(Peer(""), "")), timeout_ms=400)
     s.pass_ms(400)
@@ -118,9 +116,6 @@ def test_a_question_to_a_node() -> None:
     answer = r.NodeStatus(NodeName("n1"), stat.token, "b", 1, 1, 1, (), 0, (), ())
     s.step(answer)
     assert s.replies["n"] == Done(answer)
-
-
-# ---- limits, rates, breakers
 
 
 def test_at_the_limit_of_calls_a_call_is_refused_but_not_one_that_gives_back() -> None:
@@ -186,7 +181,7 @@ def test_a_silent_directory_opens_its_breaker_and_new_calls_are_refused_at_once(
     s.pass_ms(400)
     assert not s.sent
     s.pass_ms(200)
-    s.open()  # the probe
+    s.open()  # answers the breaker's probe
     command = s.body(c.Ref)
     s.answer(command, referred(command))
     assert isinstance(s.replies["x"], Done)
@@ -197,9 +192,9 @@ def test_a_silent_directory_opens_its_breaker_and_new_calls_are_refused_at_once(
 def test_what_gives_back_is_taken_while_the_breaker_is_open_and_sent_when_it_lets_it_through(
     patient: bool,
 ) -> None:
-    """A caller that is done with a hold must be able to say so.
+    """A release must be accepted even while the breaker is open.
 
-    Whether it waits or not, the release is not forgotten.
+    It is sent once the breaker allows it, whether or not the caller is still waiting.
     """
     s = Script(breaker=BREAKER)
     s.call("x", Do(c.Ref(G)))
@@ -226,6 +221,7 @@ def test_what_gives_back_is_taken_while_the_breaker_is_open_and_sent_when_it_let
 
 
 def test_the_wires_word_counts_as_a_failure_and_is_no_proof() -> None:
+    """`PeerUnreachable` opens the breaker, but the pending call can still succeed."""
     s = Script(breaker=BREAKER)
     s.call("x", Do(c.Ref(G)))
     for _ in range(3):
@@ -318,7 +314,7 @@ def test_routes_are_bounded_and_the_least_recently_used_goes() -> None:
 
 @pytest.mark.parametrize("newest", [(1, 9), (2, 1)])
 def test_an_older_route_does_not_replace_a_newer_one(newest: tuple[int, int]) -> None:
-    """Revisions are compared within a term."""
+    """Revisions are compared only within a term."""
     term, revision = newest
     s = Script(batch_max=1)
     for call in (1, 2):
@@ -332,6 +328,7 @@ def test_an_older_route_does_not_replace_a_newer_one(newest: tuple[int, int]) ->
 
 
 def test_a_route_that_leads_nowhere_still_says_what_is_too_old_to_be_read_nearby() -> None:
+    """The dropped route's revision remains the lower bound for reading a local copy."""
     s = Script()
     s.call("q", GetGroup(P))
     s.tell(s.take(c.Locate).token, a.Located((route_of(PUT, CopyId(0, 9, 0)),), ()), revision=9)
@@ -344,7 +341,7 @@ def test_a_route_that_leads_nowhere_still_says_what_is_too_old_to_be_read_nearby
 
 
 class Watched(OrderedDict[Any, Any]):
-    """Tells `watcher` of each change, and before each look."""
+    """An ordered dictionary that calls `watcher` before each `get` and after each change."""
 
     watcher: Callable[[], object] = staticmethod(lambda: None)
 
@@ -374,9 +371,10 @@ class Watched(OrderedDict[Any, Any]):
 def test_who_asks_in_the_middle_of_a_step_what_may_be_read_nearby_does_not_get_less(
     look: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another thread does.
+    """Another thread may call `is_copy_current` during a step, and must never accept an old copy.
 
-    `look` 0: at each change of the step; else: the step comes between its looks.
+    If `interleaving` is 0, the check runs after each change that the step makes. Otherwise the step
+    runs before that lookup of the check.
     """
     old, moved = CopyId(0, 5, 0), a.MoveAccepted(P, CopyId(0, 12, 0), 12, False, 12)
     s = Script()

@@ -1,4 +1,4 @@
-"""`PutGroup`: one writer, chunks, the end of a write; and every way in which it goes wrong."""
+"""Test `PutGroup`: concurrent writers, chunking, ending a write, and failure handling."""
 
 from typing import Any
 
@@ -32,7 +32,7 @@ N1 = NodeName("n1")
 
 
 def begun(op: PutGroup = PUT, **changes: Any) -> tuple[Script, c.Command]:
-    """A script in which the Create has been sent."""
+    """Start a put, and return the harness and the `Create` command."""
     s = Script(**changes)
     s.call("x", op)
     s.open()
@@ -46,7 +46,7 @@ def created(s: Script, create: c.Command) -> None:
 
 
 def written(s: Script) -> r.Write:
-    """A chunk has arrived. The last one ends the write."""
+    """Acknowledge the next `Write` and return it. The last chunk also ends the write."""
     write: r.Write = s.take(r.Write)
     if write.manifest:
         assert write.manifest == manifest_of(PUT)
@@ -57,12 +57,12 @@ def written(s: Script) -> r.Write:
 
 
 def readable(s: Script, create: c.Command, outcome: str = "readable", revision: int = 9) -> None:
-    """The directory keeps its promise."""
+    """Send the directory's notification of the outcome that the `Create` asked to await."""
     s.tell(create.body.promise, a.Awaited(G, outcome, 1, 5, Reason.NONE), revision=revision)
 
 
 def undone(s: Script, pins: int = 0) -> None:
-    """The writing was given up: the node was told, and a PIN released."""
+    """Assert that the client aborted the write and sent `pins` unpins, and acknowledge them."""
     aborts = [m for _, m in s.sent if isinstance(m, r.AbortWrite)]
     unpins = [m for _, m in s.sent if isinstance(m, c.Command) and isinstance(m.body, c.Unpin)]
     assert (len(aborts), len(unpins)) == (1, pins)
@@ -95,7 +95,7 @@ def test_create_write_and_be_told() -> None:
     assert s.replies["x"] == Done(PutDone(G, COPY, None, True), 1, 9)
     assert not s.client.state.exchanges
     assert not s.client.state.numbers
-    s.call("y", GetGroup(G))  # its route is known
+    s.call("y", GetGroup(G))  # the route is cached
     assert s.take(r.Read).copy == COPY
 
 
@@ -128,6 +128,7 @@ def test_chunks_are_filled_up_to_the_limit_and_pipelined() -> None:
 
 
 def test_a_chunk_that_came_after_the_last_one_is_followed_by_the_end_of_the_write() -> None:
+    """If the final chunk overtakes another, the client ends the write with `EndWrite`."""
     s, create = begun(write_chunk_bytes=8)
     created(s, create)
     first, last = s.take(r.Write), s.take(r.Write)
@@ -141,7 +142,7 @@ def test_a_chunk_that_came_after_the_last_one_is_followed_by_the_end_of_the_writ
 
 
 def test_a_chunk_whose_answer_was_lost_is_nobody_s_business_once_the_write_has_ended() -> None:
-    """Sent again, it would find a copy that has been sealed, moved or evicted."""
+    """A resent chunk could find the copy already sealed, moved or evicted."""
     s, create = begun(write_chunk_bytes=8)
     created(s, create)
     first, last = s.take(r.Write), s.take(r.Write)
@@ -272,7 +273,7 @@ def test_no_space_until_the_deadline_surely_did_not_happen() -> None:
     s.open()
     s.refuse(s.body(c.Create), "NoSpace", retry_after_ms=5_000)
     s.pass_ms(1_000)
-    assert s.failed("x") == "NoSpace", "and not that nobody has answered"
+    assert s.failed("x") == "NoSpace", "the last refusal must be reported, not a timeout"
     assert s.replies["x"].definite is True
 
 
@@ -313,7 +314,7 @@ def test_a_copy_that_is_lost_while_written_is_given_up_and_the_put_starts_again(
     undone(s)
     s.pass_ms(50)
     again = s.body(c.Create)
-    s.answer(again, a.Joined(G, COPY, 6))  # the old write has not ended yet
+    s.answer(again, a.Joined(G, COPY, 6))  # the old write is still open
     readable(s, again, "gone")
     s.pass_ms(50)
     assert s.body(c.Create).sequence == 3
@@ -332,8 +333,9 @@ def test_a_silent_node_costs_an_attempt_each_and_they_are_bounded() -> None:
 
 
 def test_the_directory_hears_which_node_could_not_be_written_to() -> None:
-    """An `AbortWrite` does not reach it either, and the next attempt would wait for this one until
-    the deadline.
+    """An unreachable node cannot receive an `AbortWrite` either.
+
+    Without `avoid`, the next attempt would wait for the first one until the deadline.
     """
     s = Script(put_attempts=2, node_attempts=1)
     s.call("x", PUT, timeout_ms=30_000)
@@ -350,7 +352,7 @@ def test_the_directory_hears_which_node_could_not_be_written_to() -> None:
         second.body.promise, a.Awaited(G, "gone", State.EVICTED, 0, Reason.CANCELLED), revision=7
     )
     s.pass_ms(100)
-    third = s.body(c.Create)  # no attempt was lost over it
+    third = s.body(c.Create)  # joining the old write used no attempt
     assert third.body.avoid == N1
     created(s, third)
     s.take(r.Write)
@@ -389,7 +391,7 @@ def test_a_refusal_of_what_was_asked_twice_leaves_the_outcome_unknown() -> None:
     created(s, create)
     s.take(r.Write)
     s.pass_ms(1_050)
-    # The first one may have been sealed, read and evicted.
+    # The first request may have sealed the copy, which was then read and evicted.
     s.deny(s.take(r.Write), "StaleCopy", check="not_failed")
     assert (s.failed("x"), s.replies["x"].definite) == ("AttemptsUsed", False)
 
@@ -430,9 +432,7 @@ def test_a_cancelled_create_that_had_happened_is_undone() -> None:
 
 
 def test_a_node_that_is_back_hears_that_a_write_is_over_as_soon_as_its_breaker_lets_it() -> None:
-    """Else the next attempt joins the first one, which nobody writes, and waits for it until its
-    deadline.
-    """
+    """Otherwise the next attempt would join the abandoned write and wait until its deadline."""
     s, create = begun(breaker=BreakerLimits(failures=1, pause_ms=1_000))
     s.step(PeerUnreachable(NODE))
     created(s, create)
@@ -449,7 +449,7 @@ def test_a_node_that_is_back_hears_that_a_write_is_over_as_soon_as_its_breaker_l
 
 
 def test_a_node_that_is_away_for_a_moment_hears_that_a_write_is_over() -> None:
-    """The wire refuses at once what can't leave now, so attempts are used up in no time."""
+    """The transport rejects sends to an unreachable node at once, which uses up attempts fast."""
     s, create = begun()
     created(s, create)
     s.cancel("x")
@@ -472,7 +472,7 @@ def test_a_cancel_while_writing_undoes_it() -> None:
 def test_a_put_that_loses_its_session_begins_anew_in_the_next_and_the_node_is_told(
     writes: bool,
 ) -> None:
-    """A directory without a disk ends all sessions when it starts: nobody's put fails for that."""
+    """A directory with in-memory metadata ends all sessions on restart. Puts must survive that."""
     s, create = begun()
     if writes:
         created(s, create)

@@ -1,4 +1,4 @@
-"""The client's session: opened, renewed, lost, closed."""
+"""Test how the client opens, renews, loses and closes its session."""
 
 from pinfold.core import answers as a
 from pinfold.core import commands as c
@@ -77,6 +77,7 @@ def test_lost_holds_are_told_by_the_renewal() -> None:
 
 
 def test_an_ended_session_fails_what_had_a_number_and_the_rest_goes_on_in_the_next() -> None:
+    """Commands that were already sent fail, and queued commands continue in the next session."""
     s = Script(window=1)
     s.call("held", Do(c.Ref(G)))
     s.open(session=7)
@@ -95,8 +96,9 @@ def test_an_ended_session_fails_what_had_a_number_and_the_rest_goes_on_in_the_ne
 
 
 def test_a_deposed_directory_cannot_end_a_session_that_its_successor_has_opened() -> None:
-    """It answers what needs no commit, and does not know the session: the number is said again, and
-    so is the KeepAlive.
+    """A superseded directory answers requests that need no commit, and does not know the session.
+
+    The client must ignore its refusals, and resend both the command and the `KeepAlive`.
     """
     s = Script()
     s.call("x", Do(c.Ref(G)))
@@ -114,7 +116,7 @@ def test_a_deposed_directory_cannot_end_a_session_that_its_successor_has_opened(
 
 
 def test_a_deposed_directory_cannot_resume_a_session_as_it_was_before_its_successor() -> None:
-    """It would give away numbers that have been used since."""
+    """A superseded directory would hand out sequence numbers that have since been used."""
     s = Script(session_name="job")
     s.call("x", Do(c.Ref(G)))
     s.tell(s.take(c.OpenSession).token, a.SessionOpened(SessionId(7), 9_000), term=2)
@@ -131,6 +133,7 @@ def test_a_deposed_directory_cannot_resume_a_session_as_it_was_before_its_succes
 
 
 def test_whoever_resumes_a_name_takes_the_place_of_the_newest_session_and_knows_its_holds() -> None:
+    """The client replaces the newest session of that name, and learns its holds."""
     s = Script(session_name="job")
     s.call("x", Do(c.Ref(G)))
     first = s.take(c.OpenSession)
@@ -151,7 +154,7 @@ def test_whoever_resumes_a_name_takes_the_place_of_the_newest_session_and_knows_
 
 
 def test_an_engine_that_has_been_replaced_ends_nobody() -> None:
-    """The last that a process does is often to give back what it had."""
+    """Releasing holds is often a replaced engine's last act. Its successor must be unaffected."""
     s = Script(session_name="job")
     s.call("x", Do(c.Pin(P)))
     s.open(7)
@@ -164,7 +167,7 @@ def test_an_engine_that_has_been_replaced_ends_nobody() -> None:
     assert opening.join
     line = a.HoldLine(hold_of(command), HoldKind.PIN, COPY, "", "job", P)
     s.tell(opening.token, a.SessionOpened(SessionId(9), 9_000, (line,)), revision=9)
-    assert not s.client.state.lost_holds, "it belongs to the name, and is there"
+    assert not s.client.state.lost_holds, "the hold belongs to the session name and must survive"
     assert s.body(c.Unpin).body.hold == hold_of(command)
 
 

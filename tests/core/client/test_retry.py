@@ -1,4 +1,4 @@
-"""Chance from a seed, back-off, the token bucket."""
+"""Test the seeded random numbers, the backoff and the token bucket."""
 
 from pinfold.core.client import pacing
 from pinfold.core.prng import random_below
@@ -19,7 +19,7 @@ def test_the_bound_of_the_pause_grows_and_is_capped_and_the_pause_is_never_nough
         for _ in range(500):
             seed, pause = pacing.compute_backoff_ms(seed, attempt, 20, 2_000)
             pauses.append(pause)
-        assert 1 <= min(pauses) <= 1 + (20 << attempt) // 50  # full jitter: also short ones
+        assert 1 <= min(pauses) <= 1 + (20 << attempt) // 50  # full jitter includes short pauses
         longest.append(max(pauses))
     assert all(pause <= min(2_000, 20 << attempt) for attempt, pause in enumerate(longest))
     assert longest[7:] > [1_900] * 5

@@ -1,4 +1,4 @@
-"""Which nodes a client avoids because its writes to them are slow."""
+"""Test that a client avoids nodes to which its writes are slow."""
 
 import pytest
 
@@ -17,7 +17,7 @@ def turn():
 
 
 def write(turn, node, durations, size=256 << 10):
-    """One batch, whose writes end one after the other. Returns the avoided nodes."""
+    """Record one batch of writes that finish in sequence, and return the nodes to avoid."""
     began = turn.now
     for ms in durations:
         turn.now += ms
