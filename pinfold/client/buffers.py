@@ -149,7 +149,9 @@ def to_host_buffers(blocks: Sequence[Any], layout: Layout) -> tuple[Buffer, ...]
         else:
             buffers[index] = b"".join([memoryview(part).tobytes() for part in block.parts])
     for index, view in zip(
-        staged, _import_tensors().download(list(staged.values())) if staged else (), strict=True
+        staged,
+        _import_tensors().download_blocks(list(staged.values())) if staged else (),
+        strict=True,
     ):
         buffers[index] = view
     return tuple(buffers)
@@ -221,7 +223,9 @@ class ReadTarget:
             )
             self._staged = dict(
                 zip(
-                    self._staged_tensors, _import_tensors().stage(self.streams, wanted), strict=True
+                    self._staged_tensors,
+                    _import_tensors().make_staging_buffers(self.streams, wanted),
+                    strict=True,
                 )
             )
         views = list(map(self._destination_view, self.blocks))
