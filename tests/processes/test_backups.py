@@ -1,6 +1,4 @@
-"""Backups of the metadata: made while the directory runs, and the one way to go on from an old
-one.
-"""
+"""Metadata backups taken while the directory runs, and `pinfold restore` from an old backup."""
 
 from __future__ import annotations
 
@@ -22,9 +20,7 @@ from tests.support.processes import Cli, in_process, small, until
 
 
 def test_after_a_restore_nobody_goes_on_from_what_is_forgotten() -> None:
-    """Not the session that wrote, nor the node that has started again since; and no number comes
-    twice.
-    """
+    """Sessions and node registrations are dropped, and revisions and incarnations move ahead."""
     world = World(N1)
     first = world.put("A")
     tables = world.store.load()
@@ -52,7 +48,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 class Shelf:
-    """Groups of a cluster, each with bytes of its own, put and read by the command line."""
+    """Writes groups with distinct contents through the CLI, and checks them later."""
 
     def __init__(self, cli: Cli, folder: Path) -> None:
         self.cli = cli
@@ -68,7 +64,7 @@ class Shelf:
         return str(written["group"])
 
     def lacks(self) -> list[str]:
-        """What can't be read, or has other bytes."""
+        """Return the groups that are unreadable or have the wrong contents."""
         return [group for group in self._bytes if not self._is_right(group)]
 
     def _is_right(self, group: str) -> bool:
@@ -77,6 +73,7 @@ class Shelf:
 
 
 def lose(cluster: LocalCluster) -> None:
+    """Kill the directory and delete its metadata."""
     cluster.kill("directory")
     shutil.rmtree(cluster.store_folder)
 
@@ -102,7 +99,7 @@ def test_lost_metadata_cost_nothing_that_nodes_and_stores_have(
     cluster.restart("directory")
     cluster.restart("n1")
     cluster.wait_ready()
-    until(lambda: cli("ls", "--json").out.count('"group"') == 5, "all five groups are there again")
+    until(lambda: cli("ls", "--json").out.count('"group"') == 5, "all five groups are recovered")
     assert shelf.lacks() == []
     shelf.put("after it all", "n1")
     assert shelf.lacks() == []
@@ -123,7 +120,7 @@ def test_metadata_of_another_version_say_whose_they_are(
             store.commit([(effects.META, effects.META, Directory.blank("c1").meta)])
         said = cli("restore", "--from-nodes", "--data", str(data), code=None)
         if version == FORMAT:
-            # It may be a new cluster, beside the disks of the one that is sought.
+            # The metadata may belong to a new cluster, while the disks belong to the lost one.
             assert "Pass --cluster ID" in said.err
         else:
             assert said.code == 0
@@ -152,6 +149,7 @@ def test_what_is_newer_than_the_backup_can_be_let_go(
 def test_a_copy_in_the_place_of_the_metadata_is_noticed_before_anything_is_freed(
     cluster: LocalCluster, capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
+    """A copied metadata folder may be stale, so the directory must not free data based on it."""
     cli = in_process(capfd, ("--config", str(cluster.config_file)))
     cluster.terminate("directory")
     shutil.copytree(cluster.store_folder, tmp_path / "copy")

@@ -1,4 +1,4 @@
-"""One connection over several cells, with real processes."""
+"""A connection that spans several cells, tested with real processes."""
 
 import asyncio
 import json
@@ -36,6 +36,7 @@ def keys(number, tenant="t", model="m", **more):
 
 
 def put(cache, some):
+    """Store each key with its prefix as content, and return the cells that took the keys."""
     return [
         done.copy.cell for done in cache.put_many([(key, [key.prefix.encode()]) for key in some])
     ]
@@ -71,6 +72,7 @@ def two(fleet):
 
 @contextmanager
 def down(cell, how="pause"):
+    """Pause or kill a cell's processes for the duration of the block."""
     for name in ("directory", "n1"):
         getattr(cell, how)(name)
     try:
@@ -92,7 +94,7 @@ def test_a_chain_spans_cells_and_its_pins_are_released_in_each(one, two):
         == [route.cell for route in pinned.routes]
         == ["c2", "c2", "c1", "c1"]
     )
-    assert bytes(one.raw_type(pinned.routes[0]).data[0]).decode() == chain[0].prefix
+    assert bytes(one.read(pinned.routes[0]).data[0]).decode() == chain[0].prefix
     assert [one.unpin_cache(pinfold.HoldId(*hold)).group for hold in pinned.holds] == list(
         map(group_id, chain[:4])
     )

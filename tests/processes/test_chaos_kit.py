@@ -1,4 +1,4 @@
-"""Each fault of the chaos kit takes effect, spares the other processes, and heals.
+"""Each fault of `ChaosCluster` takes effect, spares the other processes, and heals.
 
 Only lower bounds on time are asserted.
 """

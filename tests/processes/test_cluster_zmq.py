@@ -1,6 +1,4 @@
-"""A real cluster: processes on loopback over ZeroMQ, LMDB and files on disk, and what kills, pauses
-and bad input do to it.
-"""
+"""Kills, pauses and bad input on a real cluster: loopback ZeroMQ, LMDB and files on disk."""
 
 import os
 import signal
@@ -67,8 +65,9 @@ def put(cache: Connection, name: str, **more: Any) -> Key:
 
 
 def answered(call: Callable[[], Any], why: str) -> Any:
-    """What a call gives, once nothing holds it back: after a peer was away, a breaker may be open
-    that says when to ask again.
+    """Return the result of `call`, retrying after each refusal with `Retry.AFTER`.
+
+    A circuit breaker may still be open after a peer was unreachable.
     """
 
     def once() -> Any:
@@ -83,14 +82,14 @@ def answered(call: Callable[[], Any], why: str) -> Any:
 
 
 def read(cache: Connection, name: str) -> tuple[Tier, str]:
-    """Where it was read from; every byte is compared."""
+    """Read a group, compare every byte, and return the tier and copy that served it."""
     got: GotGroup = answered(lambda: cache.get_cache(key(name)), f"{name} can be read")
     assert [bytes(block) for block in got.data] == data(name)
     return got.tier, str(got.route.copy)
 
 
 def records(cluster: LocalCluster) -> dict[str, dict[Any, Any]]:
-    """What the directory's store has, but for the clock and the term."""
+    """Return the metadata store's tables, except the one with the clock and the term."""
     with LmdbStore(cluster.store_folder, RECORD_TYPES, readonly=True, versions=FORMAT) as store:
         return {table: rows for table, rows in store.load().items() if table != "meta"}
 
@@ -101,9 +100,6 @@ def is_at_rest(record: GroupRecord) -> bool:
         and len(record.copies) == 1
         and not record.copies[0].absent
     )
-
-
-# ---- kills and pauses
 
 
 def test_bytes_put_by_the_library_are_got_by_the_command_line_and_the_other_way(
@@ -126,7 +122,7 @@ def test_a_node_that_was_killed_comes_back_with_what_its_disk_has(
 ) -> None:
     put(cache, "on disk", node="n1", tier=Tier.SSD)
     put(cache, "in memory", node="n1", tier=Tier.DRAM)
-    # Not read before: what is read from the disk may go up into memory.
+    # Do not read the group first: a read may promote it from SSD to memory.
     (before,) = cache.describe(key("on disk")).copies
     boot = cluster.nodes["n1"].ready_info["boot"]
     cluster.kill("n1")
@@ -151,7 +147,7 @@ def test_a_directory_that_was_killed_comes_back_with_every_record(
     pinned = cache.pin_cache(key("kept"))
     until(
         lambda: all(map(is_at_rest, records(cluster)["groups"].values())),
-        "nothing is retiring or being freed any more",
+        "no copy is retiring or being freed",
     )
     before = records(cluster)
     cluster.kill("directory")
@@ -164,7 +160,7 @@ def test_a_directory_that_was_killed_comes_back_with_every_record(
     assert {name: again[name] for name in ("groups", "holds", "sessions")} == {
         name: before[name] for name in ("groups", "holds", "sessions")
     }
-    kept = answered(lambda: cache.describe(key("kept")), "the directory answers again")
+    kept = answered(lambda: cache.describe(key("kept")), "the directory responds again")
     assert [hold.hold for hold in kept.holds] == [pinned.hold]
     read(cache, "moved")
     cache.unpin_cache(pinned.hold)
@@ -180,13 +176,16 @@ def test_a_node_paused_past_its_lease_comes_back_in_the_same_boot_with_all_it_ha
     cluster.pause("n2")
     until(
         lambda: not {line.node: line for line in cache.status().nodes}["n2"].alive,
-        "the lease has lapsed",
+        "the lease has expired",
     )
     assert [copy.absent for copy in cache.describe(key("paused")).copies] == [True]
-    assert read(cache, "paused")[0] is Tier.DRAM  # its memory is on our machine
+    assert read(cache, "paused")[0] is Tier.DRAM  # read from shared memory
     cluster.resume("n2")
     cluster.wait_ready(("n2",))
-    until(lambda: not cache.describe(key("paused")).copies[0].absent, "its copies count again")
+    until(
+        lambda: not cache.describe(key("paused")).copies[0].absent,
+        "the node's copies are no longer absent",
+    )
     assert read(cache, "paused")[0] is Tier.DRAM
     assert {line.node: line for line in cache.status().nodes}["n2"].incarnation > lines[
         "n2"
@@ -210,7 +209,7 @@ def test_a_second_process_of_a_name_ends_and_the_one_that_lives_goes_on(tmp_path
         assert (
             probe.fetch_node_status(own.nodes["n9"].endpoint, 5_000).incarnation == line.incarnation
         )
-        # A node that is stopped says goodbye: its name is free at once.
+        # A node that stops cleanly deregisters, which frees its name immediately.
         assert own.terminate("n9") == 0
         until(
             lambda: (
@@ -220,9 +219,9 @@ def test_a_second_process_of_a_name_ends_and_the_one_that_lives_goes_on(tmp_path
                     if not line.store
                 )
             ),
-            "it has gone",
+            "the node has deregistered",
         )
-        # and SIGTERM is a clean end: the store is free for the next
+        # SIGTERM stops the directory cleanly, so another process can open its store.
         assert own.terminate("directory") == 0
         with LmdbStore(own.store_folder, RECORD_TYPES, versions=FORMAT) as store:
             assert store.load()["nodes"]
@@ -259,7 +258,7 @@ def test_a_node_that_is_asked_to_end_writes_its_memory_down_and_one_asked_twice_
         process = own.nodes["n1"].process
         assert process is not None
         process.send_signal(signal.SIGTERM)
-        until(lambda: "in_memory_alone" in own.nodes["n1"].read_log_tail(), "it writes")
+        until(lambda: "in_memory_alone" in own.nodes["n1"].read_log_tail(), "the flush starts")
         assert process.poll() is None
         process.send_signal(signal.SIGTERM)
         assert process.wait(5) == -signal.SIGTERM
@@ -271,7 +270,9 @@ def test_a_shared_store_keeps_what_is_read_from_it(
 ) -> None:
     put(cache, "shared")
     cache.await_settled(key("shared"), cache.move_cache(key("shared"), "shared").move)
-    until(lambda: len(cache.describe(key("shared")).copies) == 1, "it is in the store alone")
+    until(
+        lambda: len(cache.describe(key("shared")).copies) == 1, "only the shared store has a copy"
+    )
     assert [bytes(block) for block in cache.get_cache(key("shared"), near="n1").data] == data(
         "shared"
     )
@@ -284,6 +285,7 @@ def test_a_shared_store_keeps_what_is_read_from_it(
 def test_a_client_gets_no_guard_for_nobody_would_see_it_die(
     cluster: LocalCluster, cache: Connection
 ) -> None:
+    """The node could not detect the client's death, so the guard would never be released."""
     put(cache, "mapped")
     route = cache.locate([key("mapped")]).routes[0]
     with pytest.raises(CallFailed, match="owner_is_known"):
@@ -308,12 +310,9 @@ def test_replicas_and_drains_over_the_wire(cluster: LocalCluster, cache: Connect
     cache.await_gone(key("twice"))
 
 
-# ---- bad input
-
-
 @pytest.fixture
 def bare(capfd: pytest.CaptureFixture[str]) -> Cli:
-    """The command line on its own; a server that can't start ends by itself."""
+    """The CLI without a cluster. A server that fails to start exits by itself."""
     return in_process(capfd)
 
 
@@ -347,7 +346,7 @@ def test_frames_that_are_no_messages_end_nothing(cluster: LocalCluster, cache: C
             name.startswith("process.problem_") and value for name, value in cache.status().counters
         )
 
-    until(counted, "the directory has counted them")
+    until(counted, "the directory has counted the bad frames")
     read(cache, "still here")
     assert cluster.ended() == []
 
@@ -408,13 +407,8 @@ def test_an_address_or_a_disk_in_use_is_one_sentence(
     assert f"cannot use {tmp_path / 'file'} for the SSD tier" in said
 
 
-# ---- the cluster itself
-
-
 def test_no_process_outlives_the_one_that_started_it(tmp_path: Path) -> None:
-    """Killed without a chance to clean up, with one child standing still: all are gone soon
-    after.
-    """
+    """The children exit soon after their parent gets SIGKILL, even if one of them is paused."""
     script = (
         "import os, signal\nfrom pathlib import Path\n"
         "from pinfold.processes.cluster import ClusterOptions, LocalCluster\n"
@@ -438,7 +432,7 @@ def test_no_process_outlives_the_one_that_started_it(tmp_path: Path) -> None:
     def gone() -> bool:
         return not any(is_running(pid) for pid in pids)
 
-    until(gone, "both are gone")
+    until(gone, "both children have exited")
 
 
 def is_running(pid: int) -> bool:

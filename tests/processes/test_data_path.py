@@ -1,6 +1,4 @@
-"""The store path of a real node: stalled peers, shared buffers, long batches and the memory
-bound.
-"""
+"""The write path of a real node: stalled peers, shared buffers, long batches and memory use."""
 
 import os
 import re
@@ -49,9 +47,9 @@ def test_a_stalled_writer_never_reaches_reused_slots():
             run(wire, until=lambda _: other.stat(node).copies)
             wire.send(node, NodeStat(wire.name, "connect"))
             run(wire, until=len)
-            cluster.pause("n1")  # or it could keep up, and receive the whole write at once
+            cluster.pause("n1")  # otherwise the node could receive the whole write at once
             wire.lend(node, Write(wire.name, "t", created.copy, (0,), put.checksums, put.data))
-            wire.poll(2)  # and is not polled again, so most bytes stay behind
+            wire.poll(2)  # the only poll, so most bytes stay unsent
             cluster.resume("n1")
             other.stat(node)
             cache.close()

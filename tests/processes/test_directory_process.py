@@ -1,6 +1,4 @@
-"""The directory's process around its machine: group commit, reserved room, terms that end, what a
-peer may not do.
-"""
+"""The directory process: group commit, load shedding, term changes and sender checks."""
 
 import io
 import signal
@@ -53,7 +51,10 @@ def small_ids(monkeypatch):
 
 
 class FakeWire:
-    """Gives what its script says, turn by turn; then a SIGTERM. Keeps what is sent."""
+    """A transport that delivers one scripted batch per iteration, then raises SIGTERM.
+
+    Sent messages are recorded in `sent`.
+    """
 
     def __init__(
         self, script: list[list[tuple[Peer, Any]]], on_turn: Callable[[int], None] = lambda _: None
@@ -70,7 +71,7 @@ class FakeWire:
         self._empty = False
 
     def poll(self, timeout_ms: int, fds: Any = ()) -> list[tuple[Peer, Any]]:
-        if self._empty:  # what was given is all that has arrived
+        if self._empty:  # ends the batch that the previous poll delivered
             self._empty = False
             return []
         if self.script:
@@ -97,7 +98,7 @@ class FakeWire:
 
 
 class Watched(MemoryStore):
-    """Notes the size of each commit."""
+    """A metadata store that records the size of each commit."""
 
     def __init__(self) -> None:
         super().__init__(RECORD_TYPES, store_id="watched")
@@ -110,7 +111,7 @@ class Watched(MemoryStore):
         return outcome
 
     def again(self) -> "Watched":
-        """What opening the same store once more gives."""
+        """Return this store as if it had been opened again."""
         self.opened += 1
         if self.opened > 1:
             self.reopen()
@@ -120,12 +121,14 @@ class Watched(MemoryStore):
 def serve(
     script: list[list[tuple[Peer, Any]]], store: Watched | None = None, **settings: str
 ) -> tuple[int, FakeWire, Watched, str]:
+    """Run a directory on `script`. Return its exit code, transport, store and log text."""
     store, wire = store or Watched(), FakeWire(script)
     code, said = run(store, wire, **settings)
     return code, wire, store, said
 
 
 def run(store: Watched, wire: FakeWire, **settings: str) -> tuple[int, str]:
+    """Run a directory until it exits. Return its exit code and log text."""
     log = make_log("directory", level="debug", form="human")
     log.stream = stream = io.StringIO()
     flags = {
@@ -163,9 +166,6 @@ def refusals(wire: FakeWire) -> list[str]:
     ]
 
 
-# ---- one turn, one commit
-
-
 def test_all_inputs_of_a_turn_share_one_commit_and_leave_after_it() -> None:
     at_commit: list[int] = []
     store, wire = (
@@ -181,7 +181,7 @@ def test_all_inputs_of_a_turn_share_one_commit_and_leave_after_it() -> None:
     store.commit = look  # type: ignore[method-assign]
     code, _ = run(store, wire)
     assert code == 0
-    assert len(at_commit) == 2  # the term's beginning, and the turn
+    assert len(at_commit) == 2  # one for the start of the term, one for the iteration
     assert at_commit == [0, 0]
     assert len(wire.sent) == 9
 
@@ -205,6 +205,7 @@ def test_what_has_been_read_is_answered_before_a_clean_end() -> None:
 def test_a_renewal_that_has_arrived_is_stepped_before_its_lease_ends_whatever_waits_before_it() -> (
     None
 ):
+    """A heartbeat or keep-alive that has arrived counts, however many messages precede it."""
     node = Peer("tcp://127.0.0.1:9")
     register = reports.Register(NodeName("n"), "boot", node, 8, cluster="c1")
     beat = reports.Heartbeat(NodeName("n"), 2, 1, 0)
@@ -257,12 +258,10 @@ def test_status_tells_what_the_process_counts() -> None:
     assert list(report.counters) == sorted(report.counters)
 
 
-# ---- too much to do
-
-
 def test_what_only_gives_back_has_reserved_room_and_the_rest_is_told_so_with_its_number_unused() -> (
     None
 ):
+    """Shed commands do not use up their sequence numbers."""
     asks = [command(n, PIN) for n in range(2, 12)]
     gives = [
         command(1, UNPIN),
@@ -281,7 +280,7 @@ def test_what_only_gives_back_has_reserved_room_and_the_rest_is_told_so_with_its
     )
     assert all(m.answer.refusal.retry_after_ms > 0 for m in overloaded)
     answered = [m for _, m in wire.sent if getattr(m, "sequence", 0) == 1]
-    # Applied: its number is used.
+    # The unpin was applied, so its sequence number is used.
     assert [m.answer.refusal.reason for m in answered] == ["UnknownHold"]
     assert any(isinstance(getattr(m, "answer", None), answers.KeptAlive) for _, m in wire.sent)
 
@@ -314,9 +313,6 @@ def test_reserved_is_what_gives_back(message: Any, reserved: bool) -> None:
     assert is_exempt_from_shedding(message) is reserved
 
 
-# ---- terms
-
-
 def test_a_commit_nobody_can_tell_of_ends_the_term_and_the_next_one_serves_from_the_store() -> None:
     store = Watched()
 
@@ -332,7 +328,7 @@ def test_a_commit_nobody_can_tell_of_ends_the_term_and_the_next_one_serves_from_
     assert code == 0
     assert "term ended" in said
     told = {message.token: message for _, message in wire.sent}
-    assert "second" not in told  # it happened, but nothing was said of it
+    assert "second" not in told  # the session was opened, but no response was sent
     assert told["s"].term == 2
     assert told["s"].answer.sessions == 2
     assert ("process.terms_ended", 1) in told["s"].answer.counters
@@ -341,11 +337,11 @@ def test_a_commit_nobody_can_tell_of_ends_the_term_and_the_next_one_serves_from_
 def test_what_was_read_in_a_term_that_has_ended_is_not_answered_in_the_next() -> None:
     store = Watched()
     wire = FakeWire(
-        [[opening("1"), opening("2"), opening("3")]], lambda _turn: store.inject(Fault.UNKNOWN_LOST)
+        [[opening("1"), opening("2"), opening("3")]], lambda _: store.inject(Fault.UNKNOWN_LOST)
     )
     code, _ = run(store, wire, batch_max="1")
     assert (code, wire.sent) == (0, [])
-    assert store.term == 2  # each term has claimed the store
+    assert store.term == 2  # each term has fenced the store
 
 
 @pytest.mark.parametrize(
@@ -354,11 +350,11 @@ def test_what_was_read_in_a_term_that_has_ended_is_not_answered_in_the_next() ->
 def test_commits_that_keep_failing_end_the_process_with_3_after_a_bounded_number_of_terms(
     monkeypatch: pytest.MonkeyPatch, begins: bool, why: str
 ) -> None:
-    """Whether a term can't begin, or can't do anything."""
+    """Covers a term that fails to start, and a term that starts but cannot commit."""
     monkeypatch.setattr(ProcessHost, "pause", lambda *_: None)
     store = Watched()
     wire = FakeWire(
-        [[opening()]] * 9, lambda _turn: store.inject(*[Fault.UNKNOWN_LOST] * (1 if begins else 9))
+        [[opening()]] * 9, lambda _: store.inject(*[Fault.UNKNOWN_LOST] * (1 if begins else 9))
     )
     code, said = run(store, wire, restarts_max="2")
     assert code == 3
@@ -370,7 +366,9 @@ def test_commits_that_keep_failing_end_the_process_with_3_after_a_bounded_number
 def test_a_full_disk_costs_no_directory_and_no_query_and_changes_go_on_when_there_is_room(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Nothing is kept or said of what could not be written, and a refused number is free."""
+    """A failed write leaves no state and no success response, and its sequence number is
+    reusable.
+    """
     store, now = Watched(), 1_000
     monkeypatch.setattr(ProcessHost, "clock_us", lambda _: 1_000 * now)
 
@@ -427,11 +425,11 @@ def test_a_full_disk_refuses_new_groups_for_a_while_and_takes_what_is_small() ->
 
 def test_a_directory_that_a_later_one_has_replaced_ends_with_5() -> None:
     store = Watched()
-    wire = FakeWire([[opening()]], lambda _turn: store.rival().fence(7))
+    wire = FakeWire([[opening()]], lambda _: store.rival().fence(7))
     code, said = run(store, wire)
     assert code == 5
     assert wire.sent == []
-    assert store.opened == 1  # it does not try to get the store back
+    assert store.opened == 1  # the directory does not try to reclaim the store
     assert "term 7 has claimed this store" in said
 
 
@@ -478,7 +476,7 @@ def test_a_store_that_has_gone_back_in_time_stops_the_directory_for_good() -> No
 
 
 def test_copies_of_another_cluster_say_nothing_about_the_store() -> None:
-    """Their node is not registered: nothing that it says counts."""
+    """The node of another cluster is never registered, so its inventory is ignored."""
     node = Peer("tcp://127.0.0.1:9")
     register = reports.Register(NodeName("n"), "boot", node, 8, cluster="c2")
     newer = reports.InventoryEntry(CopyId(0, 999, 0), reports.Condition.VERIFIED, bytes(16), 1, 1)  # type: ignore[arg-type]
@@ -489,9 +487,6 @@ def test_copies_of_another_cluster_say_nothing_about_the_store() -> None:
     assert code == 0
     assert (node, orders.OtherCluster(0, 1, NodeName("n"), "boot", "c1")) in wire.sent
     assert "node registered" not in said
-
-
-# ---- what a peer may not do
 
 
 def test_a_message_that_is_not_for_a_directory_is_dropped_and_counted() -> None:
@@ -577,11 +572,12 @@ def test_only_its_client_speaks_in_a_session() -> None:
     _, wire, _, _ = serve(
         [[opening()], [(b, word) for word in words], [command(1, commands.ReleaseRequest("r"))]]
     )
-    assert refusals(wire) == ["SessionEnded"] * 2  # there is nothing of its own to close
+    # Client b has no session, so its CloseSession is not refused.
+    assert refusals(wire) == ["SessionEnded"] * 2
     assert {
         target for target, message in wire.sent if isinstance(message.answer, answers.Refused)
     } == {b}
-    # The session lives, and its number 1 is unused.
+    # The session is still open, and sequence number 1 is unused.
     assert isinstance(wire.sent[-1][1].answer, answers.RequestReleased)
 
 

@@ -1,5 +1,5 @@
-"""Python's collector of cycles is off in the processes that serve: so nothing that they do again
-and again may leave a cycle.
+"""Servers run with Python's cycle collector off, so their loops must not create reference
+cycles.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.support.zmq_harness import let_go, stat
 
 @contextmanager
 def cycles() -> Iterator[list[Any]]:
-    """Everything that only the collector could free."""
+    """Yield a list that is filled, on exit, with the objects that only the collector could free."""
     found: list[Any] = []
     gc.collect()
     was_on = gc.isenabled()
@@ -47,7 +47,10 @@ def cycles() -> Iterator[list[Any]]:
 
 
 def beyond(found: list[Any], roots: tuple[type, ...]) -> list[Any]:
-    """What of `found` can't be reached from these: the simulator ties what has died to itself."""
+    """Return the objects in `found` that no instance of `roots` can reach.
+
+    The simulator's dead processes form cycles of their own, which do not count.
+    """
     left = {id(one): one for one in found}
     look = [one for one in found if isinstance(one, roots)]
     while look:

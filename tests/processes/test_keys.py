@@ -1,6 +1,4 @@
-"""A cluster with keys, of real processes: what each key may not do, and that it is refused at once,
-counted and logged.
-"""
+"""Access keys on a real cluster: forbidden operations are promptly refused, counted and logged."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -36,11 +34,13 @@ from tests.support.processes import FAST, Cli, in_process, until
 
 BLOCK = bytes(range(256)) * 16
 SOON_S = 10.0
-"""A second, on a machine that has no time; deadlines are longer."""
+"""Time limit for a prompt refusal: generous for a loaded host, but below the call deadlines."""
 
 
 class Locked:
-    """A cluster of one node, two tenants with a group each, and the key of an admin."""
+    """A one-node cluster with access keys for an admin and two tenants, which have one group
+    each.
+    """
 
     def __init__(self, cluster: LocalCluster) -> None:
         self.cluster = cluster
@@ -69,7 +69,7 @@ class Locked:
         return everybody[member].log_file.read_text(encoding="utf-8")
 
     def readable(self) -> bool:
-        """Whether tenant a still has its group, byte for byte."""
+        """Return whether tenant a can still read its group, byte for byte."""
         with self.connect("client:a") as cache:
             return b"".join(map(bytes, cache.get_cache(key("a")).data)) == BLOCK
 
@@ -79,7 +79,7 @@ def key(tenant: str, prefix: str = "p") -> pinfold.Key:
 
 
 def refused(call: Callable[[], Any], reason: str) -> CallFailed:
-    """It is refused for this reason, and soon."""
+    """Assert that `call` is promptly refused with `reason`, and return the error."""
     begun = time.monotonic()
     with pytest.raises(CallFailed) as failed:
         call()
@@ -89,7 +89,7 @@ def refused(call: Callable[[], Any], reason: str) -> CallFailed:
 
 
 def reason_of(call: Callable[[], Any]) -> str:
-    """Why it is refused; "" if it is not."""
+    """Return the reason why `call` is refused, or "" if it succeeds."""
     try:
         call()
     except CallFailed as failed:
@@ -97,8 +97,8 @@ def reason_of(call: Callable[[], Any]) -> str:
     return ""
 
 
-@pytest.fixture(name="locked", scope="module")
-def locked_fixture() -> Iterator[Locked]:
+@pytest.fixture(scope="module")
+def locked() -> Iterator[Locked]:
     with LocalCluster(
         ClusterOptions(nodes=("n1",), keys=True, values=FAST | {"node.tenant": "b"})
     ) as cluster:
@@ -126,7 +126,7 @@ def test_nobody_takes_the_address_of_the_directory(locked: Locked) -> None:
         wire.send(node, requests.NodeStat(Peer(wire.name), "t"))
         until(
             lambda: wire.poll(20) or "WrongSource" in locked.log("n1"),
-            "the node has refused the greeting",
+            "the node has refused the handshake",
         )
     assert locked.readable()
 
@@ -208,14 +208,14 @@ def test_a_name_of_a_session_is_its_tenant_s(locked: Locked) -> None:
         with locked.connect("client:b", session_name="work") as theirs:
             theirs.pin_cache(key("b"))
             assert theirs.found_holds == ()
-        mine.pin_cache(key("a"))  # it goes on
+        mine.pin_cache(key("a"))  # tenant a's session is still open
         assert mine.counters["sessions_opened"] == 1
 
 
 def test_memory_is_mapped_by_admins_and_by_the_tenant_that_has_it_for_itself(
     locked: Locked,
 ) -> None:
-    """The node's memory is for tenant b."""
+    """The node's memory is dedicated to tenant b."""
     with locked.connect("client:a") as cache:
         assert locked.readable()
         cache.get_cache(key("a"))
@@ -242,14 +242,16 @@ def test_a_withdrawn_key_is_refused_at_once_on_open_connections_too(locked: Lock
             listed, {key: role for key, role in read_allowlist(listed).items() if key != public}
         )
         withdrawn = time.monotonic()
-        assert until(lambda: reason_of(cache.status), "the directory refuses it") == "Forbidden"
-        assert until(lambda: reason_of(lambda: cache.read(route)), "the node refuses it") in (
+        assert until(lambda: reason_of(cache.status), "the directory refuses") == "Forbidden"
+        assert until(lambda: reason_of(lambda: cache.read(route)), "the node refuses") in (
             "Forbidden",
             "Unreachable",
         )
         assert time.monotonic() - withdrawn < SOON_S
-        until(lambda: "its key has been revoked" in locked.log("n1"), "the node has said so")
-    assert locked.readable(), "the tenant's other key goes on"
+        until(
+            lambda: "its key has been revoked" in locked.log("n1"), "the node logs the revocation"
+        )
+    assert locked.readable(), "the tenant's other key still works"
 
 
 def test_who_has_no_key_gets_no_word_in(locked: Locked) -> None:
@@ -257,7 +259,7 @@ def test_who_has_no_key_gets_no_word_in(locked: Locked) -> None:
         probe.fetch_status(locked.cluster.endpoint, 300)
     with ClientWire("client/x") as wire:
         wire.send(strip_key(locked.cluster.endpoint), requests.NodeStat(Peer("client/x"), "t"))
-        until(lambda: wire.poll(20) or wire.counters.problems, "the directory has turned it away")
+        until(lambda: wire.poll(20) or wire.counters.problems, "the directory rejects the client")
         assert (wire.counters.received, list(wire.counters.problems)) == (0, ["UnknownKey"])
 
 
@@ -367,13 +369,13 @@ def test_only_an_admin_sets_limits_and_the_servers_enforce_them(
                 reason_of(lambda: cache.put_cache(key("slow", "q"), [BLOCK], timeout_ms=300))
                 == "RateLimited"
             ),
-            "puts wait",
+            "puts are throttled",
         )
         until(
             lambda: (
                 reason_of(lambda: cache.get_cache(key("slow"), timeout_ms=700)) == "RateLimited"
             ),
-            "reads wait",
+            "reads are throttled",
         )
         assert locked.readable()
         cli("slow", "--clear", "--requests", "2")
@@ -382,7 +384,7 @@ def test_only_an_admin_sets_limits_and_the_servers_enforce_them(
                 reason_of(lambda: cache.locate([key("slow", "miss")], timeout_ms=200))
                 == "RateLimited"
             ),
-            "misses wait",
+            "misses are throttled",
         )
         cli("slow", "--clear")
         assert bytes(cache.get_cache(key("slow")).data[0]) == BLOCK

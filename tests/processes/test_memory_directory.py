@@ -1,6 +1,4 @@
-"""Real processes whose directory has no disk (`directory.store = "memory"`): it is killed, and what
-nodes have is not lost.
-"""
+"""A real directory with `directory.store = "memory"` recovers its records from the nodes."""
 
 from __future__ import annotations
 
@@ -48,14 +46,15 @@ def put(cache: Connection, name: str, node: str = "") -> Described:
 
 
 def newest(cache: Connection, *groups: Described) -> int:
-    """The highest number of all that these and the nodes were given."""
+    """Return the highest copy revision of `groups` or incarnation of any node."""
     copies = [line.copy.revision for group in groups for line in group.copies]
     return max(*copies, *(line.incarnation for line in cache.status().nodes))
 
 
 def knows(cache: Connection, groups: int) -> bool:
-    """Has the directory so many groups again? While it was away, the client's breaker may have
-    opened.
+    """Return whether the directory reports exactly `groups` groups.
+
+    A failed call counts as False: the client's circuit breaker may be open after the outage.
     """
     try:
         return cache.status().groups == groups
@@ -66,6 +65,9 @@ def knows(cache: Connection, groups: int) -> bool:
 def test_a_directory_without_a_disk_is_killed_and_every_group_is_there_again_under_new_numbers(
     cluster: LocalCluster, cache: Connection
 ) -> None:
+    """Every group is recovered from the nodes and the shared store, and new IDs exceed the old
+    ones.
+    """
     names = [f"at {node} {number}" for node in ("n1", "n2", STORE) for number in range(4)]
     groups = [put(cache, name, "n1" if STORE in name else name.split()[1]) for name in names]
     for name in names[-4:]:
@@ -78,9 +80,9 @@ def test_a_directory_without_a_disk_is_killed_and_every_group_is_there_again_und
         cluster.restart("directory")
         until(
             lambda hold=pinned.hold: hold in cache.lost_holds,
-            "the holder has heard, without a command, that it holds nothing",
+            "the idle client learns that its hold is lost",
         )
-        until(lambda: knows(cache, len(names)), "nodes and the store have told what they have")
+        until(lambda: knows(cache, len(names)), "all groups are recovered")
         for name in names:
             got: GotGroup = cache.get_cache(key(name))
             assert bytes(got.data[0]) == name.encode().ljust(4_096)
@@ -100,8 +102,8 @@ def test_a_lost_folder_is_made_anew_from_the_nodes(
     shutil.rmtree(cluster.store_folder)
     in_process(capfd, ("--config", str(cluster.config_file)))("restore", "--from-nodes")
     cluster.restart("directory")
-    until(lambda: knows(cache, groups), "nodes and the store have told what they have")
-    with connect(cluster.endpoint) as later:  # the session of before has ended
+    until(lambda: knows(cache, groups), "all groups are recovered")
+    with connect(cluster.endpoint) as later:  # the earlier session has ended
         assert newest(later, put(later, "made after that")) > before
 
 
@@ -109,8 +111,7 @@ def test_no_command_writes_to_the_disk(cluster: LocalCluster, cache: Connection)
     put(cache, "busy")
     file = cluster.store_folder / DATA_NAME
     until(
-        lambda: time.time_ns() - file.stat().st_mtime_ns > 10**9,
-        "the marks of new nodes are written",
+        lambda: time.time_ns() - file.stat().st_mtime_ns > 10**9, "the startup writes have finished"
     )
     written = file.stat().st_mtime_ns
     for _ in range(200):

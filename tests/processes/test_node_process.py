@@ -1,4 +1,4 @@
-"""The node's process around its machine: what it does with the folders that keep its bytes."""
+"""The node process: ownership of its data folders, startup and shutdown."""
 
 from __future__ import annotations
 
@@ -41,7 +41,9 @@ N1, POOL = NodeName("n1"), NodeName("pool")
 
 
 class Mute:
-    """A wire to nobody, and byte work that is never done."""
+    """A stub for both the transport and the storage executor: records sends and completes
+    nothing.
+    """
 
     address = Peer("node/n1")
     ready_fds = ()
@@ -60,9 +62,7 @@ class Mute:
 
 @contextmanager
 def opened(folder: Path, **more: str) -> Iterator[tuple[NodeLoop, ByteTier, ByteTier]]:
-    """The loop of a node that has opened its folders and is not registered yet; its disk; its
-    store.
-    """
+    """Yield the loop, SSD tier and shared store of a node that has not registered yet."""
     log = make_log("node", level="debug", form="human")
     log.stream = io.StringIO()
     flags = {
@@ -94,7 +94,10 @@ def test_a_disk_and_a_store_of_ones_own_take_the_place_of_ours(tmp_path: Path) -
 
 
 def join(loop: NodeLoop, cluster: str, *marked: NodeName) -> None:
-    """The directory names its cluster; what it has said to an earlier life counts for nothing."""
+    """Deliver the directory's cluster ID, after a stale response that the node must ignore.
+
+    `marked` names the node and stores whose folders the directory expects to have a mark.
+    """
     (directory,) = loop.machine.config.directories
     for boot, name in (("an earlier one", "c0"), (loop.machine.boot, cluster)):
         loop._on_message(directory, orders.OtherCluster(0, 1, N1, boot, name, marked, marked))
@@ -124,9 +127,7 @@ def test_a_node_does_not_join_without_its_disk_or_with_anothers_folder(tmp_path:
 
 
 def test_nothing_is_deleted_before_it_is_known_whose_it_is(tmp_path: Path) -> None:
-    """What is surely damaged gives its room back; but on another's disk that is not for us to
-    say.
-    """
+    """Damaged files are deleted, but only after the disk is known to belong to this node."""
     one, two = make_sample(1), make_sample(2)
     with opened(tmp_path) as (loop, disk, _):
         join(loop, "c1")
@@ -150,6 +151,7 @@ def test_nothing_is_deleted_before_it_is_known_whose_it_is(tmp_path: Path) -> No
 def test_a_disk_that_is_mounted_after_the_node_has_looked_at_it_is_no_empty_one(
     tmp_path: Path,
 ) -> None:
+    """The node scanned the empty mount point, and must not report the disk as empty."""
     with opened(tmp_path) as (loop, disk, _):
         join(loop, "c1")
         put(disk, make_sample(1))
@@ -193,7 +195,7 @@ def test_a_disk_that_goes_while_it_is_used_has_lost_nothing(tmp_path: Path) -> N
 
 
 def test_what_lies_on_a_disk_is_left_alone_and_closed_to_others(tmp_path: Path) -> None:
-    """A folder in the place of a block file is nobody's, and does not end the node."""
+    """A subfolder with the name of a block file is not deleted, and does not stop the node."""
     strange = tmp_path / "n1" / "ssd" / "c0.9.0.part"
     with opened(tmp_path) as (loop, disk, _):
         join(loop, "c1")
@@ -211,7 +213,7 @@ def test_what_lies_on_a_disk_is_left_alone_and_closed_to_others(tmp_path: Path) 
 
 
 class Busy:
-    """Byte work with a worker that does not end."""
+    """A storage executor with a worker that never finishes."""
 
     pending = 1
 
@@ -230,9 +232,9 @@ def test_a_disk_stays_open_for_a_worker_that_still_writes(tmp_path: Path) -> Non
 
 
 def test_a_node_registers_before_it_compares_the_bytes_on_its_disk(tmp_path: Path) -> None:
-    """Whoever reads a large disk first is given up meanwhile.
+    """Verifying a large disk first could take so long that the directory gives the node up.
 
-    Wrong bytes are found by the first read.
+    The first read detects corruption instead.
     """
     one = make_sample(1)
     with opened(tmp_path) as (loop, disk, _):
@@ -263,7 +265,7 @@ def test_what_could_not_be_read_at_the_start_is_read_later(
             loop.start()
             (told,) = loop.machine.inventory()
             assert (told.copy, told.condition) == (one.copy, Condition.RESERVED)
-        until(lambda: loop._found, "the disk can be read again")
+        until(lambda: loop._found, "the disk is readable again")
         assert [found.copy for found in loop._found] == [one.copy]
 
 
@@ -272,9 +274,9 @@ def failing(_: Files, name: str, *where: int) -> bytes:
 
 
 class Host:
-    """A process that is asked to end. Each look at its clock takes a millisecond."""
+    """A host that has received SIGTERM. Its clock advances 1 ms on each reading."""
 
-    reason, fds = "SIGTERM", ()
+    stop_reason, fds = "SIGTERM", ()
 
     def __init__(self) -> None:
         self.now = 0
@@ -283,12 +285,12 @@ class Host:
         self.now += 1_000
         return self.now
 
-    def look(self, ready: object) -> None:
+    def on_readable(self, ready: object) -> None:
         pass
 
 
 class Late:
-    """Byte work that is done when it has been asked for `after` times."""
+    """A storage executor that completes its operations only after `after` polls."""
 
     def __init__(self, world: NodeWorld, after: int) -> None:
         self.world, self.after, self.waiting = world, after, list[Any]()
@@ -325,7 +327,7 @@ def test_a_node_that_is_asked_to_end_writes_its_memory_down_as_far_as_its_time_a
     )
     assert 0 in (loop.run_once() for _ in range(1_000))
     assert len(list_memory_only_copies(world.node.state)) == lost
-    assert nobody.said[-1].last  # its name is free at once
+    assert nobody.said[-1].last  # the final heartbeat frees the node's name
 
 
 def test_a_node_that_has_ended_has_no_workers_left(
@@ -333,13 +335,13 @@ def test_a_node_that_has_ended_has_no_workers_left(
 ) -> None:
     create = ThreadedExecutor.__init__
 
-    def with_a_worker(self, *arguments, **options):  # workers start with their first job
+    def with_a_worker(self, *arguments, **options):  # workers start on the first submit
         create(self, *arguments, **options)
         self.submit(ReleaseInstance(10**9, Instance(CopyId(0, 1, 0), Tier.SSD)))
 
     monkeypatch.setattr(ThreadedExecutor, "__init__", with_a_worker)
     reader, writer = os.pipe()
-    os.close(writer)  # the process that started it is gone
+    os.close(writer)  # simulates the exit of the parent process
     flags = {
         "node.name": "n1",
         "node.data": str(tmp_path),
@@ -366,7 +368,7 @@ def test_a_process_takes_all_descriptors_that_it_may_have() -> None:
 
 
 def test_a_node_ends_with_its_device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only another process can use it again. What is in memory alone is written down first."""
+    """Only a new process can use the device again. Memory-only copies are flushed to SSD first."""
     hbm = pytest.importorskip("pinfold.backends.tiers.hbm", exc_type=TierRefused)
 
     def fail(*_: object) -> None:
@@ -394,7 +396,7 @@ def test_a_node_ends_with_its_device(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_one_signal_to_a_node_that_ends_for_another_reason_does_not_cut_its_end_short() -> None:
-    """It is writing down what is in memory alone."""
+    """A node that is already stopping must be able to finish flushing its memory-only copies."""
     with ProcessHost() as host:
         host.stop_reason = "device lost"
         os.kill(os.getpid(), signal.SIGTERM)

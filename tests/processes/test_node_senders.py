@@ -1,5 +1,5 @@
-"""From whom a node's process takes which message: orders from its directory only, requests from
-those who make them.
+"""Sender checks in the node loop: orders must come from the directory, requests from their
+client.
 """
 
 import io
@@ -30,7 +30,7 @@ COPY = CopyId(0, 1, 0)
 
 
 class Sent(list[tuple[str, Any]]):
-    """A wire that keeps what is sent."""
+    """A fake transport that is also the list of its sent messages."""
 
     address = OWN
     ready_fds = ()
@@ -44,7 +44,7 @@ class Sent(list[tuple[str, Any]]):
     def send(self, target: str, message: Any) -> None:
         self.append((target, message))
 
-    def unsent(self):
+    def unsent_bytes(self):
         return {}
 
     def poll(self, *_: Any) -> Any:
@@ -59,7 +59,7 @@ class Sent(list[tuple[str, Any]]):
 
 
 class Idle:
-    """Byte work that nobody asks for."""
+    """A storage executor that is never given any work."""
 
     def fileno(self) -> int:
         return -1
@@ -75,7 +75,7 @@ def wire_fixture() -> Sent:
 
 @pytest.fixture(name="loop")
 def loop_fixture(wire: Any) -> NodeLoop:
-    """Registered, as incarnation 5."""
+    """A node loop that is registered as incarnation 5."""
     process = NodeProcess(
         load({"node.name": "n", "node.directories": DIRECTORY}).settings,
         make_log("node", level="error"),
@@ -108,8 +108,8 @@ def test_an_order_is_taken_from_the_directory_only(loop: NodeLoop, wire: Sent) -
 def test_who_fetches_reads_after_everybody_else_and_little_in_a_turn(
     loop: NodeLoop, wire: Sent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A reader waited a second while a node was drained: all that others had asked for came
-    first.
+    """Fetches by other nodes run last, and only a few per iteration, so a drain cannot stall
+    readers.
     """
     copy, node, stepped = CopyId(0, 1, 0), Peer("tcp://127.0.0.1:3"), list[Any]()
     monkeypatch.setattr(loop, "step", stepped.append)
@@ -151,7 +151,7 @@ def test_a_directory_that_does_not_answer_is_named_again_and_again(
     assert said.getvalue().count("is not responding") == 2
     now += 10 * SILENCE_MS
     loop.run_once()
-    assert said.getvalue().count("is not responding") == 2, "it was the node that stood still"
+    assert said.getvalue().count("is not responding") == 2, "the node itself was stalled"
 
 
 def test_a_disk_that_refuses_everything_does_not_fill_another_one_with_logs(loop: NodeLoop) -> None:

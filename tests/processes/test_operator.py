@@ -1,6 +1,4 @@
-"""Operator actions on real processes and files: rollbacks, restores, key changes and a full
-disk.
-"""
+"""Operator actions on real processes and files: rollback, restore, key changes, a full disk."""
 
 import os
 import resource
@@ -171,7 +169,7 @@ def test_a_directory_on_a_full_disk_serves_reads_restarts_and_recovers():
             serves_only_reads()
         cluster.wait_ready()
         with pinfold.connect(cluster.endpoint) as cache:
-            until(lambda: not cache.status().trouble, "it recovers without a put")
+            until(lambda: not cache.status().trouble, "the directory recovers without a put")
             assert cache.put_cache(key(1), [b"kv"]).created
 
 
@@ -217,11 +215,11 @@ def test_a_late_free_spares_an_adopted_object(capfd):
             cache.move_cache(key(0), "shared")
             until(
                 lambda: [copy.node for copy in cache.describe(key(0)).copies] == ["shared"],
-                "only the store has it",
+                "only the store has a copy",
             )
             cluster.pause("n1")
             cache.evict_cache(key(0))
-            time.sleep(0.2)  # the order reaches the socket of n1
+            time.sleep(0.2)  # lets the Free order reach n1's socket
         cluster.kill("directory")
         cluster.restart("directory")
         with pinfold.connect(cluster.endpoint) as cache:
@@ -242,7 +240,7 @@ def test_a_late_free_spares_an_adopted_object(capfd):
             cache.evict_cache(key(0), wait=True)
             until(
                 lambda: not list(cluster.data.glob("stores/shared/c*")),
-                "the current term can delete it",
+                "the current term deletes the object",
             )
 
 

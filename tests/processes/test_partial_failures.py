@@ -1,4 +1,4 @@
-"""One sick part harms only itself, on real processes."""
+"""Partial failures of real processes affect only the failed component."""
 
 import json
 from itertools import count
@@ -53,7 +53,7 @@ def test_node_that_the_directory_cannot_reach_is_avoided_and_reported(cluster, c
         )
         assert "n2" not in {node_of(cache, put(cache, node="n2")) for _ in range(5)}
         assert "puts_started_again" not in cache.counters
-        assert cluster.figures()["node/n2"]["process.ready"] == 0  # the source of /readyz
+        assert cluster.figures()["node/n2"]["process.ready"] == 0  # the counter behind /readyz
         main([*config, "status", "--json"])
         assert "n2" in json.loads(capsys.readouterr().out)["unhealthy"]
         assert main([*config, "doctor"]) == 1

@@ -1,6 +1,4 @@
-"""`pinfold evict --tenant` on a real cluster, while the tenant writes and one of its nodes is
-away.
-"""
+"""`pinfold evict --tenant` on a real cluster, while the tenant writes and a node is down."""
 
 import threading
 from pathlib import Path
@@ -20,7 +18,7 @@ def key(number: int, tenant: str = "t") -> pinfold.Key:
 
 
 def files(cluster: LocalCluster) -> set[Path]:
-    """What lies on the disks of all nodes and in the store."""
+    """Return the block files on all nodes' disks and in the shared store."""
     folders = [
         cluster.data / "stores" / "shared",
         *(cluster.data / name / "ssd" for name in cluster.nodes),
@@ -63,23 +61,23 @@ def test_nothing_is_left_of_what_was_begun_before(
         try:
             until(lambda: written, "the tenant writes")
             purge, before = cache.purge("t").purge, len(written)
-            until(lambda: len(written) > before + 3, "it may write again")
+            until(lambda: len(written) > before + 3, "writes succeed after the purge starts")
         finally:
             ended.set()
             writer.join()
         if store == "memory":
             cluster.kill("directory")
             cluster.restart("directory")
-        assert cache.await_purged(purge, timeout_ms=3_000).outcome == "timeout", "a node is away"
+        assert cache.await_purged(purge, timeout_ms=3_000).outcome == "timeout", "n2 is down"
         cluster.restart("n2")
-        until(lambda: cache.await_purged(purge).outcome == "purged", "the last byte has gone")
+        until(lambda: cache.await_purged(purge).outcome == "purged", "the purge completes")
         old = [key(number) for number in (*range(20), *written[:before])]
         assert cache.locate(old, prefix=False).routes == ()
-        assert cache.get_cache(key(written[-1])).data, "what was begun later stays"
+        assert cache.get_cache(key(written[-1])).data, "groups created later remain"
         assert len(files(cluster)) == cache.status().groups
         cli = in_process(capfd, ("--endpoints", cluster.endpoint, "--json"))
         assert cli("evict", "--tenant", "t").data["outcome"] == "purged"
-        assert len(files(cluster)) == 1, "the other tenant's"
+        assert len(files(cluster)) == 1, "only the other tenant's file remains"
         assert "pass either a group" in cli("evict", code=2).err
 
 

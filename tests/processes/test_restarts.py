@@ -1,6 +1,4 @@
-"""Nodes that are restarted one after the other, as for a new release, while others read from
-them.
-"""
+"""A rolling restart of the nodes, as in an upgrade, while clients read from them."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -21,9 +19,9 @@ pytestmark = pytest.mark.processes
 
 
 def read_on(cache: Connection, names: Sequence[str], over: Event) -> Counter[str]:
-    """Read them in turn until it is over.
+    """Read the groups in rotation until `stop` is set, and count the outcomes.
 
-    What is not as it was put must be refused, in a word that lets the caller try again.
+    Each read must return the stored bytes or fail with a retryable refusal.
     """
     seen: Counter[str] = Counter()
     for name in cycle(names):

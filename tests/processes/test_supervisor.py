@@ -1,4 +1,4 @@
-"""`pinfold up` starts processes again that have ended: after pauses that grow, and not for ever."""
+"""`pinfold up` restarts exited processes with exponential backoff, a limited number of times."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pinfold.processes.cluster import ClusterProcess
 
 
 class Cluster:
-    """One member; the test says whether it runs."""
+    """A fake cluster with one process. The test controls whether the process is running."""
 
     def __init__(self) -> None:
         self.member = ClusterProcess("n1", (), Path())
@@ -43,6 +43,7 @@ def test_a_member_that_has_ended_is_started_again_after_a_pause() -> None:
 
 
 def test_pauses_grow_and_there_is_an_end_to_it_unless_it_has_lasted() -> None:
+    """A process that has run for `STABLE_S` starts again with the shortest delay."""
     cluster, said = Cluster(), list[str]()
     keeper, now = keeper_of(cluster, said), 100.0
     for life in [*range(RESTARTS_MAX), 0, *range(1, RESTARTS_MAX)]:
