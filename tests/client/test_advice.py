@@ -1,4 +1,4 @@
-"""Where a request should run, and the router that asks."""
+"""Routing advice (which worker should run a request), and the example router that uses it."""
 
 from __future__ import annotations
 
@@ -81,11 +81,8 @@ def test_a_connection_knows_where_groups_are() -> None:
         assert (one.worker, one.total_ms, other.worker, other.total_ms) == ("b", 12, "a", 14)
 
 
-# ---- the example
-
-
 class Engine(BaseHTTPRequestHandler):
-    """Answers with its port, and remembers how much of each prompt it had seen before."""
+    """A fake engine that counts how many characters of each prompt it has seen before."""
 
     def do_POST(self) -> None:
         prompt = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["prompt"]
@@ -139,7 +136,9 @@ def ask(url: str, prompt: str) -> bytes:
 
 
 def characters_from_caches(policy: str) -> int:
-    """Of 8 conversations with 6 turns each, before two engines."""
+    """Return the cached characters after 7 conversations of 6 requests each, routed to two
+    engines.
+    """
     one, other = engine(), engine()
     with (
         serving(one) as first,
@@ -173,6 +172,7 @@ def test_no_request_fails_when_an_engine_is_gone() -> None:
 def test_gpu_memory_decides_between_running_moving_a_smaller_batch_and_refusing(
     policy: str,
 ) -> None:
+    """The possible actions are run, move, smaller_batch and refuse."""
     chain, costs = [GroupId(b"1"), GroupId(b"2")], Costs(group_tokens=10, token_bytes=1)
     workers = [
         Worker("warm", has=chain, free_hbm_bytes=10, hbm_bytes=100),

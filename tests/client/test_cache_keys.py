@@ -1,4 +1,4 @@
-"""Key spellings, chains from token IDs, and pickling."""
+"""Cache keys: equivalent argument types, chains from token IDs, and pickling."""
 
 import enum
 import pickle

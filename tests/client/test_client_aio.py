@@ -1,4 +1,4 @@
-"""The client library for asyncio: the same calls, and tasks that are cancelled."""
+"""The asyncio client: parity with the blocking API, and task cancellation."""
 
 import asyncio
 import gc
@@ -52,7 +52,8 @@ def test_a_task_that_is_cancelled_gives_back_what_it_may_have_taken() -> None:
         world = AsyncWorld()
         async with world.connect() as cache:
             await cache.put_cache(KEY, BLOCKS)
-            # From before the command has left until after its answer has come.
+            # Cancel at varying times, from before the command is sent until after its response
+            # arrives.
             for pause in range(12):
                 task = asyncio.create_task(cache.pin_cache(KEY))
                 await asyncio.sleep(pause * 0.0003)
@@ -92,7 +93,7 @@ def test_a_connection_that_comes_after_its_task_was_cancelled_ends() -> None:
 def test_a_task_that_is_cancelled_ends_when_nobody_writes_into_its_buffer(
     at_hand: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Be it from the memory of this machine, or from an answer."""
+    """Covers a copy from shared memory and a copy from a node's response."""
     writes, go = threading.Event(), threading.Event()
 
     def slowly(*_: Any) -> None:
@@ -170,7 +171,7 @@ def test_both_connections_have_the_same_calls() -> None:
     def names(kind: type) -> set[str]:
         return {name for name in vars(kind) if not name.startswith("_")}
 
-    # Asyncio has tasks for that.
+    # asyncio uses tasks instead of these methods.
     threads_only = {"fileno", "ended", "submit_put", "submit_get", "submit_get_into"}
     assert names(Connection) == names(AsyncConnection) | threads_only
 
@@ -179,7 +180,7 @@ def test_both_connections_have_the_same_calls() -> None:
 def test_many_end_together_when_nobody_writes_into_their_buffers(
     small: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Be it that one of them fails, or that their task is cancelled."""
+    """Covers a batch in which one read fails, and a batch whose task is cancelled."""
     writes, go, land = threading.Event(), threading.Event(), ReadTarget.copy_blocks
 
     def slowly(target: ReadTarget, blocks: Any) -> Any:
@@ -214,9 +215,7 @@ def test_of_many_that_are_cancelled_those_that_have_come_are_given_back() -> Non
             here = asyncio.get_running_loop()
 
             def apart(target: str, message: Any) -> None:
-                """The second pin is never answered; when the first one is, the task is
-                cancelled.
-                """
+                """Drop the second pin, and cancel the task once the first pin has been answered."""
                 if isinstance(getattr(message, "body", None), c.Batch):
                     raise MisuseError("one at a time")
                 if getattr(message, "sequence", 0) < 4:

@@ -35,7 +35,7 @@ MISSING = GroupId(b"no such group...")
 
 
 class World:
-    """One connection and what is behind it."""
+    """A connection to a fake cluster, through an in-memory transport."""
 
     def __init__(self, **config: Any) -> None:
         self.cluster = FakeCluster()
@@ -55,14 +55,11 @@ def threads() -> list[str]:
 
 
 def until(done: Any, seconds: float = 5) -> None:
-    """Wait for something that another thread is doing."""
+    """Wait until `done()` is true, or fail after `seconds`."""
     end = time.monotonic() + seconds
     while not done():
-        assert time.monotonic() < end, "it has not happened in time"
+        assert time.monotonic() < end, "timed out waiting for the condition"
         time.sleep(0.005)
-
-
-# ---- the calls
 
 
 def test_put_then_get_gives_the_same_bytes(world: World) -> None:
@@ -127,7 +124,9 @@ def test_ctrl_c_while_an_answer_is_looked_at_gives_back_what_it_has_brought(
 def test_ctrl_c_while_a_call_is_handed_over_gives_back_what_it_has_brought(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """There a thread gives Python's lock away, so there the interrupt comes."""
+    """The caller releases the GIL while waking the client thread, so the interrupt arrives
+    there.
+    """
     wake = world.wire.wake
 
     def interrupted() -> None:
@@ -190,9 +189,6 @@ def test_bytes_that_changed_on_the_way_are_never_given_to_the_caller(world: Worl
     until(lambda: not world.cluster.holds)
 
 
-# ---- deadlines, threads
-
-
 def test_a_silent_cluster_costs_the_deadline_and_no_more(world: World) -> None:
     world.wire.silent = True
     begun = time.monotonic()
@@ -222,7 +218,7 @@ def test_many_threads_share_a_connection(world: World) -> None:
         try:
             for _ in range(20):
                 world.cache.unpin_cache(world.cache.pin_cache(KEY).hold)
-        except BaseException as error:  # noqa: BLE001 - told by the main thread
+        except BaseException as error:  # noqa: BLE001  # reported by the main thread
             failures.append(error)
 
     workers = [threading.Thread(target=work) for _ in range(8)]
@@ -246,7 +242,7 @@ def test_a_value_that_cannot_travel_is_told_to_its_caller_alone(world: World) ->
     world.wire.poison = c.ReleaseRequest
     with pytest.raises(MisuseError):
         world.cache.release_request(
-            "what gives back is not cancelled, but this can't be said", timeout_ms=300
+            "a release is never cancelled, but this one cannot be encoded", timeout_ms=300
         )
     world.wire.poison = None
     assert world.cache.put_cache(KEY, BLOCKS, timeout_ms=5_000).created
@@ -272,11 +268,11 @@ def test_the_wrong_thing_is_told_to_its_caller_alone(world: World) -> None:
 def test_a_dead_thread_tells_everybody_why(world: World) -> None:
     world.wire.silent = True
     future = world.cache._loop.submit(Ask(c.Status(Peer(""), "")), 60_000)
-    world.wire.fatal = IdentityTaken("somebody else")
+    world.wire.fatal = IdentityTaken("name in use")
     world.wire.wake()
-    with pytest.raises(ConnectionEnded, match="somebody else"):
+    with pytest.raises(ConnectionEnded, match="name in use"):
         future.result(5)
-    with pytest.raises(ConnectionEnded, match="somebody else"):
+    with pytest.raises(ConnectionEnded, match="name in use"):
         world.cache.status()
     assert world.wire.closed
 
@@ -305,9 +301,6 @@ def test_a_process_that_was_stopped_for_longer_than_its_call_gets_a_refusal_as_e
         time.sleep(2.5)
         engine.send_signal(signal.SIGCONT)
         assert engine.stdout.readline() in ("DeadlineReached\n", "Unreachable\n")
-
-
-# ---- the end
 
 
 def test_closing_ends_the_session_its_holds_and_the_thread() -> None:

@@ -1,4 +1,4 @@
-"""The chain calls, as an engine makes them."""
+"""The chain calls (`store_chain`, `find_prefix`, `load_prefix`), as an engine uses them."""
 
 import asyncio
 

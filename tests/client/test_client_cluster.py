@@ -1,4 +1,4 @@
-"""The client library against a real local cluster: processes, sockets, bytes."""
+"""The client library against a real local cluster."""
 
 import asyncio
 import os
@@ -29,11 +29,11 @@ LAYOUT = Layout()
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def key_of(name: str, blocks: int = 3) -> Key:
+def make_key(name: str, blocks: int = 3) -> Key:
     return Key("tenant", "model", "1", LAYOUT, name, blocks)
 
 
-def blocks_of(name: str, blocks: int = 3) -> list[bytes]:
+def make_blocks(name: str, blocks: int = 3) -> list[bytes]:
     return [f"{name}/{index}".encode().ljust(4096, b".") for index in range(blocks)]
 
 
@@ -54,7 +54,7 @@ def cache(cluster: LocalCluster) -> Iterator[Connection]:
 
 
 def test_put_get_pin_move_evict(cache: Connection) -> None:
-    key, blocks = key_of("story"), blocks_of("story")
+    key, blocks = make_key("lifecycle"), make_blocks("lifecycle")
     put = cache.put_cache(key, blocks, node="n1")
     assert put.created
     got = cache.get_cache(key)
@@ -77,8 +77,8 @@ def test_put_get_pin_move_evict(cache: Connection) -> None:
 
 
 def test_status_list_explain_and_a_nodes_own_word(cache: Connection) -> None:
-    key = key_of("look")
-    cache.put_cache(key, blocks_of("look"), request="r1", keep_pin=True)
+    key = make_key("inspected")
+    cache.put_cache(key, make_blocks("inspected"), request="r1", keep_pin=True)
     status = cache.status()
     assert [node.node for node in status.nodes if not node.store] == ["n1", "n2"]
     assert cache.stat(status.nodes[0].address).node == status.nodes[0].node
@@ -91,7 +91,7 @@ def test_status_list_explain_and_a_nodes_own_word(cache: Connection) -> None:
 def test_the_directory_is_killed_and_comes_back_and_callers_only_wait(
     cluster: LocalCluster, cache: Connection
 ) -> None:
-    key, blocks = key_of("restart"), blocks_of("restart")
+    key, blocks = make_key("restart"), make_blocks("restart")
     kept = cache.put_cache(key, blocks, keep_pin=True).hold
     assert kept is not None
     cluster.kill("directory")
@@ -109,12 +109,14 @@ def test_a_large_group_goes_in_chunks_and_asyncio_reads_many_at_once(cluster: Lo
     async def story() -> None:
         small = {"write_chunk_bytes": 16_384, "read_chunk_bytes": 16_384}
         async with await connect_async(cluster.endpoint, timeout_ms=20_000, **small) as cache:
-            keys = [key_of(f"large {index}", 32) for index in range(4)]
-            await asyncio.gather(*(cache.put_cache(key, blocks_of(key.prefix, 32)) for key in keys))
+            keys = [make_key(f"large {index}", 32) for index in range(4)]
+            await asyncio.gather(
+                *(cache.put_cache(key, make_blocks(key.prefix, 32)) for key in keys)
+            )
             for got, key in zip(
                 await asyncio.gather(*map(cache.get_cache, keys)), keys, strict=True
             ):
-                assert [bytes(block) for block in got.data] == blocks_of(key.prefix, 32)
+                assert [bytes(block) for block in got.data] == make_blocks(key.prefix, 32)
 
     asyncio.run(story())
 
@@ -128,14 +130,11 @@ def test_nobody_at_the_endpoint() -> None:
         cache.status()
 
 
-# ---- memory that a node shares
-
-
 def test_groups_on_this_machine_are_read_without_their_node(
     cluster: LocalCluster, cache: Connection
 ) -> None:
-    """It stands still, and is not missed. What was read counts all the same."""
-    key, blocks = key_of("at hand"), blocks_of("at hand")
+    """Reads succeed while the node is paused."""
+    key, blocks = make_key("local"), make_blocks("local")
     cache.put_cache(key, blocks, node="n1")
     buffer = bytearray(4096 * 3)
     with connect(cluster.endpoint) as other:
@@ -160,8 +159,8 @@ def test_groups_on_this_machine_are_read_without_their_node(
 def test_what_is_read_last_before_a_connection_ends_counts(
     cluster: LocalCluster, cache: Connection
 ) -> None:
-    key = key_of("read last")
-    cache.put_cache(key, blocks_of("read last"), node="n1")
+    key = make_key("read last")
+    cache.put_cache(key, make_blocks("read last"), node="n1")
 
     def hits() -> int:
         return sum(
@@ -176,16 +175,16 @@ def test_what_is_read_last_before_a_connection_ends_counts(
             read += 1
         for _ in range(3):
             other.get_cache(key)
-    until(lambda: hits() >= before + read + 3, "every read is told")
+    until(lambda: hits() >= before + read + 3, "every read is reported")
     assert hits() == before + read + 3
 
 
 def test_what_this_client_had_evicted_is_not_read_any_more(
     cluster: LocalCluster, cache: Connection
 ) -> None:
-    """Though its node may not have heard of it."""
-    key = key_of("evicted at hand")
-    cache.put_cache(key, blocks_of("evicted at hand"), node="n1")
+    """Holds even though the paused node has not received the order to free the copy."""
+    key = make_key("evicted local")
+    cache.put_cache(key, make_blocks("evicted local"), node="n1")
     cache.get_cache(key)
     until(lambda: cache._loop.shared_memory, "the node shares its memory")
     cluster.pause("n1")
@@ -198,7 +197,7 @@ def test_what_this_client_had_evicted_is_not_read_any_more(
 
 
 def mapped() -> int:
-    """How often this process has the memory of nodes."""
+    """Return how many mappings of node memory this process has."""
     return Path("/proc/self/maps").read_text().count("memfd:pinfold")
 
 
@@ -206,12 +205,13 @@ def mapped() -> int:
 def test_the_memory_of_a_node_goes_with_its_connection_though_nobody_reads_and_a_forked_child_has_none(
     cluster: LocalCluster,
 ) -> None:
-    """What is still mapped somewhere is not free, and the next life of a node takes as much
-    again.
+    """A forked child has no mapping either.
+
+    Mapped memory is never freed, and a restarted node allocates the same amount again.
     """
-    key, others = key_of("mapped"), mapped()
+    key, others = make_key("mapped"), mapped()
     with connect(cluster.endpoint) as cache:
-        cache.put_cache(key, blocks_of("mapped"), node="n1")
+        cache.put_cache(key, make_blocks("mapped"), node="n1")
         until(
             lambda: cache.get_cache(key) and cache._loop.shared_memory, "the node shares its memory"
         )
@@ -227,28 +227,28 @@ def test_the_memory_of_a_node_goes_with_its_connection_though_nobody_reads_and_a
 
 READER = """
 import sys, pinfold
-from tests.client.test_client_cluster import blocks_of, key_of
+from tests.client.test_client_cluster import make_blocks, make_key
 with pinfold.connect(sys.argv[1]) as cache:
     print("reads", flush=True)
     while True:
         try:
-            got = cache.get_cache(key_of("shared"), timeout_ms=200)
+            got = cache.get_cache(make_key("shared"), timeout_ms=200)
         except pinfold.CallFailed:
             print("missing", flush=True)
         else:
-            assert [bytes(block) for block in got.data] == blocks_of("shared")
+            assert [bytes(block) for block in got.data] == make_blocks("shared")
 """
 
 
 def test_whoever_is_killed_the_other_one_goes_on_and_no_byte_is_wrong() -> None:
-    """A reader in the middle of a read has nothing to give back.
+    """A reader that is killed during a read blocks no eviction.
 
-    A node that dies under a reader is not read for ever.
+    After the node is killed, the surviving reader stops reading its memory.
     """
     with ExitStack() as stack:
         own = stack.enter_context(LocalCluster(ClusterOptions(nodes=("n1",), stores=())))
         cache = stack.enter_context(connect(own.endpoint))
-        key, blocks = key_of("shared"), blocks_of("shared")
+        key, blocks = make_key("shared"), make_blocks("shared")
 
         def reader() -> tuple[subprocess.Popen[str], Callable[[], str]]:
             command = [sys.executable, "-c", READER, own.endpoint]
@@ -265,7 +265,7 @@ def test_whoever_is_killed_the_other_one_goes_on_and_no_byte_is_wrong() -> None:
         time.sleep(0.2)
         one.kill()
         cache.evict_cache(key)
-        assert cache.await_gone(key).outcome == "gone", "its room is given back"
+        assert cache.await_gone(key).outcome == "gone", "the group's space is freed"
         assert other_says() == "missing\n"
         cache.put_cache(key, blocks)
         own.kill("n1")

@@ -1,6 +1,4 @@
-"""Many groups at once, buffers of the caller's, futures, and groups that are written a few blocks
-at a time.
-"""
+"""Batch calls, reads into the caller's buffers, futures, and streaming writes."""
 
 import select
 from collections.abc import Iterator
@@ -31,13 +29,11 @@ def key_of(name: str) -> Key:
 
 def test_many_are_put_read_pinned_and_located_with_an_outcome_for_each(world: World) -> None:
     keys = [key_of(name) for name in "abc"]
-    assert [done.created for done in world.cache.put_many([(key, BLOCKS) for key in keys])] == [
-        True
-    ] * 3  # type: ignore[union-attr]
+    stored = world.cache.put_many([(key, BLOCKS) for key in keys])
+    assert [done.created for done in stored] == [True] * 3  # type: ignore[union-attr]
     got = world.cache.get_many([*keys, MISSING])
-    assert [[bytes(block) for block in each.data] for each in got[:3]] == [
-        [bytes(block) for block in BLOCKS]
-    ] * 3  # type: ignore[union-attr]
+    contents = [list(map(bytes, each.data)) for each in got[:3]]  # type: ignore[union-attr]
+    assert contents == [list(map(bytes, BLOCKS))] * 3
     assert isinstance(got[3], CallFailed)
     pinned = world.cache.pin_many([keys[0], MISSING])
     assert (type(pinned[0]), type(pinned[1])) == (a.Pinned, CallFailed)
@@ -73,7 +69,7 @@ def test_calls_that_nobody_waits_for_ring_a_bell_when_they_end(world: World) -> 
     assert select.select([bell], [], [], 5)[0]
     assert world.cache.ended() == [future]
     world.cache.get_cache(KEY)
-    assert world.cache.ended() == [], "whoever waits for a call has its answer already"
+    assert world.cache.ended() == [], "blocking calls are not reported"
     assert future.result().created
     assert not select.select([bell], [], [], 0)[0]
     buffer = bytearray(64)

@@ -23,7 +23,7 @@ from tests.support.cuda_double import IS_REAL, make_gpu
 from tests.support.processes import until
 
 KV = torch.randn((3, 2, 4, 61, 32), generator=torch.Generator().manual_seed(0))
-"""Three blocks that end inside a slot."""
+"""Three blocks, none of which ends on a slot boundary."""
 injects_faults = pytest.mark.skipif(IS_REAL, reason="injects a fault into the test double")
 
 
@@ -43,23 +43,25 @@ def key(name):
 
 
 def empty():
+    """Return a zeroed, non-contiguous device tensor with the shape of `KV`."""
     return torch.zeros((3, 2, 4, 80, 32), device="cuda")[:, :, :, :61]
 
 
 def computed(gpu):
-    """KV whose last kernel is still queued on the current stream."""
+    """Return KV tensors whose last kernel is still queued on the current stream."""
     ready, kv = empty().copy_(KV), empty()
     gpu.delay()
     return [(layer[0], layer[1]) for layer in kv.copy_(ready)]
 
 
 def is_filled(target):
-    """Reads on a new stream, which waits for nothing."""
+    """Compare `target` with `KV` on a new stream, which does not wait for queued work."""
     with torch.cuda.stream(torch.cuda.Stream()):
         return torch.equal(target.cpu(), KV)
 
 
 def load(cache, name):
+    """Load a group, check its contents, and return the tier that served it."""
     target = empty()
     got = cache.get_into(key(name), target)
     assert is_filled(target)
@@ -263,6 +265,6 @@ def test_lost_tier_gets_no_promotions_or_puts(gpu, tmp_path, monkeypatch):
         until(lambda: writes or cache.get_cache(key("cold")).tier is Tier.DRAM, "promoted")
         assert writes == []
         assert all(cache.put_cache(key(n), list(KV), tier=Tier.HBM).created for n in range(40)), (
-            "more than the rest holds"
+            "the puts exceed the capacity of the remaining tiers"
         )
         assert writes == []

@@ -32,6 +32,7 @@ def engine(cache, monkeypatch):
 
 
 def filled(keys=KEYS):
+    """Pair each key with one block of random bytes."""
     return [(key, [os.urandom(SIZE)]) for key in keys]
 
 

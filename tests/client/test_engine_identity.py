@@ -9,7 +9,7 @@ from pinfold.engines import identity
 from pinfold.engines.identity import Identity, Unidentified, check_version, find_weights
 
 TICK_S = 0.02
-"""Longer than the granularity of file times."""
+"""A delay in seconds that exceeds the granularity of file timestamps."""
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""`set_limits` takes sizes and rates as people write them."""
+"""`set_limits` accepts sizes and rates with units."""
 
 import pytest
 

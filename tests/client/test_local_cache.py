@@ -1,5 +1,5 @@
-"""A whole cache in one process: the calls of a connection, a disk that keeps, and no more libraries
-than a tier needs.
+"""`LocalCache`: the connection API in one process, persistence on disk, and optional
+dependencies.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def test_all_calls_of_a_connection() -> None:
 
 
 def test_a_value_of_another_type_is_told_to_its_caller_alone() -> None:
-    """Above all a hash that is bytes or a number: it would name other groups in every process."""
+    """Above all, a bytes or integer prefix hash would name different groups in each process."""
     with pinfold.LocalCache(dram="1MiB") as cache:
         for prefix in (b"a hash", 7):
             with pytest.raises(MisuseError, match=r"Key\.prefix: expected str"):
@@ -90,7 +90,10 @@ def test_a_value_of_another_type_is_told_to_its_caller_alone() -> None:
 
 
 def test_a_thread_that_comes_late_writes_into_nobodys_file(tmp_path: Path) -> None:
-    """It has asked just before another one closed the cache, and wakes it just after."""
+    """A thread may submit just before another closes the cache, and wake it just after.
+
+    By then the wake-up descriptor's number may belong to another file.
+    """
     cache = pinfold.LocalCache(dram="1MiB")
     cache.close()
     with ExitStack() as stack:
@@ -139,7 +142,7 @@ def test_a_view_is_in_place_and_says_when_it_was_not_all_the_time() -> None:
         with pytest.raises(pinfold.CallFailed, match="left the memory"), cache.view(key("seen", 2)):
             evict()
         with pytest.raises(pinfold.CallFailed, match="UnknownGroup"), cache.view(key("seen", 2)):
-            pytest.fail("there is nothing to see")
+            pytest.fail("the view of an evicted group must not open")
 
 
 def test_what_was_not_used_for_longest_makes_room() -> None:
@@ -214,11 +217,12 @@ def test_what_makes_no_sense_is_said_at_once(tmp_path: Path) -> None:
 
 ALONE = """
 import sys
-class Nothing:
+BLOCKED = {"numpy", "zmq", "msgspec", "xxhash", "lmdb", "click", "torch"}
+class ImportBlocker:
     def find_spec(self, name, path=None, target=None):
-        if name.partition(".")[0] in {"numpy", "zmq", "msgspec", "xxhash", "lmdb", "click", "torch"}:
+        if name.partition(".")[0] in BLOCKED:
             raise ImportError(f"no {name}", name=name)
-sys.meta_path.insert(0, Nothing())
+sys.meta_path.insert(0, ImportBlocker())
 import pinfold
 from pinfold.core.ids import Key, Layout
 with pinfold.LocalCache(dram="1MiB") as cache:

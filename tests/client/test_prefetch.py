@@ -58,7 +58,7 @@ def test_a_named_store_takes_overflow_and_returns_long_chains(tmp_path):
             batch = (prefetched + loaded)[first : first + 50]
             cache.batch([Move(group_id(key), "nfs") for key in batch])
             wait_for(cache, batch, Tier.REMOTE_SSD)
-        # A put evicts rather than wait for them.
+        # Wait for the source copies to be freed, because a put would evict instead of waiting.
         until(lambda: cache.status().nodes[0].used == 0, "the sources are freed")
         for number in range(3):
             store(cache, number, 90)

@@ -50,7 +50,7 @@ def raw(tensor):
 
 
 def random_view(rng, shape, dtype):
-    """A pool of random values, its host copy, and a function that selects a view of `shape` from
+    """Return a random tensor, its host copy, and a function that selects a `shape` view of
     either.
     """
     is_plain = rng.random() < 0.3
@@ -70,6 +70,7 @@ def random_view(rng, shape, dtype):
 
 
 def spelled(rng, blocks):
+    """Return `blocks` as a list in a randomly chosen form: tensors, arrays or tuples of slices."""
     if (
         blocks.is_cpu
         and blocks.dtype not in (torch.bfloat16, torch.float8_e4m3fn)

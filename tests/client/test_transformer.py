@@ -1,6 +1,4 @@
-"""What it is all for: a model goes on from K/V that was stored, wherever it has lain, and computes
-the very same logits.
-"""
+"""End to end: a toy model that resumes from cached KV, in any tier, computes identical logits."""
 
 from __future__ import annotations
 
@@ -45,7 +43,7 @@ def toy() -> Toy:
 
 
 def stored(cache: Any, toy: Toy, tier: Tier = Tier.DRAM) -> None:
-    """The prefix, layer by layer, as an engine computes it."""
+    """Store the prefix's KV layer by layer, as an engine computes it."""
     _, kept = toy(PREFIX)
     with cache.begin(KEY, kept[0].nbytes, tier=tier) as writer:
         for layer, both in enumerate(kept):
@@ -64,7 +62,7 @@ def lies_in(cache: Any, *tiers: Tier) -> bool:
 
 
 def test_logits_are_the_same_to_the_bit_wherever_the_kv_has_lain(toy: Toy, tmp_path: Path) -> None:
-    """In memory, on disk, and in a process that was started anew; and in the HBM tier."""
+    """Covers DRAM, SSD, a reopened cache and the HBM tier."""
     expected, _ = toy(REST, toy(PREFIX)[1])
     with LocalCache("4MiB", "64MiB", tmp_path) as cache:
         stored(cache, toy)
@@ -72,11 +70,13 @@ def test_logits_are_the_same_to_the_bit_wherever_the_kv_has_lain(toy: Toy, tmp_p
         numbers = count()
 
         def is_on_disk() -> bool:
-            """What was not used for longest goes down, when there is more."""
+            """Put another group, which demotes the least recently used ones, and check the prefix's
+            tier.
+            """
             cache.put_cache(Key("t", "m", "1", Layout(), str(next(numbers)), 1), [bytes(2**20)])
             return cache.locate([KEY], touch=False).routes[0].tier is Tier.SSD
 
-        until(is_on_disk, "it lies on disk")
+        until(is_on_disk, "the prefix is demoted to SSD")
         assert torch.equal(toy(REST, fetched(cache))[0], expected)
     with LocalCache("4MiB", "64MiB", tmp_path, hbm="4MiB", device=DEVICE) as cache:
         assert torch.equal(toy(REST, fetched(cache))[0], expected)

@@ -33,7 +33,7 @@ SIZES = {
 
 
 def tiny(kind="llama", **config):
-    library = import_module("transformers")  # takes seconds, so not during collection
+    library = import_module("transformers")  # imported late: it takes seconds
     torch.manual_seed(0)
     auto = library.AutoModelForSeq2SeqLM if kind == "t5" else library.AutoModelForCausalLM
     return auto.from_config(library.AutoConfig.for_model(kind, **SIZES | config)).to(DEVICE).eval()
@@ -58,7 +58,9 @@ def cache():
 
 
 def hits(cached, prompt=PROMPT, tolerance=1e-4, **options):
-    """Tokens loaded by one call, whose output must equal the model's own."""
+    """Generate once, check that the output equals the plain model's, and return the cached
+    tokens.
+    """
     torch.manual_seed(1)
     expected = cached.model.generate(input_ids=prompt, **OPTIONS | options)
     torch.manual_seed(1)
@@ -172,7 +174,7 @@ def test_each_adapter_has_its_own_prefixes(cache):
     ("name", "fault", "test"),
     [
         ("SWITCHES", (), test_each_adapter_has_its_own_prefixes),
-        ("_stamp", id, test_changed_weights_miss),
+        ("_make_change_stamp", id, test_changed_weights_miss),
     ],
 )
 def test_incomplete_fingerprint_is_caught(cache, monkeypatch, name, fault, test):
