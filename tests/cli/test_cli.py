@@ -1,5 +1,5 @@
-"""The command line: usage and settings in sentences, exit codes, and every command against a small
-real cluster.
+"""The CLI: usage and settings errors, exit codes, and every command against a small real
+cluster.
 """
 
 import json
@@ -29,14 +29,11 @@ NOBODY = "0" * 32
 
 @pytest.fixture
 def bare(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cli:
-    """The command line without a cluster, in an empty folder."""
+    """The CLI without a cluster, in an empty folder."""
     monkeypatch.chdir(tmp_path)
     for name in [name for name in os.environ if name.startswith("PINFOLD_")]:
         monkeypatch.delenv(name)
     return in_process(capfd)
-
-
-# ---- usage and settings
 
 
 @pytest.mark.parametrize(
@@ -165,21 +162,16 @@ def test_help_and_version_need_nothing(bare: Cli) -> None:
         assert f"\n  {command} " in shown
 
 
-# ---- exit codes
-
-
 def test_an_outcome_that_is_not_known_is_3_unless_nobody_was_reached_or_somebody_newer_is_there() -> (
     None
 ):
+    """The code is 3, unless no peer was reached (4) or the process was superseded (5)."""
     for reason in REFUSALS:
         code = exit_code(Refusal(reason), definite=False)
         assert code in (3, 4, 5), reason
     assert exit_code(Refusal("DeadlineReached"), definite=True) == 4
     assert exit_code(Refusal("UnknownGroup"), definite=True) == 6
     assert exit_code(Refusal("Pinned"), definite=True) == 1
-
-
-# ---- against a cluster
 
 
 @pytest.fixture(scope="module")
@@ -275,7 +267,7 @@ def test_commands_join_the_session_of_an_engine_and_its_next_life_takes_it_over(
     with connect(cluster.endpoint, session_name="engine") as engine:
         first = str(engine.pin_cache(group).hold)
         shell = cli("pin", group.hex(), "--session", "engine").out.strip()
-        second = str(engine.pin_cache(group).hold)  # it goes on
+        second = str(engine.pin_cache(group).hold)  # the session is still open
         with connect(cluster.endpoint, session_name="engine") as heir:
             heir.release_request("")
             assert {str(line.hold) for line in heir.found_holds} == {first, shell, second}
@@ -304,15 +296,16 @@ def test_a_named_session_keeps_a_pin_from_command_to_command(cli: Cli, file: Pat
     assert cli("explain", "move", group, "n2").out.startswith("it would be accepted now")
     cli("ref", group, "--session", "s1")
     assert "Referenced" in cli("evict", group, code=1).err
-    cli("move", group, "n2")  # a reference lets it move
+    cli("move", group, "n2")  # a ref does not block a move
     assert cli("unref", "--all", "--session", "s1").out.strip() == "1"
     assert cli("evict", group, "--json").data["outcome"] == "gone"
     cli("stat", group, code=6)
 
 
 def accepted(cli: Cli, *arguments: str) -> Said:
-    """As soon as it is not refused: moves are spaced, and what has just left a node is still being
-    freed there.
+    """Retry a command until it succeeds.
+
+    Moves are rate-limited, and a copy that has just left a node may still be being freed there.
     """
 
     def once() -> Said | None:
@@ -368,7 +361,7 @@ def test_drain_empties_a_node_and_status_tells(cluster: LocalCluster, cli: Cli, 
     with subprocess.Popen(
         ["sh", "-c", 'sleep 3; exec "$@"', "sh", *release], stdout=subprocess.DEVNULL
     ):
-        # Each call may take so long, not the wait.
+        # The timeout applies to each call, not to the whole wait.
         drained = cli("drain", "n1", "--wait", "--set", "client.timeout=2s", "--json")
     assert drained.data["outcome"] == "drained"
     nodes = {line["node"]: line for line in cli("status", "--json").data["nodes"]}
@@ -430,7 +423,7 @@ def test_a_pin_without_a_session_lasts_until_ctrl_c(
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT) as holder:
         assert holder.stdout is not None
         assert holder.stdout.readline().startswith("h")
-        time.sleep(1.0)  # longer than the lease: it is renewed
+        time.sleep(1.0)  # longer than the lease, so it must be renewed
         assert "Pinned" in cli("evict", group, code=1).err
         holder.send_signal(signal.SIGINT)
         assert holder.wait(20) == 0
@@ -476,7 +469,7 @@ def test_doctor_names_a_node_whose_disk_is_away(cli: Cli, cluster: LocalCluster)
                 cache.get_cache(key)
             until(
                 lambda: "n1 is stuck: reads of SSD fail" in cli("doctor").out,
-                "the directory has heard of it",
+                "doctor reports the failing SSD",
             )
         finally:
             away.rename(disk)
@@ -507,7 +500,7 @@ def test_up_runs_a_cluster_until_it_is_asked_to_end() -> None:
         assert all(Path(f"/proc/{pid}").exists() for pid in pids)
         node = document["nodes"]["n1"]
         boot = probe.fetch_node_status(node["endpoint"], 5_000).boot
-        os.kill(node["pid"], signal.SIGKILL)  # it is started again, and the others go on
+        os.kill(node["pid"], signal.SIGKILL)  # `up` restarts the node, and the others keep running
         assert probe.fetch_node_status(node["endpoint"], 30_000).boot != boot
         assert probe.fetch_status(document["endpoint"], 5_000).store_id
         running.send_signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""Input as people type and save it, and users' text on its way to a terminal."""
+"""Tolerant parsing of typed and saved input, and escaping of user text in terminal output."""
 
 import io
 import json

@@ -1,6 +1,4 @@
-"""The screen of `pinfold top`, driven by textual's pilot: what a look says is shown, what fails is
-said, keys work meanwhile.
-"""
+"""The `pinfold top` screen, driven by Textual's pilot: summaries, errors and key bindings."""
 
 from __future__ import annotations
 
@@ -17,7 +15,7 @@ from pinfold.core.reports import TierFill
 from pinfold.loops.stats import Stats
 from pinfold.metrics.summary import WINDOW_S, ClusterSummary, SummaryWindow
 
-pytest.importorskip("textual", reason="textual is not there: pip install 'pinfold[top]'")
+pytest.importorskip("textual", reason="textual is not installed: pip install 'pinfold[top]'")
 
 from textual.pilot import Pilot
 from textual.widgets import DataTable, Label
@@ -25,7 +23,7 @@ from textual.widgets import DataTable, Label
 from pinfold.cli.top import Top
 
 MIB = 256
-"""In slots."""
+"""One MiB, in slots."""
 NODE = NodeLine(
     NodeName("n1"),
     Peer("tcp://127.0.0.1:1"),
@@ -46,8 +44,8 @@ REPORT = StatusReport((NODE,), 2, 7, 13, 0, "s", (), holders=HOLDERS)
 
 
 def sight_of(report: StatusReport = REPORT) -> ClusterSummary:
-    """A minute in which each second brings three hits, a miss, a move and a refusal, and the disk
-    is slow.
+    """Summarize a minute with a slow SSD and, each second, 3 hits, a miss, a move and 2
+    refusals.
     """
     sights = SummaryWindow()
     directory, node = Stats(), Stats()
@@ -69,6 +67,8 @@ def sight_of(report: StatusReport = REPORT) -> ClusterSummary:
 def on_screen(
     look: Callable[[], ClusterSummary], then: Callable[[Top, Pilot[Any]], Awaitable[None]]
 ) -> None:
+    """Run `top` on the summaries from `fetch`, and call `check` once the screen has content."""
+
     async def play() -> None:
         app = Top(look, 0.05)
         async with app.run_test(size=(132, 34)) as pilot:
@@ -76,7 +76,7 @@ def on_screen(
                 str(app.query_one("#now", Label).content) == "..."
                 and not app.query_one("#trouble").display
             ):
-                await pilot.pause(0.02)  # the test's own time ends it
+                await pilot.pause(0.02)  # bounded by the test's timeout
             await then(app, pilot)
 
     asyncio.run(play())
@@ -98,7 +98,7 @@ def test_a_sight_is_of_the_last_seconds() -> None:
         {"Pinned": 2},
     )
     assert (sight.slowest.step, sight.slowest.count) == ("storage SSD", WINDOW_S)
-    assert sight.slowest.p999_us <= 50_000, "what was slow before is over"
+    assert sight.slowest.p999_us <= 50_000, "earlier slow reads have left the window"
 
 
 def test_the_screen_shows_tiers_steps_holds_and_refusals() -> None:
