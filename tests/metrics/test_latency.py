@@ -1,6 +1,6 @@
-"""A request made slow at each of its steps in turn: the right one is named.
+"""Bottleneck detection: each stage of a request is slowed in turn, and must be the one reported.
 
-On virtual time, but for the queue.
+The tests use virtual time, except the one for the queue.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from tests.support.processes import until
 
 
 def reads(**slow: Any) -> dict[str, ProcessCounters]:
-    """What a simulated cluster counts, in which each group is put and read."""
+    """Put and read every group in a simulated cluster, and return each process's counters."""
     run = Run(ClusterShape(dram=16, ssd=16, **{"work_ms": 0} | slow))
     run.start()
     run.world.advance(2_000)
@@ -91,7 +91,7 @@ def test_the_nodes_queue_is_named_when_its_workers_are_few() -> None:
     for number in range(12):
         work.submit(LoadBlocks(number, Instance(CopyId(0, number, 0), Tier.SSD), spec, (0,)))
     done: list[Any] = []
-    until(lambda: done.extend(work.poll()) or len(done) == 12, "all has been read")
+    until(lambda: done.extend(work.poll()) or len(done) == 12, "all loads have finished")
     assert work.close()
     assert (
         named({"node/n1": {f"process.{name}": value for name, value in figures.flatten().items()}})
@@ -106,6 +106,7 @@ def test_a_gpu_is_a_step_of_its_own() -> None:
 
 
 def test_nobody_waits_for_a_move_and_a_look_at_nothing_names_nothing() -> None:
+    """No caller waits for a move. Without reads, there is no hit rate either."""
     figures = Stats()
     figures.record_latency("process.move", 9_000_000)
     assert [step.step for step in compute_stage_latencies({"directory": figures.flatten()})] == [

@@ -1,5 +1,5 @@
-"""What monitoring sees: names that stay, a page that Prometheus likes, and numbers that move when
-what they count happens.
+"""Metrics: stable names, a valid Prometheus page, and values that rise with the events they
+count.
 """
 
 import json
@@ -38,7 +38,7 @@ from tests.loops.test_directory_loop import OPENING, A, World
 from tests.processes.test_node_senders import (
     DIRECTORY,
     loop_fixture,  # noqa: F401
-    wire_fixture,  # noqa: F401  # pytest looks for them here
+    wire_fixture,  # noqa: F401  # imported so that pytest finds the fixtures
 )
 from tests.support.processes import in_process, small, until
 
@@ -97,9 +97,7 @@ pinfold_unsettled_groups
 pinfold_waiting_messages
 pinfold_wire_problems_total kind
 """
-"""With their labels, beside `process`. Others rest on them: announce each change in
-CHANGELOG.md.
-"""
+"""Each metric with its labels, except `process`. Announce every change in CHANGELOG.md."""
 
 
 def test_the_names_stay() -> None:
@@ -109,12 +107,9 @@ def test_the_names_stay() -> None:
     )
 
 
-# ---- a cluster's day
-
-
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    """Its nodes share no memory with their readers, who have to ask."""
+    """A cluster without shared memory, so that every read goes through a node."""
     with small(
         "n1",
         "n2",
@@ -141,7 +136,7 @@ def put(cache: Connection, name: str, **more: Any) -> Key:
 
 
 def amounts(cluster: LocalCluster) -> dict[str, float]:
-    """Each metric, summed up over all its series; of times, how many there are."""
+    """Return each metric summed over its series. A histogram gives its sample count."""
     found = dict.fromkeys([metric.name for metric in METRICS], 0.0)
     for process, flat in cluster.figures().items():
         times = extract_histograms(flat or {})
@@ -157,7 +152,7 @@ def amounts(cluster: LocalCluster) -> dict[str, float]:
 
 
 def moves(cluster: LocalCluster, what: Callable[[], object], *names: str) -> Any:
-    """Do it, and see that these metrics go up."""
+    """Call `action`, wait until the metrics `names` have increased, and return its result."""
     before = amounts(cluster)
     done = what()
 
@@ -165,7 +160,7 @@ def moves(cluster: LocalCluster, what: Callable[[], object], *names: str) -> Any
         now = amounts(cluster)
         return all(now[f"pinfold_{name}"] > before[f"pinfold_{name}"] for name in names)
 
-    until(grown, f"{names} have moved")
+    until(grown, f"{names} have increased")
     return done
 
 
@@ -259,9 +254,9 @@ def test_a_read_is_one_hit_or_one_miss(cluster: LocalCluster, cache: Connection)
     with connect(cluster.endpoint, timeout_ms=15_000) as other:
         other.evict_cache(groups[2])
         other.await_gone(groups[2])
-    # By a route that was good, and then by the directory's word.
+    # The read tries a cached route that is now stale, and then asks the directory.
     refused(lambda: cache.get_cache(groups[2]))
-    # A node reads it, and nobody has found anything.
+    # A move reads the group, but counts as neither a hit nor a miss.
     cache.await_settled(groups[1], cache.move_cache(groups[1], "n2").move)
     after = amounts(cluster)
     assert after["pinfold_hits_total"] - before["pinfold_hits_total"] == 4
@@ -277,7 +272,9 @@ def test_holds_moves_and_evictions_move_their_numbers(
     pinned = moves(cluster, lambda: cache.pin_cache(key("held")), "holds", "oldest_hold_seconds")
     (holder,) = cache.status().holders
     assert (holder.owner, holder.holds) == (cache.config.client, 1)
-    assert f"{os.uname().nodename}:{os.getpid()}" in holder.owner, "whoever has to end it finds it"
+    assert f"{os.uname().nodename}:{os.getpid()}" in holder.owner, (
+        "an operator can find the process"
+    )
     moves(cluster, lambda: refused(lambda: cache.evict_cache(key("held"))), "refusals_total")
     cache.unpin_cache(pinned.hold)
     assert cache.status().holders == ()
@@ -334,7 +331,7 @@ def test_status_and_top_tell_the_hit_rate_and_what_callers_wait_for(
     cli = in_process(capfd, ("--config", str(cluster.config_file)))
     cache.get_cache(put(cache, "asked for"))
     refused(lambda: cache.get_cache(key("nowhere")))
-    until(lambda: cli("status", "--json").data["hit_rate"], "the directory has heard of the hit")
+    until(lambda: cli("status", "--json").data["hit_rate"], "the hit is reported")
     told = cli("status", "--json").data
     assert told["hit_rate"] < 1
     assert {"route", "commit", "storage DRAM"} <= {step["step"] for step in told["steps"]}
@@ -432,7 +429,7 @@ def test_the_hit_rate_outlives_the_nodes_that_have_served_it(
     refused(lambda: cache.get_cache(key("nowhere at all")))
     until(
         lambda: compute_hit_rate(subtract_samples(seen(), before)) == 0.9,
-        "the directory has heard of the hits",
+        "the hits are reported to the directory",
     )
     cluster.kill("n2")
     assert compute_hit_rate(subtract_samples(seen(), before)) == 0.9
@@ -449,7 +446,7 @@ def test_a_page_that_is_asked_by_too_many_at_once_serves_others_when_they_have_g
                 silent.enter_context(socket.create_connection(address))
             with pytest.raises(OSError, match=r"reset|closed"):
                 get(f"{page.url}/livez")
-        until(lambda: answers(page), "it has room again")
+        until(lambda: answers(page), "the endpoint serves again")
         with pytest.raises(CannotListen, match="in use"):
             MetricsEndpoint(page.url.removeprefix("http://"), dict)
 
@@ -468,7 +465,7 @@ def test_a_question_that_fails_is_its_askers_trouble() -> None:
         while not told:
             host.on_readable(tuple(select.select(host.fds, (), (), 0.1)[0]))
         asker.join()
-    assert host.call_in_loop(lambda: 1, 0.01) is None, "nobody turns any more"
+    assert host.call_in_loop(lambda: 1, 0.01) is None, "the loop is no longer running"
 
 
 def answers(page: MetricsEndpoint) -> bool:
@@ -490,7 +487,7 @@ def get(url: str) -> tuple[int, str]:
 def test_promtool_has_nothing_to_say_about_the_page(cluster: LocalCluster) -> None:
     promtool = shutil.which("promtool")
     if promtool is None:
-        pytest.skip("promtool is not there (Debian: prometheus)")
+        pytest.skip("promtool is not installed (Debian: prometheus)")
     with MetricsEndpoint("127.0.0.1:0", cluster.figures) as page:
         text = get(f"{page.url}/metrics")[1]
     checked = subprocess.run(

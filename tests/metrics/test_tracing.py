@@ -1,6 +1,4 @@
-"""A request that somebody traces is followed through client, directory, node and tier; a move is
-one trace.
-"""
+"""Tracing: a request has spans in the client, directory, node and tier, and a move is one trace."""
 
 from __future__ import annotations
 
@@ -39,7 +37,7 @@ def exporting() -> Iterator[None]:
 
 
 def spans_of(what: Any) -> dict[str, ReadableSpan]:
-    """By name: what was told in the trace of a caller who does `what`."""
+    """Call `action` inside a new trace, and return that trace's spans by name."""
     EXPORTER.clear()
     with trace.get_tracer("engine").start_as_current_span("engine") as engine:
         what()
@@ -113,19 +111,19 @@ def test_logs_name_the_trace() -> None:
     )
     assert "trace" not in extract_log_fields(asked)
     assert extract_log_fields(attach_trace(asked, "x"))["trace"] == "", (
-        "a stranger may write what he likes"
+        "a malformed trace from a peer is ignored"
     )
     assert strip_trace(attach_trace(asked, trace)) == asked
 
 
 class Told:
-    """A tracer that keeps what it is told."""
+    """A tracer that records the trace and name of each span."""
 
     def __init__(self) -> None:
         self.told: list[tuple[str, str]] = []
 
     def start_span(self, name: str) -> None:
-        """Nobody traces the callers."""
+        """Return None, because client calls are not traced in this test."""
 
     def record_span(self, name: str, trace: str, took_us: int) -> None:
         self.told.append((trace, name))
