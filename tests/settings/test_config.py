@@ -1,4 +1,4 @@
-"""Settings: which source wins, who said what, and a sentence for everything that can't be meant."""
+"""Settings: precedence of sources, the origin of each value, and one-line errors for bad input."""
 
 import os
 import sys
@@ -25,6 +25,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def sentence(*arguments: object, **more: object) -> str:
+    """Return the one-line message of the `ConfigError` that `load` raises."""
     with pytest.raises(ConfigError) as caught:
         load(*arguments, **more)  # type: ignore[arg-type]
     assert caught.value.exit_code == 2
@@ -32,12 +33,10 @@ def sentence(*arguments: object, **more: object) -> str:
     return str(caught.value)
 
 
-# ---- who wins
-
-
 def test_flags_win_over_the_environment_over_the_file_over_the_defaults_and_each_value_knows_its_source(
     file: Path,
 ) -> None:
+    """The order is flags, environment, file, defaults. Each value records its origin."""
     file.write_text(
         '[client]\ntimeout = "4s"\nlease = "40s"\nattempt = "400ms"\n[directory]\nwindow = 64\n'
     )
@@ -112,9 +111,6 @@ def test_rows_show_values_as_one_would_write_them() -> None:
     assert rows["node.dram"] == ("1GiB", "--dram")
     assert rows["directory.node_lease"] == ("3s", "default")
     assert rows["directory.checks"] == ("true", "default")
-
-
-# ---- what is refused
 
 
 def test_unknown_names_are_refused_with_the_nearest_known_one(file: Path) -> None:
@@ -238,9 +234,6 @@ def test_a_file_that_can_not_be_read_is_one_sentence(file: Path) -> None:
     assert "store 'shared' needs a path" in sentence(file=file)
 
 
-# ---- units
-
-
 @pytest.mark.parametrize(
     ("text", "ms"),
     [("200ms", 200), ("1s", 1_000), ("1.5s", 1_500), ("5m", 300_000), ("2 h", 7_200_000), ("0", 0)],
@@ -310,7 +303,7 @@ def test_what_would_end_a_process_later_is_refused_now(path: str, text: str) -> 
 def test_a_command_whose_output_nobody_takes_says_so_in_a_sentence(
     is_full: bool, code: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A disk that is full is a failure; a reader that has gone, as `head`, has what it wanted."""
+    """A full disk is an error. A closed pipe, as after `head`, is not."""
     reader, gone = os.pipe()
     os.close(reader)
     with open("/dev/full", "w") as full, open(gone, "w") as pipe:
