@@ -1,8 +1,8 @@
-# For `promtool test rules` (tests/deploy/test_deploy.py): a day on which all goes wrong, and one on which nothing does.
+# Input for `promtool test rules`, run by tests/deploy/test_deploy.py.
 rule_files: [alerts.yml]
 evaluation_interval: 1m
 tests:
-  - name: all goes wrong
+  - name: every alert fires
     interval: 1m
     input_series:
       - {series: 'up{job="pinfold", instance="a"}', values: "0x30"}
@@ -48,7 +48,7 @@ tests:
           - {labels: '{alertname="PinfoldSlowReads"}', value: 1}
           - {labels: '{alertname="PinfoldStrangers"}', value: 1}
 
-  - name: nothing does
+  - name: no alert fires
     interval: 1m
     input_series:
       - {series: 'up{job="pinfold", instance="a"}', values: "1x30"}

@@ -1,5 +1,6 @@
-"""Run a command under a systemd unit's sandbox settings: `unshare -rm python sandbox.py UNIT_TEXT
-ROOT COMMAND...`.
+"""Run a command under a systemd unit's sandbox settings.
+
+Usage: `unshare -rm python sandbox.py UNIT_TEXT ROOT COMMAND...`
 
 Applies ProtectSystem, StateDirectory, ReadWritePaths, RestrictAddressFamilies, NoNewPrivileges and
 CapabilityBoundingSet with the kernel mechanisms that systemd uses. The unit's paths are below ROOT.

@@ -1,6 +1,4 @@
-"""The compose file: its services are started without a container engine, by the commands that stand
-in it.
-"""
+"""The Compose file. Its services run without a container engine, using the commands in the file."""
 
 from __future__ import annotations
 
@@ -28,13 +26,13 @@ SERVICES: dict[str, dict[str, Any]] = COMPOSE["services"]
 
 
 def mounts(service: str) -> dict[str, str]:
-    """What lies where in a service's container, by its place there."""
+    """Return a service's volumes, as a map from container path to source."""
     split = (mount.split(":") for mount in SERVICES[service].get("volumes", ()))
     return {place: source for source, place, *_ in split}
 
 
 class Machine:
-    """All containers are one folder here, and one loopback address of our own."""
+    """Stands in for all containers, with one folder and one private loopback address."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -50,7 +48,7 @@ class Machine:
                 here.write_text(re.sub(r"for: \d+m", "for: 0s", patient).replace("15s", "1s"))
 
     def moved(self, text: str) -> str:
-        """The same, with each absolute path and each address of this machine."""
+        """Rewrite the absolute paths and loopback addresses in `text` to this host's."""
         return below(self.folder, text).replace("127.0.0.1", self.address)
 
     def environment(self, service: str) -> dict[str, str]:
@@ -81,7 +79,7 @@ class Machine:
         return f"http://{where}"
 
     def asked(self, expression: str) -> list[dict[str, Any]]:
-        """What Prometheus answers; nothing while it is not there yet."""
+        """Return the result of a Prometheus query, or [] while Prometheus is not up yet."""
         query = urllib.parse.urlencode({"query": expression})
         try:
             with urllib.request.urlopen(
@@ -106,7 +104,7 @@ def test_what_is_built_and_mounted_is_there() -> None:
             else:
                 assert source in COMPOSE["volumes"]
             if SERVICES[service]["image"] == "pinfold":
-                assert place in made, "else the new volume belongs to root"
+                assert place in made, "otherwise a new volume belongs to root"
 
 
 def test_the_image_is_built_once_and_never_pulled():
@@ -122,14 +120,14 @@ def test_the_image_is_built_once_and_never_pulled():
 def test_compose_takes_it() -> None:
     found = shutil.which("docker-compose")
     if found is None:
-        pytest.skip("docker-compose is not there")
+        pytest.skip("docker-compose is not installed")
     subprocess.run(
         [found, "--file", DEPLOY / "compose.yml", "config", "--quiet"], timeout=60, check=True
     )
 
 
 def test_grafana_finds_prometheus_and_the_dashboard() -> None:
-    """There is no Grafana here to try it, so this is the form that its documentation asks for."""
+    """Grafana is not available here, so this checks the format that its documentation specifies."""
     there = {
         place: yaml.safe_load((DEPLOY / source).read_text())
         for place, source in mounts("grafana").items()
@@ -153,7 +151,10 @@ def test_grafana_finds_prometheus_and_the_dashboard() -> None:
 def test_metrics_arrive_each_panel_is_answered_and_alarms_ring_when_a_node_is_killed(
     tmp_path: Path,
 ) -> None:
-    """With the files as they are shipped, but for the patience."""
+    """Uses the shipped files, with shorter alert delays and scrape intervals.
+
+    Also checks that Prometheus accepts the query of every dashboard panel.
+    """
     tool("prometheus")
     machine = Machine(tmp_path)
     with machine.runs("keys") as keys:
@@ -166,17 +167,17 @@ def test_metrics_arrive_each_panel_is_answered_and_alarms_ring_when_a_node_is_ki
     ):
         until(
             lambda: len(machine.asked("pinfold_ready == 1")) == 3,
-            "all are ready, as Prometheus sees them",
+            "Prometheus sees all processes ready",
         )
         (tmp_path / "file").write_bytes(bytes(10_000))
         for words in (["put", tmp_path / "file"], ["ls"], ["status"]):
             subprocess.run(
                 [PINFOLD, *words], env=machine.environment("directory"), timeout=60, check=True
             )
-        until(lambda: machine.asked("pinfold_groups == 1"), "it sees the group")
-        until(lambda: machine.ringing() == set(), "nothing rings any more")
+        until(lambda: machine.asked("pinfold_groups == 1"), "Prometheus sees the group")
+        until(lambda: machine.ringing() == set(), "no alert fires")
         n2.kill()
-        until(lambda: machine.ringing() == {"PinfoldDown", "PinfoldNodeAway"}, "both alarms ring")
+        until(lambda: machine.ringing() == {"PinfoldDown", "PinfoldNodeAway"}, "both alerts fire")
         for expression in asked():
             query = urllib.parse.urlencode({"query": expression})
             with urllib.request.urlopen(

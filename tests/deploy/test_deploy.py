@@ -1,5 +1,5 @@
-"""What is shipped for Prometheus and Grafana: no name in it is dead; each alarm can ring, and has
-its line in the run book.
+"""The Prometheus and Grafana files: all metric names exist, and each alert fires and is
+documented.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ NAME = re.compile(r"(?<!vllm:)\bpinfold_[a-z_]+[a-z]\b")
 
 
 def tool(name: str) -> str:
-    """Where a program of Prometheus is."""
+    """Return the path of a Prometheus program, or skip the test if it is not installed."""
     found = shutil.which(name)
     if found is None:
-        pytest.skip(f"{name} is not there (Debian: prometheus)")
+        pytest.skip(f"{name} is not installed (Debian: prometheus)")
     return found
 
 
@@ -38,7 +38,7 @@ def check(*arguments: str | Path) -> None:
 
 
 def asked() -> list[str]:
-    """The expressions of the dashboard, as Grafana asks them of all processes."""
+    """Return the dashboard's queries, expanded as Grafana does when all processes are selected."""
     found = [
         target["expr"]
         for panel in json.loads(render_dashboard())["panels"]
@@ -82,11 +82,11 @@ def test_each_alarm_rings_when_it_should_and_only_then(tmp_path: Path) -> None:
     check("check", "config", DEPLOY / "prometheus.yml")
     for file in (DEPLOY / "alerts.yml", ALERT_TESTS):
         shutil.copy(file, tmp_path)
-    check("test", "rules", tmp_path / "alarms.yml")
+    check("test", "rules", tmp_path / ALERT_TESTS.name)
 
 
 def test_each_alarm_is_in_the_run_book_and_rings_in_the_test() -> None:
     alarms = re.findall(r"alert: (\w+)", ALERTS)
     book = (ROOT / "docs" / "operations" / "troubleshooting.md").read_text()
     assert re.findall(r"^\| `(Pinfold\w+)` \|", book, re.MULTILINE) == alarms
-    assert set(re.findall(r'alertname="(\w+)"', (ALERT_TESTS).read_text())) == set(alarms)
+    assert set(re.findall(r'alertname="(\w+)"', ALERT_TESTS.read_text())) == set(alarms)

@@ -1,5 +1,5 @@
-"""The manifests for Kubernetes: their pods are started as processes, by the commands that stand in
-them.
+"""The Kubernetes manifests. Their pods run as local processes, using the commands in the
+manifests.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ NODES = ("pinfold-node-0", "pinfold-node-1")
 
 def test_their_schemas_take_them() -> None:
     validate = pytest.importorskip(
-        "kubernetes_validate", reason="not there: pip install kubernetes-validate"
+        "kubernetes_validate", reason="not installed: pip install kubernetes-validate"
     )
     for thing in THINGS:
         validate.validate(thing, "1.34", strict=True)
@@ -76,14 +76,14 @@ def test_what_is_named_is_there(name: str) -> None:
 
 
 def test_prometheus_finds_the_metrics_of_each_pod() -> None:
-    """Debian's promtool does not know Kubernetes, so this is read here."""
+    """Debian's promtool lacks Kubernetes support, so the test reads the configuration itself."""
     alone, here = (
         yaml.safe_load((DEPLOY / name).read_text())
         for name in ("prometheus.yml", "prometheus-kubernetes.yml")
     )
     (own,), (job,) = alone["scrape_configs"], here["scrape_configs"]
     assert (here["rule_files"], job["job_name"]) == (alone["rule_files"], own["job_name"]), (
-        "the alarms name it"
+        "the alerts refer to this job name"
     )
     of_pod, of_port = (re.compile(rule["regex"]) for rule in job["relabel_configs"])
     for name, pod in PODS.items():
@@ -96,9 +96,9 @@ def test_prometheus_finds_the_metrics_of_each_pod() -> None:
 
 
 class Pod:
-    """One of a StatefulSet, with a folder and a loopback address of its own.
+    """A pod of a StatefulSet, with its own folder and loopback address.
 
-    `names`: the addresses of all.
+    `names` maps the name of every pod to its address.
     """
 
     def __init__(self, name: str, of: str, folder: Path, names: dict[str, str]) -> None:
@@ -123,7 +123,7 @@ class Pod:
             for item in secrets.get(mount["name"], {}).get("items", ()):
                 (there / item["path"]).write_bytes((folder / "keys" / item["key"]).read_bytes())
         for key in self.folder.rglob("*.key"):
-            key.chmod(0o440)  # as a secret's volume has them
+            key.chmod(0o440)  # the mode of a secret volume
 
     def moved(self, text: str) -> str:
         """Expand variables, paths and the directory's service name.
@@ -147,7 +147,7 @@ class Pod:
                 process.kill()
 
     def does(self, *command: str) -> str:
-        """What `kubectl exec` and the hooks run."""
+        """Run a command as `kubectl exec` or a lifecycle hook would, and return its output."""
         return subprocess.run(
             command, env=self.environment, capture_output=True, text=True, timeout=60, check=True
         ).stdout
@@ -200,5 +200,5 @@ def test_a_node_is_emptied_before_it_stops_and_is_used_again_when_it_is_back(
         assert (tmp_path / "back").read_bytes() == (tmp_path / "file").read_bytes()
         with first.runs("--dram=16MiB", "--ssd=64MiB"):
             first.hook("postStart")
-            until(lambda: status()[first.name]["ready"], "it takes groups again")
+            until(lambda: status()[first.name]["ready"], "the node accepts groups again")
             assert not status()[first.name]["draining"]

@@ -1,5 +1,5 @@
-"""The units for systemd: it takes them, and what they start is a cluster that says when it serves
-and that it lives.
+"""The systemd units are valid, and start a cluster that sends readiness and watchdog
+notifications.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ UNITS = ROOT / "deploy" / "systemd"
 
 @pytest.fixture(autouse=True)
 def installed(tmp_path: Path) -> None:
-    """Below this folder."""
+    """Link the pinfold command at its installed path below `tmp_path`."""
     there = tmp_path / "opt" / "pinfold" / "bin"
     there.mkdir(parents=True)
     (there / "pinfold").symlink_to(PINFOLD)
@@ -36,7 +36,7 @@ def installed(tmp_path: Path) -> None:
 def test_systemd_takes_the_units(tmp_path: Path) -> None:
     found = shutil.which("systemd-analyze")
     if found is None:
-        pytest.skip("systemd is not there")
+        pytest.skip("systemd is not installed")
     for unit in UNITS.iterdir():
         (tmp_path / unit.name).write_text(below(tmp_path, unit.read_text()))
     done = subprocess.run(
@@ -51,7 +51,9 @@ def test_systemd_takes_the_units(tmp_path: Path) -> None:
 
 @contextmanager
 def started(unit: str, name: str, folder: Path) -> Iterator[Callable[[], str]]:
-    """The process of a unit, as systemd starts it; what it gives says what the process has told."""
+    """Start a unit's process as systemd does. Yield a function that returns its next
+    notification.
+    """
     (command,) = re.findall(
         r"^ExecStart=(.*)$", below(folder, (UNITS / unit).read_text()), re.MULTILINE
     )
@@ -112,7 +114,7 @@ def test_what_the_units_start_is_a_cluster(tmp_path: Path) -> None:
     config.write_text(f'{config.read_text()}[stores.shared]\npath = "{store}"\n')
     with started("pinfold-node@.service", "n1", tmp_path) as hear_node:
         assert {hear_node(), hear_node(), hear_node()} == {"WATCHDOG=1"}, (
-            "it lives, and is of no use without a directory"
+            "the node is alive, but not ready without a directory"
         )
         with started("pinfold-directory.service", "", tmp_path) as hear:
             assert {hear(), hear(), hear()} == {"READY=1", "WATCHDOG=1"}
