@@ -40,9 +40,7 @@ def known() -> Killers:
 
 
 def write(verdict: Verdict, names: Iterable[str]) -> None:
-    """Save the verdict's killers, and keep earlier ones for the mutants that are still in
-    `names`.
-    """
+    """Save the verdict's killers. Keep earlier ones only for the mutants in `names`."""
     pairs = {**known(), **{name: list(pair) for name, pair in verdict.pairs.items()}}
     told = {
         name: [death.as_dict() for death in pairs[name]] for name in sorted(set(names) & set(pairs))

@@ -53,9 +53,7 @@ def slice_of(name: str) -> Any:
 
 
 def points() -> list[str]:
-    """Return the names of the slices, or none if Java or TLC is missing (`make spec` says
-    which).
-    """
+    """Return the names of the slices, or an empty list if Java or TLC is missing."""
     _, _, tlc, _ = modules()
     try:
         tlc.find_java()
