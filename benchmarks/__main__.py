@@ -33,9 +33,9 @@ from time import monotonic
 from types import FrameType
 
 from benchmarks import show
-from benchmarks.measure import FULL, QUICK, Found, python, say
+from benchmarks.measure import FULL, QUICK, SectionResult, describe_python, log_progress
 
-SHORT = (
+QUICK_SECTIONS = (
     "full_cache",
     "cache_rate",
     "bytes_rate",
@@ -44,13 +44,13 @@ SHORT = (
     "wire_rate",
     "growth",
 )
-LONG = (*SHORT, "first_token")
-SECTIONS = (*LONG, "usable_hits", "keys_rate", "cells", "tenants", "hot_chain")
+DEFAULT_SECTIONS = (*QUICK_SECTIONS, "first_token")
+SECTIONS = (*DEFAULT_SECTIONS, "usable_hits", "keys_rate", "cells", "tenants", "hot_chain")
 
 
-def _end(number: int, _frame: FrameType | None) -> None:
+def _exit_on_signal(signal_number: int, _frame: FrameType | None) -> None:
     """Exit on SIGTERM as on Ctrl-C, so that the run stops every process that it started."""
-    sys.exit(128 + number)
+    sys.exit(128 + signal_number)
 
 
 def main() -> int:
@@ -77,35 +77,35 @@ def main() -> int:
         metavar="PAGE",
         help="replace each section's tables in this Markdown page",
     )
-    given = parser.parse_args()
-    if unknown := [name for name in given.sections if name not in SECTIONS]:
+    args = parser.parse_args()
+    if unknown := [name for name in args.sections if name not in SECTIONS]:
         parser.error(f"unknown section {unknown[0]}: choose from {', '.join(SECTIONS)}")
-    if given.write and not given.write.is_file():
-        parser.error(f"the page {given.write} does not exist")
-    if given.plot and not given.plot.is_dir():
-        parser.error(f"the folder {given.plot} does not exist")
-    signal.signal(signal.SIGTERM, _end)
-    say(python())
-    sections: dict[str, Found] = {}
-    for name in given.sections or (SHORT if given.quick else LONG):
-        say(name)
-        begun = monotonic()
-        sections[name] = import_module(f"benchmarks.{name}").run(QUICK if given.quick else FULL)
-        say(f"  {monotonic() - begun:.0f} s")
-        if not given.json:
-            print(*show.text(name, sections[name]), sep="\n", flush=True)
-        if given.write:
-            show.write(given.write, name, sections[name])
-    machine = {"python": python(), "cores": os.cpu_count(), "load": os.getloadavg()[0]}
+    if args.write and not args.write.is_file():
+        parser.error(f"the page {args.write} does not exist")
+    if args.plot and not args.plot.is_dir():
+        parser.error(f"the folder {args.plot} does not exist")
+    signal.signal(signal.SIGTERM, _exit_on_signal)
+    log_progress(describe_python())
+    sections: dict[str, SectionResult] = {}
+    for name in args.sections or (QUICK_SECTIONS if args.quick else DEFAULT_SECTIONS):
+        log_progress(name)
+        started = monotonic()
+        sections[name] = import_module(f"benchmarks.{name}").run(QUICK if args.quick else FULL)
+        log_progress(f"  {monotonic() - started:.0f} s")
+        if not args.json:
+            print(*show.format_markdown(name, sections[name]), sep="\n", flush=True)
+        if args.write:
+            show.update_page(args.write, name, sections[name])
+    host = {"python": describe_python(), "cores": os.cpu_count(), "load": os.getloadavg()[0]}
     report = json.dumps(
-        {"machine": machine, **{name: found.told() for name, found in sections.items()}}, indent=1
+        {"machine": host, **{name: result.to_json() for name, result in sections.items()}}, indent=1
     )
-    if given.json:
+    if args.json:
         print(report)
-    if given.plot:
-        file = given.plot / f"{'-'.join(given.sections) or 'benchmarks'}.html"
-        file.write_text(show.page(sections, report), encoding="utf-8")
-        say(str(file))
+    if args.plot:
+        file = args.plot / f"{'-'.join(args.sections) or 'benchmarks'}.html"
+        file.write_text(show.render_html(sections, report), encoding="utf-8")
+        log_progress(str(file))
     return 0
 
 

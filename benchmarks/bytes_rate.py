@@ -19,7 +19,15 @@ from xxhash import xxh3_64_digest
 
 import pinfold
 from benchmarks import peers
-from benchmarks.measure import Found, Line, Side, Size, Slice, calls, compare
+from benchmarks.measure import (
+    Comparison,
+    RunSize,
+    SectionResult,
+    Side,
+    Slice,
+    compare_sides,
+    make_slice_runner,
+)
 from pinfold.core.answers import MoveAccepted
 from pinfold.core.commands import Move
 from pinfold.core.ids import Key, Layout, NodeName, group_id
@@ -29,22 +37,22 @@ from pinfold.transport.zmq import ClientWire
 KIB, MIB = 1 << 10, 1 << 20
 SHAPES = ((32, 2 * MIB, 0.7, 1.5), (64, 64 * KIB, 0.5, 0.0))
 """Blocks per group, block size, and the target ratios over TCP and over shared memory."""
-VALUES = {"node.dram": "3GiB", "node.ssd": "0B", "node.group": "64MiB"}
+SETTINGS = {"node.dram": "3GiB", "node.ssd": "0B", "node.group": "64MiB"}
 MOONCAKE_BYTES = 4 << 30
-TAKES_S = 4
+PREFAULT_S = 4
 """Time for the nodes to fault in their memory before measuring starts."""
 VERIFIED = "checksummed at both ends"
-AS_THEY_CAME = "no checksums"
+UNVERIFIED = "no checksums"
 
 
-class FarWire(ClientWire):
+class RemoteClientWire(ClientWire):
     """A client transport that ignores Unix sockets, as if the client were on another host."""
 
     def _open_direct_socket(self, link: Any, dealer: Any, name: str) -> None:
         super()._open_direct_socket(link, dealer, " " + name.partition(" ")[2])
 
 
-def serve_raw(pipe: Connection) -> None:
+def serve_raw_tcp(pipe: Connection) -> None:
     """Run the raw TCP baseline: receive blocks, verify their checksums and acknowledge.
 
     The buffer's pages are faulted in before timing starts.
@@ -54,48 +62,50 @@ def serve_raw(pipe: Connection) -> None:
         while True:
             connection, _ = listener.accept()
             with connection:
-                head = connection.recv(16, socket.MSG_WAITALL)
-                if not head:
+                header = connection.recv(16, socket.MSG_WAITALL)
+                if not header:
                     return
-                blocks, size = int.from_bytes(head[:8], "big"), int.from_bytes(head[8:], "big")
+                blocks, size = int.from_bytes(header[:8], "big"), int.from_bytes(header[8:], "big")
                 target = memoryview(bytearray(b"\1") * (blocks * size))
-                views = [target[at : at + size] for at in range(0, len(target), size)]
+                views = [target[offset : offset + size] for offset in range(0, len(target), size)]
                 connection.sendall(b"1")  # the buffer is ready: timing starts now
                 while connection.recv(1):
-                    found = b""
+                    checksums = b""
                     for view in views:
                         connection.recv_into(view, size, socket.MSG_WAITALL)
-                        found += xxh3_64_digest(view)
+                        checksums += xxh3_64_digest(view)
                     connection.sendall(
-                        b"1" if found == connection.recv(len(found), socket.MSG_WAITALL) else b"0"
+                        b"1"
+                        if checksums == connection.recv(len(checksums), socket.MSG_WAITALL)
+                        else b"0"
                     )
 
 
-def over_raw(address: Any, blocks: list[bytes], groups: int) -> Slice:
+def time_raw_tcp(address: Any, blocks: list[bytes], groups: int) -> Slice:
     with socket.create_connection(address) as connection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.sendall(len(blocks).to_bytes(8, "big") + len(blocks[0]).to_bytes(8, "big"))
         connection.recv(1)
-        begun = perf_counter()
+        started = perf_counter()
         for _ in range(groups):
             connection.sendall(b"1", socket.MSG_MORE)
-            sums = b""
+            checksums = b""
             for block in blocks:
-                sums += xxh3_64_digest(block)
+                checksums += xxh3_64_digest(block)
                 connection.sendall(block, socket.MSG_MORE)
-            connection.sendall(sums)
+            connection.sendall(checksums)
             assert connection.recv(1) == b"1"
-        return Slice(groups, perf_counter() - begun)
+        return Slice(groups, perf_counter() - started)
 
 
-def repeated(call: Callable[[], object], groups: int) -> Slice:
-    begun = perf_counter()
+def time_repeated_calls(call: Callable[[], object], groups: int) -> Slice:
+    started = perf_counter()
     for _ in range(groups):
         call()
-    return Slice(groups, perf_counter() - begun)
+    return Slice(groups, perf_counter() - started)
 
 
-class Bytes:
+class GroupBenchmark:
     """The reads, puts and moves of groups with one block count and block size.
 
     Reads use one existing group. Each slice of puts writes new groups and then evicts them.
@@ -103,165 +113,202 @@ class Bytes:
 
     def __init__(self, cluster: LocalCluster, stack: ExitStack, blocks: int, size: int) -> None:
         self.blocks = [os.urandom(size) for _ in range(blocks)]
-        self.near = stack.enter_context(pinfold.connect(cluster.endpoint, timeout_ms=60_000))
-        self.far = stack.enter_context(
-            pinfold.connect(cluster.endpoint, timeout_ms=60_000, make_wire=FarWire)
+        self.local_client = stack.enter_context(
+            pinfold.connect(cluster.endpoint, timeout_ms=60_000)
         )
-        self.numbers = count()
+        self.remote_client = stack.enter_context(
+            pinfold.connect(cluster.endpoint, timeout_ms=60_000, make_wire=RemoteClientWire)
+        )
+        self.key_numbers = count()
         self.name = f"{blocks} x {size // KIB} KiB"
-        self.there = self.key()
-        self.near.put_cache(self.there, self.blocks, node="n1")
+        self.stored_key = self.make_key()
+        self.local_client.put_cache(self.stored_key, self.blocks, node="n1")
         self.buffer = bytearray(b"\1") * (blocks * size)
 
-    def key(self) -> Key:
-        return Key("bench", "m", self.name, Layout(), str(next(self.numbers)), len(self.blocks))
+    def make_key(self) -> Key:
+        return Key("bench", "m", self.name, Layout(), str(next(self.key_numbers)), len(self.blocks))
 
-    def puts(self, connection: Any, groups: int) -> Slice:
-        keys = [self.key() for _ in range(groups)]
-        left = iter(keys)
-        done = repeated(lambda: connection.put_cache(next(left), self.blocks, node="n1"), groups)
+    def time_puts(self, connection: Any, groups: int) -> Slice:
+        keys = [self.make_key() for _ in range(groups)]
+        remaining = iter(keys)
+        timing = time_repeated_calls(
+            lambda: connection.put_cache(next(remaining), self.blocks, node="n1"), groups
+        )
         for key in keys:
-            self.near.evict_cache(key)
-        return done
+            self.local_client.evict_cache(key)
+        return timing
 
-    def look(self) -> None:
-        with self.near.view(self.there) as got:
-            assert len(got.data) == len(self.blocks)
+    def view_group(self) -> None:
+        with self.local_client.view(self.stored_key) as view:
+            assert len(view.data) == len(self.blocks)
 
-    def moves(self, groups: int) -> Slice:
+    def time_moves(self, groups: int) -> Slice:
         """Time moves of new groups, because repeated moves of one group are rate-limited."""
-        keys = [self.key() for _ in range(groups)]
+        keys = [self.make_key() for _ in range(groups)]
         for key in keys:
-            self.near.put_cache(key, self.blocks, node="n1")
-        begun = perf_counter()
+            self.local_client.put_cache(key, self.blocks, node="n1")
+        started = perf_counter()
         for key in keys:
-            moved = self.near.move_cache(key, "n2")
-            assert self.near.await_settled(key, moved.move).outcome == "settled"
-        spent = perf_counter() - begun
+            moved = self.local_client.move_cache(key, "n2")
+            assert self.local_client.await_settled(key, moved.move).outcome == "settled"
+        elapsed_s = perf_counter() - started
         for key in keys:
-            self.near.evict_cache(key)
-        return Slice(groups, spent)
+            self.local_client.evict_cache(key)
+        return Slice(groups, elapsed_s)
 
-    def lines(self, raw: Any, size: Size, far: float, near: float) -> list[Line]:
+    def compare_with_raw_tcp(
+        self, raw_address: Any, size: RunSize, tcp_bar: float, local_bar: float
+    ) -> list[Comparison]:
         groups = max(2, size.transfers * 16 * MIB // sum(map(len, self.blocks)) // 2)
 
-        def line(
+        def compare_operation(
             name: str,
             call: Callable[[], object],
             bar: float,
             work: Callable[[], Slice] | None = None,
-        ) -> Line:
-            peer = Side("raw TCP", VERIFIED, partial(over_raw, raw, self.blocks, groups))
-            ours = Side("pinfold", VERIFIED, work or partial(repeated, call, groups))
-            return compare(f"{self.name}: {name}", ours, peer, size.rounds, bar)
+        ) -> Comparison:
+            peer = Side(
+                "raw TCP", VERIFIED, partial(time_raw_tcp, raw_address, self.blocks, groups)
+            )
+            ours = Side("pinfold", VERIFIED, work or partial(time_repeated_calls, call, groups))
+            return compare_sides(f"{self.name}: {name}", ours, peer, size.rounds, bar)
 
         return [
-            line("get over TCP", lambda: self.far.get_cache(self.there), far),
-            line("put over TCP", int, far, partial(self.puts, self.far, groups)),
-            line(
-                "get_into, shared memory", lambda: self.near.get_into(self.there, self.buffer), near
+            compare_operation(
+                "get over TCP", lambda: self.remote_client.get_cache(self.stored_key), tcp_bar
             ),
-            line("view, shared memory", self.look, 2.0 if near else 0.0),
-            line("put, Unix socket", int, 0.0, partial(self.puts, self.near, groups)),
-            line("move from node to node", int, far, partial(self.moves, groups)),
+            compare_operation(
+                "put over TCP", int, tcp_bar, partial(self.time_puts, self.remote_client, groups)
+            ),
+            compare_operation(
+                "get_into, shared memory",
+                lambda: self.local_client.get_into(self.stored_key, self.buffer),
+                local_bar,
+            ),
+            compare_operation("view, shared memory", self.view_group, 2.0 if local_bar else 0.0),
+            compare_operation(
+                "put, Unix socket", int, 0.0, partial(self.time_puts, self.local_client, groups)
+            ),
+            compare_operation(
+                "move from node to node", int, tcp_bar, partial(self.time_moves, groups)
+            ),
         ]
 
 
-def beside_mooncake(group: Bytes, mooncake: peers.Mooncake | None, size: Size) -> list[Line]:
+def compare_with_mooncake(
+    benchmark: GroupBenchmark, mooncake: peers.MooncakeGroupClient | None, size: RunSize
+) -> list[Comparison]:
     """Compare batched gets and puts with Mooncake Store: one key per block, both over TCP."""
     groups, numbers = max(2, size.transfers // 8), count()
 
-    def line(
-        name: str, bar: float, ours: Callable[[], Slice], theirs: Callable[[peers.Mooncake], None]
-    ) -> Line:
+    def compare_operation(
+        name: str,
+        bar: float,
+        ours: Callable[[], Slice],
+        mooncake_call: Callable[[peers.MooncakeGroupClient], None],
+    ) -> Comparison:
         peer = (
-            Side("Mooncake", AS_THEY_CAME, lambda: repeated(lambda: theirs(mooncake), groups))
+            Side(
+                "Mooncake",
+                UNVERIFIED,
+                lambda: time_repeated_calls(lambda: mooncake_call(mooncake), groups),
+            )
             if mooncake
             else None
         )
-        return compare(
-            f"{group.name}: {name}", Side("pinfold", VERIFIED, ours), peer, size.rounds, bar
+        return compare_sides(
+            f"{benchmark.name}: {name}", Side("pinfold", VERIFIED, ours), peer, size.rounds, bar
         )
 
     if mooncake:
         mooncake.put("there")
 
-    def put() -> list[Key]:
-        keys = [Key("bench", "m", "chunks", Layout(), str(next(numbers)), 1) for _ in group.blocks]
-        done = group.far.put_many(
-            [(key, [block]) for key, block in zip(keys, group.blocks, strict=True)], node="n2"
+    def put_chunks() -> list[Key]:
+        keys = [
+            Key("bench", "m", "chunks", Layout(), str(next(numbers)), 1) for _ in benchmark.blocks
+        ]
+        results = benchmark.remote_client.put_many(
+            [(key, [block]) for key, block in zip(keys, benchmark.blocks, strict=True)], node="n2"
         )
-        assert not any(isinstance(each, Exception) for each in done)
+        assert not any(isinstance(each, Exception) for each in results)
         return keys
 
-    def get() -> None:
-        assert len(group.far.load_prefix(there, buffers)) == len(there)
+    def get_chunks() -> None:
+        assert len(benchmark.remote_client.load_prefix(stored_keys, buffers)) == len(stored_keys)
 
-    there, buffers = put(), list(map(bytearray, group.blocks))
+    stored_keys, buffers = put_chunks(), list(map(bytearray, benchmark.blocks))
     return [
-        line(
+        compare_operation(
             "batched get_into over TCP",
             0.0,
-            partial(repeated, get, groups),
+            partial(time_repeated_calls, get_chunks, groups),
             lambda store: store.get("there"),
         ),
-        line(
+        compare_operation(
             "batched put over TCP",
             0.0,
-            partial(repeated, put, groups),
+            partial(time_repeated_calls, put_chunks, groups),
             lambda store: store.put(str(next(numbers))),
         ),
     ]
 
 
-def beside_moves(cluster: LocalCluster, stack: ExitStack, size: Size) -> Line:
+def compare_reads_during_moves(
+    cluster: LocalCluster, stack: ExitStack, size: RunSize
+) -> Comparison:
     """Time small TCP reads from a node while its other groups migrate, as in a drain."""
-    groups = Bytes(cluster, stack, 8, MIB)
-    small = Key("bench", "m", "small", Layout(), "", 1)
-    groups.near.put_cache(small, [os.urandom(64 * KIB)], node="n1")
-    reads = calls(lambda: groups.far.get_cache(small), size.slice_s)
+    benchmark = GroupBenchmark(cluster, stack, 8, MIB)
+    small_key = Key("bench", "m", "small", Layout(), "", 1)
+    benchmark.local_client.put_cache(small_key, [os.urandom(64 * KIB)], node="n1")
+    time_reads = make_slice_runner(
+        lambda: benchmark.remote_client.get_cache(small_key), size.slice_s
+    )
 
-    def busy() -> Slice:
-        keys = [groups.key() for _ in range(int(200 * size.slice_s))]
+    def read_during_moves() -> Slice:
+        keys = [benchmark.make_key() for _ in range(int(200 * size.slice_s))]
         for key in keys:
-            groups.near.put_cache(key, groups.blocks, node="n1")
-        moves = groups.near.batch([Move(group_id(key), NodeName("n2")) for key in keys])
-        done = reads()
+            benchmark.local_client.put_cache(key, benchmark.blocks, node="n1")
+        moves = benchmark.local_client.batch([Move(group_id(key), NodeName("n2")) for key in keys])
+        timing = time_reads()
         for key, moved in zip(keys, moves, strict=True):
             assert isinstance(moved, MoveAccepted)
-            assert groups.near.await_settled(key, moved.move).outcome == "settled"
-            groups.near.evict_cache(key)
-        return done
+            assert benchmark.local_client.await_settled(key, moved.move).outcome == "settled"
+            benchmark.local_client.evict_cache(key)
+        return timing
 
     name = "64 KiB read during migrations, against an idle node"
-    return compare(
-        name, Side("busy node", "", busy), Side("idle node", "", reads), size.rounds, 0.33
+    return compare_sides(
+        name,
+        Side("busy node", "", read_during_moves),
+        Side("idle node", "", time_reads),
+        size.rounds,
+        0.33,
     )
 
 
-def run(size: Size) -> Found:
+def run(size: RunSize) -> SectionResult:
     congestion = Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip()
-    found = Found(f"One call at a time; loopback TCP ({congestion}), xxh3 checksums.")
-    ours, theirs = multiprocessing.Pipe()
+    result = SectionResult(f"One call at a time; loopback TCP ({congestion}), xxh3 checksums.")
+    parent_pipe, child_pipe = multiprocessing.Pipe()
     process = multiprocessing.get_context("spawn").Process(
-        target=serve_raw, args=(theirs,), daemon=True
+        target=serve_raw_tcp, args=(child_pipe,), daemon=True
     )
     process.start()
-    raw = ours.recv()
+    raw_address = parent_pipe.recv()
     with TemporaryDirectory(prefix="pinfold-bench-") as folder, ExitStack() as stack:
         cluster = stack.enter_context(
-            LocalCluster(ClusterOptions(("n1", "n2"), Path(folder), VALUES, stores=()))
+            LocalCluster(ClusterOptions(("n1", "n2"), Path(folder), SETTINGS, stores=()))
         )
-        sleep(TAKES_S)
-        for blocks, each, far, near in SHAPES:
-            group = Bytes(cluster, stack, blocks, each)
-            found.lines += group.lines(raw, size, far, near)
-            if near:
-                mooncake = peers.enter(
-                    stack, peers.mooncake(blocks, each, MOONCAKE_BYTES), found.missing
+        sleep(PREFAULT_S)
+        for blocks, block_size, tcp_bar, local_bar in SHAPES:
+            benchmark = GroupBenchmark(cluster, stack, blocks, block_size)
+            result.lines += benchmark.compare_with_raw_tcp(raw_address, size, tcp_bar, local_bar)
+            if local_bar:
+                mooncake = peers.enter_if_installed(
+                    stack, peers.start_mooncake(blocks, block_size, MOONCAKE_BYTES), result.missing
                 )
-                found.lines += beside_mooncake(group, mooncake, size)
-        found.lines.append(beside_moves(cluster, stack, size))
+                result.lines += compare_with_mooncake(benchmark, mooncake, size)
+        result.lines.append(compare_reads_during_moves(cluster, stack, size))
     process.kill()
     process.join()
-    return found
+    return result

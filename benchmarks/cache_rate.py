@@ -12,153 +12,190 @@ from typing import Any
 
 import pinfold
 from benchmarks import peers
-from benchmarks.bytes_rate import FarWire
-from benchmarks.measure import Found, Line, Side, Size, calls, compare
+from benchmarks.bytes_rate import RemoteClientWire
+from benchmarks.measure import (
+    Comparison,
+    RunSize,
+    SectionResult,
+    Side,
+    compare_sides,
+    make_slice_runner,
+)
 from pinfold.core.client.calls import GotGroup, PutDone
 from pinfold.core.ids import Key, Layout
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 BLOCK = os.urandom(4_096)
-KNOWN = 256
-AT_ONCE = 32
+PRELOADED_KEYS = 256
+BATCH_SIZE = 32
 TAIL_BAR = 2.0
-VALUES = {"node.dram": "512MiB", "node.ssd": "0B"}
+SETTINGS = {"node.dram": "512MiB", "node.ssd": "0B"}
 """Enough DRAM for all puts of a run, so that no group is evicted or demoted."""
 
 VERIFIED = "verified against the writer's checksums"
-AS_IT_CAME = "TCP, no checksums"
+UNVERIFIED = "TCP, no checksums"
 SYNCED = "metadata synced to disk, bytes verified in DRAM"
 IN_MEMORY = "metadata and bytes in memory"
 
 
-def key(number: int) -> Key:
+def make_key(number: int) -> Key:
     return Key("bench", "m", "r", Layout(), str(number), 1)
 
 
-class Cache:
+class RedisComparison:
     """Runs the same operations on pinfold and Redis. `redis` is None if Redis is not installed."""
 
-    def __init__(self, size: Size, endpoint: str, redis: Any, stack: ExitStack) -> None:
+    def __init__(self, size: RunSize, endpoint: str, redis: Any, stack: ExitStack) -> None:
         self.size, self.redis = size, redis
-        self.ours = stack.enter_context(pinfold.connect(endpoint))
+        self.local_client = stack.enter_context(pinfold.connect(endpoint))
         # This client caches only one route, so every read needs a lookup in the directory, as if
         # another client had just written the group.
-        self.stranger = stack.enter_context(
-            pinfold.connect(endpoint, routes_max=1, make_wire=FarWire)
+        self.lookup_client = stack.enter_context(
+            pinfold.connect(endpoint, routes_max=1, make_wire=RemoteClientWire)
         )
-        self.far = stack.enter_context(pinfold.connect(endpoint, make_wire=FarWire))
-        self.fresh = count(KNOWN)
-        self.known = [key(number) for number in range(KNOWN)]
-        self.put_many(self.known)
+        self.remote_client = stack.enter_context(
+            pinfold.connect(endpoint, make_wire=RemoteClientWire)
+        )
+        self.new_numbers = count(PRELOADED_KEYS)
+        self.preloaded = [make_key(number) for number in range(PRELOADED_KEYS)]
+        self.put_many(self.preloaded)
         if redis:
-            redis.mset({str(number): BLOCK for number in range(KNOWN)})
+            redis.mset({str(number): BLOCK for number in range(PRELOADED_KEYS)})
 
     def put(self) -> None:
-        assert self.ours.put_cache(key(next(self.fresh)), [BLOCK]).created
+        assert self.local_client.put_cache(make_key(next(self.new_numbers)), [BLOCK]).created
 
     def put_many(self, keys: list[Key]) -> None:
-        done = self.ours.put_many([(one, [BLOCK]) for one in keys])
-        assert all(isinstance(one, PutDone) for one in done), done
+        results = self.local_client.put_many([(each, [BLOCK]) for each in keys])
+        assert all(isinstance(each, PutDone) for each in results), results
 
     def get_many(self, connection: pinfold.Connection, keys: list[Key]) -> None:
-        got = connection.get_many(keys)
-        assert all(isinstance(one, GotGroup) for one in got), got
+        results = connection.get_many(keys)
+        assert all(isinstance(each, GotGroup) for each in results), results
 
-    def line(
+    def compare_operation(
         self,
         name: str,
         bar: float,
         ours: Callable[[], object],
         promise: str,
-        theirs: Callable[[], object],
-        their_promise: str,
-        each: int = 1,
-    ) -> Line:
+        redis_call: Callable[[], object],
+        redis_promise: str,
+        operations_per_call: int = 1,
+    ) -> Comparison:
         seconds = self.size.slice_s
-        peer = Side("Redis", their_promise, calls(theirs, seconds, each)) if self.redis else None
-        line = compare(
-            name, Side("pinfold", promise, calls(ours, seconds, each)), peer, self.size.rounds, bar
+        peer = (
+            Side(
+                "Redis", redis_promise, make_slice_runner(redis_call, seconds, operations_per_call)
+            )
+            if self.redis
+            else None
         )
-        line.tail_bar = TAIL_BAR
-        return line
+        comparison = compare_sides(
+            name,
+            Side("pinfold", promise, make_slice_runner(ours, seconds, operations_per_call)),
+            peer,
+            self.size.rounds,
+            bar,
+        )
+        comparison.tail_bar = TAIL_BAR
+        return comparison
 
-    def on_disk(self) -> list[Line]:
-        keys, names, redis = cycle(self.known), cycle(map(str, range(KNOWN))), self.redis
-        some = cycle([self.known[at : at + AT_ONCE] for at in range(0, KNOWN, AT_ONCE)])
-        both = "key and bytes synced to disk"
+    def compare_durable(self) -> list[Comparison]:
+        keys, names, redis = (
+            cycle(self.preloaded),
+            cycle(map(str, range(PRELOADED_KEYS))),
+            self.redis,
+        )
+        batches = cycle(
+            [
+                self.preloaded[start : start + BATCH_SIZE]
+                for start in range(0, PRELOADED_KEYS, BATCH_SIZE)
+            ]
+        )
+        redis_promise = "key and bytes synced to disk"
 
-        def get(name: str, bar: float, connection: pinfold.Connection) -> Line:
-            return self.line(
+        def compare_get(name: str, bar: float, connection: pinfold.Connection) -> Comparison:
+            return self.compare_operation(
                 f"get, {name}",
                 bar,
                 lambda: connection.get_cache(next(keys)),
                 VERIFIED,
                 lambda: redis.get(next(names)),
-                AS_IT_CAME,
+                UNVERIFIED,
             )
 
-        def get_many(name: str, bar: float, connection: pinfold.Connection) -> Line:
-            return self.line(
-                f"get, batch of {AT_ONCE}, {name}",
+        def compare_batched_get(
+            name: str, bar: float, connection: pinfold.Connection
+        ) -> Comparison:
+            return self.compare_operation(
+                f"get, batch of {BATCH_SIZE}, {name}",
                 bar,
-                lambda: self.get_many(connection, next(some)),
+                lambda: self.get_many(connection, next(batches)),
                 VERIFIED,
-                lambda: redis.mget(list(islice(names, AT_ONCE))),
-                AS_IT_CAME,
-                AT_ONCE,
+                lambda: redis.mget(list(islice(names, BATCH_SIZE))),
+                UNVERIFIED,
+                BATCH_SIZE,
             )
 
         return [
-            get("shared memory", 0.4, self.ours),
-            get("TCP, known location", 0.0, self.far),
-            get("TCP, with lookup", 0.0, self.stranger),
-            get_many("shared memory", 0.15, self.ours),
-            get_many("TCP", 0.0, self.far),
-            self.line(
-                "put", 0.0, self.put, SYNCED, lambda: redis.set(next(self.fresh), BLOCK), both
-            ),
-            self.line(
-                f"put, batch of {AT_ONCE}",
-                0.1,
-                lambda: self.put_many([key(next(self.fresh)) for _ in range(AT_ONCE)]),
+            compare_get("shared memory", 0.4, self.local_client),
+            compare_get("TCP, known location", 0.0, self.remote_client),
+            compare_get("TCP, with lookup", 0.0, self.lookup_client),
+            compare_batched_get("shared memory", 0.15, self.local_client),
+            compare_batched_get("TCP", 0.0, self.remote_client),
+            self.compare_operation(
+                "put",
+                0.0,
+                self.put,
                 SYNCED,
-                lambda: redis.mset(dict.fromkeys(islice(self.fresh, AT_ONCE), BLOCK)),
-                both,
-                AT_ONCE,
+                lambda: redis.set(next(self.new_numbers), BLOCK),
+                redis_promise,
+            ),
+            self.compare_operation(
+                f"put, batch of {BATCH_SIZE}",
+                0.1,
+                lambda: self.put_many(
+                    [make_key(next(self.new_numbers)) for _ in range(BATCH_SIZE)]
+                ),
+                SYNCED,
+                lambda: redis.mset(dict.fromkeys(islice(self.new_numbers, BATCH_SIZE), BLOCK)),
+                redis_promise,
+                BATCH_SIZE,
             ),
         ]
 
-    def in_memory(self) -> list[Line]:
-        theirs = "no persistence"
+    def compare_in_memory(self) -> list[Comparison]:
+        redis_promise = "no persistence"
         return [
-            self.line(
+            self.compare_operation(
                 "put, memory metadata",
                 0.0,
                 self.put,
                 IN_MEMORY,
-                lambda: self.redis.set(next(self.fresh), BLOCK),
-                theirs,
+                lambda: self.redis.set(next(self.new_numbers), BLOCK),
+                redis_promise,
             )
         ]
 
 
-def run(size: Size) -> Found:
-    found = Found(
+def run(size: RunSize) -> SectionResult:
+    result = SectionResult(
         "One client; groups of one block of 4 KiB; Redis through redis-py with hiredis, MGET and "
         "MSET."
     )
-    for store, durable, lines in (
-        ("lmdb", True, Cache.on_disk),
-        ("memory", False, Cache.in_memory),
+    for store, durable, run_comparisons in (
+        ("lmdb", True, RedisComparison.compare_durable),
+        ("memory", False, RedisComparison.compare_in_memory),
     ):
         with TemporaryDirectory(prefix="pinfold-bench-") as folder, ExitStack() as stack:
-            redis = peers.enter(
-                stack, peers.redis_server(Path(folder, "redis"), durable=durable), found.missing
+            redis = peers.enter_if_installed(
+                stack, peers.start_redis(Path(folder, "redis"), durable=durable), result.missing
             )
             options = ClusterOptions(
-                ("n1",), Path(folder, "pinfold"), VALUES | {"directory.store": store}, stores=()
+                ("n1",), Path(folder, "pinfold"), SETTINGS | {"directory.store": store}, stores=()
             )
             cluster = stack.enter_context(LocalCluster(options))
-            found.lines += lines(Cache(size, cluster.endpoint, redis, stack))
-    found.missing = list(dict.fromkeys(found.missing))
-    return found
+            result.lines += run_comparisons(RedisComparison(size, cluster.endpoint, redis, stack))
+    result.missing = list(dict.fromkeys(result.missing))
+    return result

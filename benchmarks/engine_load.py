@@ -22,7 +22,7 @@ from attrs import define
 
 import pinfold
 from benchmarks import peers
-from benchmarks.bytes_rate import FarWire
+from benchmarks.bytes_rate import RemoteClientWire
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.buffers import buffer_address, keep_frames_on_heap
 
@@ -33,14 +33,14 @@ TCP, HOST, SHARED, SSD = (
     "pinfold, `shared_buffer`",
     "pinfold, DRAM + SSD",
 )
-Rows = Sequence[memoryview]
+Buffers = Sequence[memoryview]
 
 
-def key(name: str) -> pinfold.Key:
+def make_key(name: str) -> pinfold.Key:
     return pinfold.Key("bench", "m", "r", pinfold.Layout(), name, 1)
 
 
-class Pinfold:
+class PinfoldClient:
     """An engine's pinfold client.
 
     Like the engine adapters, it pins the hits until the request ends, and releases them in the
@@ -48,24 +48,24 @@ class Pinfold:
     """
 
     def __init__(self, system: str, address: str, memory: memoryview) -> None:
-        self.cache = pinfold.connect(address, make_wire=FarWire if system == TCP else None)
+        self.cache = pinfold.connect(address, make_wire=RemoteClientWire if system == TCP else None)
         self.background, self.request = ThreadPoolExecutor(1), 0
 
     def find(self, names: list[str]) -> int:
         """Look up a prompt's chunks, and return the length of the cached prefix."""
-        self.keys = list(map(key, names))
+        self.keys = list(map(make_key, names))
         return self.cache.find_prefix(self.keys, request=str(self.request))
 
-    def load(self, rows: Rows) -> int:
+    def load(self, buffers: Buffers) -> int:
         """Load the prefix into the buffers, and return the number of chunks loaded."""
-        return len(self.cache.load_prefix(self.keys[: len(rows)], rows))
+        return len(self.cache.load_prefix(self.keys[: len(buffers)], buffers))
 
-    def store(self, start: int, rows: Rows) -> list[str]:
+    def store(self, start: int, buffers: Buffers) -> list[str]:
         """Store the chunks from `start` on, and return the outcome of each."""
-        done = self.cache.store_chain(self.keys, [[row] for row in rows], start=start)
+        results = self.cache.store_chain(self.keys, [[buffer] for buffer in buffers], start=start)
         return [
             "lost" if isinstance(each, Exception) else "stored" if each.created else "existed"
-            for each in done
+            for each in results
         ]
 
     def end(self) -> None:
@@ -74,102 +74,114 @@ class Pinfold:
         self.request += 1
 
 
-class Redis:
+class RedisClient:
     """An engine's Redis client.
 
     A batch carries at most 8 MiB, because Redis counts its socket buffers against `maxmemory`.
     """
 
     def __init__(self, system: str, port: int, memory: memoryview) -> None:
-        self.redis = peers.library("redis").Redis("127.0.0.1", port, socket_timeout=60)
+        self.redis = peers.import_library("redis").Redis("127.0.0.1", port, socket_timeout=60)
 
-    def _pipelined(self, commands: list[tuple[Any, ...]]) -> Any:
+    def _run_pipeline(self, commands: list[tuple[Any, ...]]) -> Any:
         pipeline = self.redis.pipeline(transaction=False)
         for command in commands:
             pipeline.execute_command(*command)
         return pipeline.execute(raise_on_error=False)
 
-    def _batches(self, start: int, rows: Rows) -> list[list[tuple[str, memoryview]]]:
-        pairs, step = (
-            list(zip(self.names[start:], rows, strict=False)),
-            max(1, (8 << 20) // len(rows[0])),
+    def _split_batches(self, start: int, buffers: Buffers) -> list[list[tuple[str, memoryview]]]:
+        pairs, batch_size = (
+            list(zip(self.names[start:], buffers, strict=False)),
+            max(1, (8 << 20) // len(buffers[0])),
         )
-        return [pairs[at : at + step] for at in range(0, len(pairs), step)]
+        return [pairs[offset : offset + batch_size] for offset in range(0, len(pairs), batch_size)]
 
     def find(self, names: list[str]) -> int:
         self.names = names
-        return [*self._pipelined([("TOUCH", name) for name in names]), 0].index(0)
+        return [*self._run_pipeline([("TOUCH", name) for name in names]), 0].index(0)
 
-    def load(self, rows: Rows) -> int:
+    def load(self, buffers: Buffers) -> int:
         values = (
             value
-            for batch in self._batches(0, rows)
+            for batch in self._split_batches(0, buffers)
             for value in self.redis.mget([name for name, _ in batch])
         )
         count = 0
         for count, value in enumerate(takewhile(bool, values), 1):
-            rows[count - 1][:] = value
+            buffers[count - 1][:] = value
         return count
 
-    def store(self, start: int, rows: Rows) -> list[str]:
-        done = [
+    def store(self, start: int, buffers: Buffers) -> list[str]:
+        results = [
             each
-            for batch in self._batches(start, rows)
-            for each in self._pipelined([("SET", *pair) for pair in batch])
+            for batch in self._split_batches(start, buffers)
+            for each in self._run_pipeline([("SET", *pair) for pair in batch])
         ]
-        return ["stored" if each is True else "lost" for each in done]
+        return ["stored" if each is True else "lost" for each in results]
 
     def end(self) -> None:
         pass
 
 
-class Mooncake:
+class MooncakeClient:
     """An engine's Mooncake Store client, which uses the zero-copy batch calls.
 
     Mooncake evicts in the background, so a refused put is retried.
     """
 
     def __init__(self, system: str, port: int, memory: memoryview) -> None:
-        self.client = peers.mooncake_store(port, 0)
+        self.client = peers.connect_mooncake(port, 0)
         assert not self.client.register_buffer(buffer_address(memory), len(memory))
 
     def find(self, names: list[str]) -> int:
-        self.names, self.found = names, self.client.batch_is_exist(names)
-        return [*self.found, 0].index(0)
+        self.names, self.exists = names, self.client.batch_is_exist(names)
+        return [*self.exists, 0].index(0)
 
-    def load(self, rows: Rows) -> int:
+    def load(self, buffers: Buffers) -> int:
         sizes = self.client.batch_get_into(
-            self.names[: len(rows)], list(map(buffer_address, rows)), list(map(len, rows))
+            self.names[: len(buffers)], list(map(buffer_address, buffers)), list(map(len, buffers))
         )
         return [*(size > 0 for size in sizes), False].index(False)
 
-    def store(self, start: int, rows: Rows) -> list[str]:
-        left = {self.names[at]: row for at, row in enumerate(rows, start) if self.found[at] != 1}
-        new, deadline = len(left), time.monotonic() + 10
-        while left and time.monotonic() < deadline:
+    def store(self, start: int, buffers: Buffers) -> list[str]:
+        pending = {
+            self.names[index]: buffer
+            for index, buffer in enumerate(buffers, start)
+            if self.exists[index] != 1
+        }
+        new_count, deadline = len(pending), time.monotonic() + 10
+        while pending and time.monotonic() < deadline:
             codes = self.client.batch_put_from(
-                list(left), list(map(buffer_address, left.values())), list(map(len, left.values()))
+                list(pending),
+                list(map(buffer_address, pending.values())),
+                list(map(len, pending.values())),
             )
-            left = {name: left[name] for name, code in zip(left, codes, strict=True) if code}
-            time.sleep(0.005 if left else 0)
+            pending = {
+                name: pending[name] for name, code in zip(pending, codes, strict=True) if code
+            }
+            time.sleep(0.005 if pending else 0)
         return (
-            ["lost"] * len(left) + ["stored"] * (new - len(left)) + ["existed"] * (len(rows) - new)
+            ["lost"] * len(pending)
+            + ["stored"] * (new_count - len(pending))
+            + ["existed"] * (len(buffers) - new_count)
         )
 
     def end(self) -> None:
         pass
 
 
-def _engine(
+def _run_engine(
     system: str, address: Any, size: int, chains: list[list[int]], cursor: Any, pipe: Connection
 ) -> None:
     keep_frames_on_heap()  # otherwise redis-py pays for fresh pages with every value
     total, content = size * max(map(len, chains)), bytes(range(256)) * (size // 256)
     memory = pinfold.shared_buffer(total) if system == SHARED else memoryview(bytearray(total))
-    rows = [memory[at : at + size] for at in range(0, total, size)]
-    for row in rows:
-        row[:] = content
-    cache = {REDIS: Redis, MOONCAKE: Mooncake}.get(system, Pinfold)(system, address, memory)
+    buffers = [memory[index : index + size] for index in range(0, total, size)]
+    for buffer in buffers:
+        buffer[:] = content
+    cache = {REDIS: RedisClient, MOONCAKE: MooncakeClient}.get(system, PinfoldClient)(
+        system, address, memory
+    )
     cache.find([f"connect {os.getpid()}"])
     cache.store(0, [memory[:64]])
     pipe.send("ready")
@@ -181,15 +193,15 @@ def _engine(
                     break
                 cursor.value += 1
             chain = chains[number]
-            found = cache.find([f"{block:064x}" for block in chain])
-            hits = found and cache.load(rows[:found])
-            for at, block in enumerate(chain):
-                assert at >= hits or rows[at][:8] == block.to_bytes(8), "wrong bytes"
-                rows[at][:8] = block.to_bytes(8)
+            matched = cache.find([f"{block:064x}" for block in chain])
+            hits = matched and cache.load(buffers[:matched])
+            for index, block in enumerate(chain):
+                assert index >= hits or buffers[index][:8] == block.to_bytes(8), "wrong bytes"
+                buffers[index][:8] = block.to_bytes(8)
             if hits < len(chain):
-                begun = time.perf_counter()
-                counts.update(cache.store(hits, rows[hits : len(chain)]))
-                store_ms.append((time.perf_counter() - begun) * 1e3)
+                started = time.perf_counter()
+                counts.update(cache.store(hits, buffers[hits : len(chain)]))
+                store_ms.append((time.perf_counter() - started) * 1e3)
             cache.end()
             counts.update(asked=len(chain), loaded=hits)
         pipe.send((store_ms, counts))
@@ -203,13 +215,13 @@ class Servers:
 
 
 @contextmanager
-def servers(system: str, capacity: int) -> Iterator[Servers]:
+def start_servers(system: str, capacity: int) -> Iterator[Servers]:
     """Start the servers of `system` with default settings, except for the capacity in bytes.
 
     Raise `peers.NotInstalledError` if the system is missing.
     """
     if system == MOONCAKE:
-        with peers.mooncake_servers(capacity, "--default_kv_lease_ttl", "200") as (
+        with peers.start_mooncake_servers(capacity, "--default_kv_lease_ttl", "200") as (
             port,
             master,
             node,
@@ -219,7 +231,7 @@ def servers(system: str, capacity: int) -> Iterator[Servers]:
         limit = ("--maxmemory", str(capacity), "--maxmemory-policy", "allkeys-lru")
         with (
             TemporaryDirectory() as folder,
-            peers.redis_server(Path(folder, "redis"), *limit, durable=False) as redis,
+            peers.start_redis(Path(folder, "redis"), *limit, durable=False) as redis,
         ):
             yield Servers(redis.info()["tcp_port"], {"node": redis.info()["process_id"]})
     else:
@@ -231,7 +243,7 @@ def servers(system: str, capacity: int) -> Iterator[Servers]:
                 time.monotonic() + 5,
             )
             while (
-                proc(pids["node"], "status", "RssShmem") << 10 < dram
+                read_proc_field(pids["node"], "status", "RssShmem") << 10 < dram
                 and time.monotonic() < deadline
             ):
                 time.sleep(0.02)  # the node is still faulting its memory in
@@ -241,12 +253,12 @@ def servers(system: str, capacity: int) -> Iterator[Servers]:
                 )
 
 
-def proc(pid: int, file: str, field: str) -> int:
+def read_proc_field(pid: int, file: str, field: str) -> int:
     """Return a numeric field of `/proc/PID/FILE`."""
     return int(Path(f"/proc/{pid}/{file}").read_text().split(f"\n{field}:")[1].split()[0])
 
 
-def cpu_us(pid: int) -> int:
+def read_cpu_us(pid: int) -> int:
     """Return the user and system time of all threads, from the process's CPU clock."""
     return time.clock_gettime_ns(~pid << 3 | 2) // 1_000
 
@@ -281,11 +293,11 @@ class Phase:
             / self.gigabytes
         )
 
-    def per_store(self, *names: str) -> float:
+    def per_stored_chunk(self, *names: str) -> float:
         return sum(self.counts[name] for name in names) / self.counts["stored"]
 
 
-def replay(
+def replay_chains(
     system: str, size: int, capacity: int, chains: list[list[int]], engines: int, limit_s: float
 ) -> tuple[Phase, Phase]:
     """Replay `chains` with `engines` processes, and return the phases "empty" and "full".
@@ -294,48 +306,55 @@ def replay(
     `limit_s`.
     """
     seen = set[int]()
-    fills = [len(seen := seen.union(chain)) / capacity for chain in chains]
-    ends = sum(fill <= 0.8 for fill in fills), sum(fill < 1 for fill in fills) + 1, len(chains)
+    fill_levels = [len(seen := seen.union(chain)) / capacity for chain in chains]
+    phase_ends = (
+        sum(fill <= 0.8 for fill in fill_levels),
+        sum(fill < 1 for fill in fill_levels) + 1,
+        len(chains),
+    )
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([__name__])
     cursor, pipes, phases = context.Value("i", 0), [], []
-    with servers(system, capacity * size) as running, ExitStack() as stack:
+    with start_servers(system, capacity * size) as running, ExitStack() as stack:
         pids = list(running.pids.items())
         for _ in range(engines):
-            ours, theirs = context.Pipe()
+            parent_pipe, child_pipe = context.Pipe()
             process = context.Process(
-                target=_engine,
-                args=(system, running.address, size, chains, cursor, theirs),
+                target=_run_engine,
+                args=(system, running.address, size, chains, cursor, child_pipe),
                 daemon=True,
             )
             process.start()
             stack.callback(process.join)
             stack.callback(process.kill)
-            theirs.close()
-            pipes.append(ours)
+            child_pipe.close()
+            pipes.append(parent_pipe)
             pids.append(("engines", process.pid or 0))
 
-        def spent() -> Counter[str]:
+        def read_totals() -> Counter[str]:
             counts = running.counters()
             for role, pid in pids:
                 counts.update(
-                    {f"cpu {role}": cpu_us(pid), f"wrote {role}": proc(pid, "io", "write_bytes")}
+                    {
+                        f"cpu {role}": read_cpu_us(pid),
+                        f"wrote {role}": read_proc_field(pid, "io", "write_bytes"),
+                    }
                 )
             return counts
 
         for pipe in pipes:
             pipe.recv()
-        for end, seconds in zip(ends, (60, 60, limit_s), strict=True):
-            before, begun = spent(), time.monotonic()
+        for end, seconds in zip(phase_ends, (60, 60, limit_s), strict=True):
+            before, started = read_totals(), time.monotonic()
             for pipe in pipes:
-                pipe.send((end, begun + seconds))
+                pipe.send((end, started + seconds))
             results = [pipe.recv() for pipe in pipes]
-            took, counts = (
-                time.monotonic() - begun,
-                sum((counts for _, counts in results), spent() - before),
+            elapsed_s, counts = (
+                time.monotonic() - started,
+                sum((counts for _, counts in results), read_totals() - before),
             )
-            peak = proc(running.pids["node"], "status", "VmHWM") << 10
+            peak = read_proc_field(running.pids["node"], "status", "VmHWM") << 10
             phases.append(
-                Phase(size, took, counts, [ms for times, _ in results for ms in times], peak)
+                Phase(size, elapsed_s, counts, [ms for times, _ in results for ms in times], peak)
             )
     return phases[0], phases[2]

@@ -29,16 +29,16 @@ from pinfold.verify.history.record import Recorder
 
 PAGE = Path(__file__).parents[1] / "docs" / "operations" / "high-availability.md"
 BLOCK = bytes(range(256)) * 16
-PATIENCE_MS = 300_000
+TIMEOUT_MS = 300_000
 
 
-def key_of(name):
+def make_cache_key(name):
     return Key(
         "default", "maker/model-70B", "5" * 64, Layout(), sha256(str(name).encode()).hexdigest(), 1
     )
 
 
-def command(*arguments):
+def run_cli(*arguments):
     return subprocess.run(
         [sys.executable, "-m", "pinfold", *map(str, arguments)],
         capture_output=True,
@@ -47,7 +47,7 @@ def command(*arguments):
     )
 
 
-class Load:
+class BackgroundLoad:
     """A background writer that pins some of its groups, and a reader that uses a cached route.
 
     Both run until the `with` block ends.
@@ -60,50 +60,56 @@ class Load:
         self.puts, self.pinned, self.reads, self.failed_reads = [], [], 0, 0
 
     def __enter__(self):
-        self.writer.put_cache(key_of("read"), [BLOCK], keep_pin=True, timeout_ms=PATIENCE_MS)
-        self.reader.get_cache(key_of("read"), timeout_ms=PATIENCE_MS)
+        self.writer.put_cache(make_cache_key("read"), [BLOCK], keep_pin=True, timeout_ms=TIMEOUT_MS)
+        self.reader.get_cache(make_cache_key("read"), timeout_ms=TIMEOUT_MS)
         self.pool = ThreadPoolExecutor(2)
-        self.work = [self.pool.submit(self._write), self.pool.submit(self._read)]
-        self.next_put()
+        self.futures = [self.pool.submit(self._write_loop), self.pool.submit(self._read_loop)]
+        self.await_next_put()
         return self
 
     def __exit__(self, *error):
         self.stop.set()
         self.pool.shutdown()
-        for each in self.work:
+        for each in self.futures:
             each.result()
 
-    def _write(self):
+    def _write_loop(self):
         for number in count():
             if self.stop.wait(0.02):
                 return
-            key, begun, pins = key_of(f"put {number}"), time.monotonic(), len(self.puts) % 20 == 0
+            key, started, keep_pin = (
+                make_cache_key(f"put {number}"),
+                time.monotonic(),
+                len(self.puts) % 20 == 0,
+            )
             with suppress(CallFailed):
-                self.writer.put_cache(key, [BLOCK], keep_pin=pins)
-                self.puts.append((begun, time.monotonic()))
-                self.pinned += [key] * pins
+                self.writer.put_cache(key, [BLOCK], keep_pin=keep_pin)
+                self.puts.append((started, time.monotonic()))
+                self.pinned += [key] * keep_pin
 
-    def _read(self):
+    def _read_loop(self):
         while not self.stop.wait(0.05):
             self.reads += 1
             try:
-                self.failed_reads += bytes(self.reader.get_cache(key_of("read")).data[0]) != BLOCK
+                self.failed_reads += (
+                    bytes(self.reader.get_cache(make_cache_key("read")).data[0]) != BLOCK
+                )
             except CallFailed:
                 self.failed_reads += 1
 
-    def next_put(self):
+    def await_next_put(self):
         """Wait for a put that starts after this call to succeed, and return its end time."""
         now = time.monotonic()
-        self.cluster.wait_until(lambda: self.puts and self.puts[-1][0] > now, PATIENCE_MS)
-        return next(ended for begun, ended in self.puts if begun > now)
+        self.cluster.wait_until(lambda: self.puts and self.puts[-1][0] > now, TIMEOUT_MS)
+        return next(ended for started, ended in self.puts if started > now)
 
-    def audit(self):
+    def count_violations(self):
         """Check the recorded history and return the counts of violations, which must all be 0."""
         history, file = self.recorder.history(), self.cluster.data / "history.jsonl"
         history.save(file)
         copies = [op.copy for op in history.ops if op.op == "create" and op.copy]
         assert len(copies) >= len(self.puts)
-        checked = command("history", "check", file)
+        checked = run_cli("history", "check", file)
         print(checked.stdout[-1500:], checked.stderr[-1500:], file=sys.stderr)
         return {
             "Holds lost": sum(not self.writer.describe(key).holds for key in self.pinned),
@@ -114,38 +120,39 @@ class Load:
         }
 
 
-def counters(cluster):
+def read_counters(cluster):
     with suppress(NoAnswer):
         return dict(cluster.status().counters)
     return {}
 
 
 def await_standby(cluster):
-    def is_warm():
+    def is_standby_warm():
         time.sleep(0.2)
         return any(
-            name.startswith("etcd.lag_ms.") and ms < 1_500 for name, ms in counters(cluster).items()
+            name.startswith("etcd.lag_ms.") and ms < 1_500
+            for name, ms in read_counters(cluster).items()
         )
 
-    cluster.wait_until(is_warm, PATIENCE_MS)
+    cluster.wait_until(is_standby_warm, TIMEOUT_MS)
 
 
-def fail_over(cluster, load, fault):
+def time_failover(cluster, load, fault):
     """Apply the `ChaosCluster` method named `fault` to the leader, then heal the cluster.
 
     Return the seconds from the fault to the first successful new put.
     """
     await_standby(cluster)
     leader = cluster.leader()
-    begun = time.monotonic()
+    started = time.monotonic()
     getattr(cluster, fault)(leader)
-    took = load.next_put() - begun
+    elapsed_s = load.await_next_put() - started
     cluster.wait_until(lambda: cluster.leader() != leader)
     cluster.heal()
-    return took
+    return elapsed_s
 
 
-def fail_member(cluster, load, fault, member):
+def fail_etcd_member(cluster, load, fault, member):
     """Apply `fault` to an etcd member for two lease periods, then heal the cluster.
 
     Return the longest gap between puts in seconds, and whether a new term began.
@@ -153,10 +160,10 @@ def fail_member(cluster, load, fault, member):
     term, first = load.writer._loop.machine.state.term, len(load.puts) - 1
     getattr(cluster, fault)(member)
     time.sleep(2 * cluster.config.settings.etcd.lease_ms / 1_000)
-    load.next_put()
+    load.await_next_put()
     cluster.heal()
     time.sleep(1)
-    load.next_put()
+    load.await_next_put()
     ends = [ended for _, ended in load.puts[first:]]
     return max(b - a for a, b in pairwise(ends)), load.writer._loop.machine.state.term != term
 
@@ -180,13 +187,13 @@ class FilledCluster(ChaosCluster):
     def wait_ready(self, names=(), timeout_ms=0):
         def is_ready():
             time.sleep(0.5)  # frequent polling would compete with the directory
-            return all(line.ready for line in self.status(PATIENCE_MS).nodes)
+            return all(line.ready for line in self.status(TIMEOUT_MS).nodes)
 
         self.wait_until(is_ready, self.options.start_ms)
 
     def _spawn(self, member):
         if member.name == "directory" and not member.start_count:
-            command(
+            run_cli(
                 "--config", self.config_file, "restore", "--from-nodes", "--cluster", "bench"
             ).check_returncode()
         super()._spawn(member)
@@ -203,7 +210,7 @@ def run_filled_node(first, share):
     def recover(loop, ssd):
         ssd.scan(verify_bytes=False)
         for number in range(first + 1, first + share + 1):
-            key = key_of(number)
+            key = make_cache_key(number)
             loop.step(
                 Found(
                     CopyId(0, number, 0), Spec(group_id(key), key, (4096,)), bytes(16), (0,)
@@ -214,50 +221,50 @@ def run_filled_node(first, share):
     sys.exit(main())
 
 
-def cpu_s(pid):
+def read_cpu_s(pid):
     return sum(
         map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13])
     ) / os.sysconf("SC_CLK_TCK")
 
 
-def churn(seconds):
+def measure_churn(seconds):
     """Yield table rows for puts into a full cache: directory CPU per put, and etcd's size.
 
     Batches of 32 puts alternate between an LMDB cluster and an etcd cluster.
     """
     from pinfold import connect
 
-    values = {"node.dram": "4MiB", "node.ssd": "0", "etcd.history": "3s"}
+    settings = {"node.dram": "4MiB", "node.ssd": "0", "etcd.history": "3s"}
     lmdb, etcd = (
-        LocalCluster(ClusterOptions(("n1",), values=values, stores=(), etcd_members=n))
+        LocalCluster(ClusterOptions(("n1",), values=settings, stores=(), etcd_members=n))
         for n in (0, 3)
     )
-    with lmdb, etcd, connect(lmdb.endpoint) as one, connect(etcd.endpoint) as other:
+    with lmdb, etcd, connect(lmdb.endpoint) as lmdb_client, connect(etcd.endpoint) as etcd_client:
         numbers, sizes, puts = count(), [], 0
 
-        def put():
-            for cache in (one, other):
+        def put_batches():
+            for cache in (lmdb_client, etcd_client):
                 stored = cache.put_many(
-                    [(key_of(next(numbers)), [BLOCK]) for _ in range(32)], timeout_ms=60_000
+                    [(make_cache_key(next(numbers)), [BLOCK]) for _ in range(32)], timeout_ms=60_000
                 )
                 assert not any(isinstance(each, CallFailed) for each in stored), stored
             return 32
 
         for _ in range(32):
-            put()
-        before = [cpu_s(each.directory.pid) for each in (lmdb, etcd)]
+            put_batches()
+        before = [read_cpu_s(each.directory.pid) for each in (lmdb, etcd)]
         for _ in range(4):
-            until = time.monotonic() + seconds / 4
-            while time.monotonic() < until:
-                puts += put()
+            deadline = time.monotonic() + seconds / 4
+            while time.monotonic() < deadline:
+                puts += put_batches()
             sizes.append(f"{etcd.figures()['directory']['etcd.bytes.used'] / 1e6:.1f}")
-        a, b = (
-            1e6 * (cpu_s(each.directory.pid) - was) / puts
-            for each, was in zip((lmdb, etcd), before, strict=True)
+        lmdb_us, etcd_us = (
+            1e6 * (read_cpu_s(each.directory.pid) - start_s) / puts
+            for each, start_s in zip((lmdb, etcd), before, strict=True)
         )
     yield (
         "Directory CPU per put (full cache, batches of 32)",
-        f"etcd {b:.0f} µs, LMDB {a:.0f} µs: {b / a:.2f} times",
+        f"etcd {etcd_us:.0f} µs, LMDB {lmdb_us:.0f} µs: {etcd_us / lmdb_us:.2f} times",
     )
     yield (
         f"etcd's size after each quarter of those {puts:,} puts (`etcd.history` 3 s)",
@@ -265,59 +272,59 @@ def churn(seconds):
     )
 
 
-def campaign(options):
-    values = {"node.dram": "256MiB", "node.ssd": "16GiB", "node.scrub": "0"} | dict(
+def measure_failovers(options):
+    settings = {"node.dram": "256MiB", "node.ssd": "16GiB", "node.scrub": "0"} | dict(
         each.split("=") for each in options.set
     )
     cluster = FilledCluster(
         ClusterOptions(
             ("n1", "n2"),
             options.data,
-            values,
+            settings,
             (),
             keys=True,
-            start_ms=3 * PATIENCE_MS,
+            start_ms=3 * TIMEOUT_MS,
             directories=2,
             etcd_members=3,
         )
     )
     cluster.groups = options.groups
     with cluster:
-        assert cluster.status(PATIENCE_MS).groups >= options.groups
-        with Load(cluster) as load:
+        assert cluster.status(TIMEOUT_MS).groups >= options.groups
+        with BackgroundLoad(cluster) as load:
             for fault in options.faults.split(","):
-                times = [fail_over(cluster, load, fault) for _ in range(options.rounds)]
+                times = [time_failover(cluster, load, fault) for _ in range(options.rounds)]
                 result = f"median {statistics.median(times):.1f} s, worst {max(times):.1f} s"
                 yield f"First put after `{fault}` of the leader", result
             if options.outage:
-                yield from etcd_faults(cluster, load, options.outage)
-        assert cluster.status(PATIENCE_MS).groups >= options.groups + len(load.puts)
+                yield from measure_etcd_faults(cluster, load, options.outage)
+        assert cluster.status(TIMEOUT_MS).groups >= options.groups + len(load.puts)
         yield "Workload", f"{len(load.puts):,} puts, {len(load.pinned)} pins, {load.reads:,} reads"
-        yield from load.audit().items()
+        yield from load.count_violations().items()
 
 
-def etcd_faults(cluster, load, outage_s):
+def measure_etcd_faults(cluster, load, outage_s):
     members = ("etcd1", "etcd2", "etcd3")
     await_standby(cluster)
     for fault in ("kill", "pause"):
-        gaps, changes = zip(
-            *[fail_member(cluster, load, fault, member) for member in members], strict=True
+        gaps, term_changes = zip(
+            *[fail_etcd_member(cluster, load, fault, member) for member in members], strict=True
         )
         yield (
             f"`{fault}` of each etcd member in turn",
-            f"{sum(changes)} failovers, longest gap between puts {max(gaps):.1f} s",
+            f"{sum(term_changes)} failovers, longest gap between puts {max(gaps):.1f} s",
         )
     for member in members:
         cluster.kill(member)
-    begun = time.monotonic()
-    yield from churn(0.6 * outage_s)  # uses other clusters while this one waits
-    time.sleep(max(0, begun + outage_s - time.monotonic()))
-    back = time.monotonic()
+    started = time.monotonic()
+    yield from measure_churn(0.6 * outage_s)  # uses other clusters while this one waits
+    time.sleep(max(0, started + outage_s - time.monotonic()))
+    restarted = time.monotonic()
     for member in members:
         cluster.start_again(member)
     yield (
-        f"First put after restarting etcd, all down for {back - begun:.0f} s",
-        f"{load.next_put() - back:.1f} s",
+        f"First put after restarting etcd, all down for {restarted - started:.0f} s",
+        f"{load.await_next_put() - restarted:.1f} s",
     )
 
 
@@ -338,7 +345,7 @@ def main():
     parser.add_argument("--data", type=Path, help="keep data and logs in this new folder")
     parser.add_argument("--write", action="store_true", help=f"replace the table in {PAGE.name}")
     options, lines, loads = parser.parse_args(), ["| Measurement | Result |", "|---|---|"], []
-    for name, value in campaign(options):
+    for name, value in measure_failovers(options):
         lines.append(f"| {name} | {value} |")
         loads.append(os.getloadavg()[0])
         print(lines[-1], flush=True)

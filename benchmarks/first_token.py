@@ -10,76 +10,86 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import pinfold
-from benchmarks.bytes_rate import FarWire
-from benchmarks.measure import Found, Side, Size, calls, compare
+from benchmarks.bytes_rate import RemoteClientWire
+from benchmarks.measure import RunSize, SectionResult, Side, compare_sides, make_slice_runner
 from pinfold.core.ids import Key, Layout, Tier
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 LAYERS, HEADS, DIM, VOCABULARY, PREFIX = 8, 8, 64, 1_000, 1_024
-VALUES = {"node.dram": "256MiB", "node.ssd": "1GiB"}
+SETTINGS = {"node.dram": "256MiB", "node.ssd": "1GiB"}
 
 
-def run(size: Size) -> Found:
-    found = Found("")
+def run(size: RunSize) -> SectionResult:
+    result = SectionResult("")
     try:
         import torch
 
-        from benchmarks.toy import Toy
+        from benchmarks.toy import ToyTransformer
     except ImportError:
-        found.missing.append("torch is not installed: run `make torch`")
-        return found
+        result.missing.append("torch is not installed: run `make torch`")
+        return result
     device = os.environ.get("PINFOLD_DEVICE", "cpu")
-    toy = Toy(LAYERS, HEADS, DIM, VOCABULARY, device)
-    name = torch.cuda.get_device_name() if device != "cpu" else "the CPU"
-    found.about = (
-        f"A transformer of {LAYERS} layers on {name}; a prefix of {PREFIX} tokens, whose KV takes "
-        f"{LAYERS * 4} MiB."
+    toy = ToyTransformer(LAYERS, HEADS, DIM, VOCABULARY, device)
+    device_name = torch.cuda.get_device_name() if device != "cpu" else "the CPU"
+    result.about = (
+        f"A transformer of {LAYERS} layers on {device_name}; a prefix of {PREFIX} tokens, whose "
+        f"KV takes {LAYERS * 4} MiB."
     )
     tokens, layout = (
         [i % VOCABULARY for i in range(PREFIX)],
         Layout("float32", (2, HEADS, PREFIX, DIM)),
     )
     key = Key("bench", "toy", "0", layout, "prefix", LAYERS)
-    kept = [each.clone() for each in toy(tokens)[1]]
+    kv = [each.clone() for each in toy(tokens)[1]]
     past = [torch.empty(layout.shape, device=device) for _ in range(LAYERS)]
 
-    def again() -> None:
+    def recompute_prefix() -> None:
         toy([*tokens, 1])
 
-    def from_cache(cache: Any, before: Callable[[], object] = int) -> Callable[[], None]:
-        def first_token() -> None:
+    def make_cached_run(cache: Any, before: Callable[[], object] = int) -> Callable[[], None]:
+        def load_and_decode() -> None:
             before()
             cache.get_into(key, past)
             toy([1], past)
 
-        return first_token
+        return load_and_decode
 
     with TemporaryDirectory(prefix="pinfold-bench-") as folder, ExitStack() as stack:
         cluster = stack.enter_context(
-            LocalCluster(ClusterOptions(("n1",), Path(folder, "cluster"), VALUES, stores=()))
+            LocalCluster(ClusterOptions(("n1",), Path(folder, "cluster"), SETTINGS, stores=()))
         )
-        near = stack.enter_context(pinfold.connect(cluster.endpoint))
-        far = stack.enter_context(pinfold.connect(cluster.endpoint, make_wire=FarWire))
-        near.put_cache(key, kept)
-        ways = [("Shared memory", from_cache(near)), ("DRAM over TCP", from_cache(far))]
-        cold = stack.enter_context(pinfold.LocalCache("1MiB", "1GiB", Path(folder, "disk")))
-        cold.put_cache(key, kept, tier=Tier.SSD)
-        ways.append(("SSD, cold", from_cache(cold, lambda: forget(Path(folder, "disk")))))
+        local_client = stack.enter_context(pinfold.connect(cluster.endpoint))
+        remote_client = stack.enter_context(
+            pinfold.connect(cluster.endpoint, make_wire=RemoteClientWire)
+        )
+        local_client.put_cache(key, kv)
+        sources = [
+            ("Shared memory", make_cached_run(local_client)),
+            ("DRAM over TCP", make_cached_run(remote_client)),
+        ]
+        ssd_cache = stack.enter_context(pinfold.LocalCache("1MiB", "1GiB", Path(folder, "disk")))
+        ssd_cache.put_cache(key, kv, tier=Tier.SSD)
+        sources.append(
+            ("SSD, cold", make_cached_run(ssd_cache, lambda: drop_page_cache(Path(folder, "disk"))))
+        )
         if device != "cpu":
             hbm = stack.enter_context(pinfold.LocalCache("1MiB", hbm="1GiB", device=device))
-            hbm.put_cache(key, kept, tier=Tier.HBM)
-            ways.append(("HBM tier", from_cache(hbm)))
-        for way, first_token in ways:
-            ours = Side("pinfold", "verified", calls(first_token, size.slice_s))
-            found.lines.append(
-                compare(
-                    way, ours, Side("recomputation", "", calls(again, size.slice_s)), size.rounds
+            hbm.put_cache(key, kv, tier=Tier.HBM)
+            sources.append(("HBM tier", make_cached_run(hbm)))
+        for source, load_and_decode in sources:
+            ours = Side("pinfold", "verified", make_slice_runner(load_and_decode, size.slice_s))
+            result.lines.append(
+                compare_sides(
+                    source,
+                    ours,
+                    Side("recomputation", "", make_slice_runner(recompute_prefix, size.slice_s)),
+                    size.rounds,
                 )
             )
-    return found
+    return result
 
 
-def forget(folder: Path) -> None:
+def drop_page_cache(folder: Path) -> None:
     """Evict the block files under `folder` from the kernel's page cache."""
     for path in folder.rglob("*.blocks"):
         descriptor = os.open(path, os.O_RDONLY)

@@ -22,10 +22,10 @@ from tempfile import TemporaryDirectory
 from time import thread_time
 from typing import Any
 
-from benchmarks.measure import Found, Size, Table, say
-from benchmarks.step_rate import BARS, CLIENT, HASH, LAYOUT, NODE, Bench
+from benchmarks.measure import RunSize, SectionResult, Table, log_progress
+from benchmarks.step_rate import CLIENT, HASH, LAYOUT, NODE, TARGET_RATIOS, DirectoryHarness
 from pinfold.backends.metadata.lmdb import LmdbStore
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import effects
 from pinfold.core.directory import Directory
 from pinfold.core.directory.policy import ranking
@@ -45,14 +45,14 @@ from pinfold.core.reports import (
     Report,
 )
 
-FEW = 1_000
+FEW_GROUPS = 1_000
 BATCH = 32
 SLICE, SLICES = 512, 10
 """Groups per slice, and slices. The fastest slice counts, because shared hosts add noise."""
-PART = 4_096
+PART_SIZE = 4_096
 
 
-class Growing(Bench):
+class GrowthHarness(DirectoryHarness):
     """A `DirectoryHarness` with a clock, which tracks the longest step.
 
     After each step, it delivers the `Tick`s that are due and the node's reports on `Free` orders.
@@ -60,14 +60,14 @@ class Growing(Bench):
 
     def __init__(self, groups: int, churn: int) -> None:
         super().__init__(0)
-        self.now, self.longest, self.churn = 0, 0.0, churn
+        self.now, self.longest_s, self.churn = 0, 0.0, churn
         self.directory.state.nodes[NODE].capacity = 2 * groups + SLICE
-        self.step = self.act
-        self.made = 0
-        self.put_more(groups, 256)
+        self.step = self.step_and_settle
+        self.spec_count = 0
+        self.put_new_groups(groups, 256)
 
-    def act(self, event: Any, _now: int = 0) -> Any:
-        ready = answer = self.timed(event)
+    def step_and_settle(self, event: Any, _now: int = 0) -> Any:
+        ready = first_ready = self.time_step(event)
         while True:
             freed = [
                 Freed(send.message.body.copy)
@@ -75,65 +75,68 @@ class Growing(Bench):
                 if type(getattr(send.message, "body", None)) is Free
             ]
             if freed:
-                ready = self.timed(Report(NODE, self.incarnation, tuple(freed)))
+                ready = self.time_step(Report(NODE, self.incarnation, tuple(freed)))
             elif ready.alarm <= self.now:
-                ready = self.timed(Tick())
+                ready = self.time_step(Tick())
             else:
-                return answer
+                return first_ready
 
-    def timed(self, event: Any) -> Any:
-        begun = thread_time()
+    def time_step(self, event: Any) -> Any:
+        started = thread_time()
         ready = self.directory.step(event, self.now)
-        self.longest = max(self.longest, thread_time() - begun)
+        self.longest_s = max(self.longest_s, thread_time() - started)
         return ready
 
-    def longest_ms(self, run: Callable[[], object]) -> float:
+    def measure_longest_step_ms(self, run: Callable[[], object]) -> float:
         """Call `run` and return the CPU time of its longest directory step."""
-        self.longest = 0.0
+        self.longest_s = 0.0
         run()
-        return round(self.longest * 1e3, 2)
+        return round(self.longest_s * 1e3, 2)
 
-    def fresh(self, count: int) -> list[c.Spec]:
+    def make_specs(self, count: int) -> list[commands.Spec]:
         """Return the specs of `count` groups that have not been put yet."""
-        first, self.made = self.made, self.made + count
+        first, self.spec_count = self.spec_count, self.spec_count + count
         keys = [
-            Key("t", "m", "r", LAYOUT, f"growth {number}", 1) for number in range(first, self.made)
+            Key("t", "m", "r", LAYOUT, f"growth {number}", 1)
+            for number in range(first, self.spec_count)
         ]
-        return [c.Spec(group_id(key), key, (4096,)) for key in keys]
+        return [commands.Spec(group_id(key), key, (4096,)) for key in keys]
 
-    def let_go(self) -> None:
+    def release_holds(self) -> None:
         holds = list(self.directory.state.holds)
-        for at in range(0, len(holds), 256):
-            self.command([c.Unpin(hold) for hold in holds[at : at + 256]])
+        for start in range(0, len(holds), 256):
+            self.send_command([commands.Unpin(hold) for hold in holds[start : start + 256]])
 
-    def put_more(self, count: int, batch: int = BATCH) -> None:
+    def put_new_groups(self, count: int, batch: int = BATCH) -> None:
         """Put and unpin `count` new groups.
 
         With each batch, the clock advances by 1 ms and the node sends a heartbeat.
         """
-        for at in range(0, count, batch):
+        for start in range(0, count, batch):
             self.now += 1
-            self.beat()
-            self.put(batch, self.fresh(min(batch, count - at)))
-            self.let_go()
+            self.send_heartbeat()
+            self.put(batch, self.make_specs(min(batch, count - start)))
+            self.release_holds()
 
-    def steps_us(self) -> dict[str, float]:
+    def measure_operations_us(self) -> dict[str, float]:
         """Return the CPU time per group of each operation, and evict the groups that were put."""
-        spent: dict[str, list[float]] = {kind: [] for kind in BARS}
+        samples_us: dict[str, list[float]] = {kind: [] for kind in TARGET_RATIOS}
         for _ in range(SLICES):
-            some = self.fresh(SLICE)
+            specs = self.make_specs(SLICE)
             self.step = lambda event, _now=0: self.directory.step(event, self.now)
-            for kind in BARS:
-                begun = thread_time()
-                getattr(self, kind)(BATCH, some)
-                spent[kind].append((thread_time() - begun) / len(some) * 1e6)
-            self.step = self.act
-            self.let_go()
-            for at in range(0, len(some), 256):
-                self.command([c.Evict(spec.group) for spec in some[at : at + 256]])
-        return {kind: round(min(found), 1) for kind, found in spent.items()}
+            for kind in TARGET_RATIOS:
+                started = thread_time()
+                getattr(self, kind)(BATCH, specs)
+                samples_us[kind].append((thread_time() - started) / len(specs) * 1e6)
+            self.step = self.step_and_settle
+            self.release_holds()
+            for start in range(0, len(specs), 256):
+                self.send_command(
+                    [commands.Evict(spec.group) for spec in specs[start : start + 256]]
+                )
+        return {kind: round(min(samples), 1) for kind, samples in samples_us.items()}
 
-    def turn_over(self, policy: str) -> None:
+    def churn_full_cache(self, policy: str) -> None:
         """Shrink the node until it is nearly full, then put groups that force evictions."""
         state = self.directory.state
         # Leave headroom above the high watermark, because these puts do not wait for space.
@@ -144,23 +147,23 @@ class Growing(Bench):
         ranking.rebuild_ranks(state, self.directory.config)
         state.nodes[NODE].capacity = state.used[NODE] * 1000 // high + BATCH
         before = state.counters.get("evictions", 0)
-        self.put_more(self.churn)
+        self.put_new_groups(self.churn)
         assert state.counters["evictions"] > before
 
-    def session_ends(self) -> None:
+    def close_pinning_session(self) -> None:
         """Pin all groups in a new session, then close it. Only the close is timed."""
-        self.step(c.OpenSession(CLIENT, "all", lease_ms=600_000), 0)
-        mine = self.session, self.sequence
+        self.step(commands.OpenSession(CLIENT, "all", lease_ms=600_000), 0)
+        previous = self.session, self.sequence
         self.session, self.sequence = SessionId(self.directory.state.tokens[CLIENT]["all"]), 0
         groups = list(self.directory.state.groups)
-        for at in range(0, len(groups), 256):
-            self.command([c.Pin(group) for group in groups[at : at + 256]])
-        self.longest = 0.0
-        self.step(c.CloseSession(CLIENT, "end", self.session), 0)
+        for start in range(0, len(groups), 256):
+            self.send_command([commands.Pin(group) for group in groups[start : start + 256]])
+        self.longest_s = 0.0
+        self.step(commands.CloseSession(CLIENT, "end", self.session), 0)
         assert not self.directory.state.holds
-        self.session, self.sequence = mine
+        self.session, self.sequence = previous
 
-    def beat(self, last: bool = False) -> None:
+    def send_heartbeat(self, last: bool = False) -> None:
         self.step(
             Heartbeat(
                 NODE, self.incarnation, 1, self.directory.state.numbers.get(NODE, 0), (), last=last
@@ -168,103 +171,120 @@ class Growing(Bench):
             0,
         )
 
-    def node_goes(self) -> None:
-        self.beat(last=True)
+    def expire_node_lease(self) -> None:
+        self.send_heartbeat(last=True)
 
-    def node_comes(self) -> None:
+    def rejoin_node(self) -> None:
         """Register the node again and send its inventory."""
         state = self.directory.state
         self.step(Register(NODE, "boot", Peer("node/n1"), state.nodes[NODE].capacity), 0)
         self.incarnation = state.nodes[NODE].incarnation
-        self.node_tells()
+        self.send_inventory()
 
-    def node_tells(self) -> None:
+    def send_inventory(self) -> None:
         copies, number = (
             list(self.directory.state.copies_at[NODE]),
             self.directory.state.numbers.get(NODE, 0),
         )
         entries = [InventoryEntry(copy, Condition.VERIFIED, HASH, Tier.DRAM, 1) for copy in copies]
-        parts = [tuple(entries[at : at + PART]) for at in range(0, len(entries), PART)]
-        for part, some in enumerate(parts):
+        parts = [
+            tuple(entries[start : start + PART_SIZE]) for start in range(0, len(entries), PART_SIZE)
+        ]
+        for part, part_entries in enumerate(parts):
             self.step(
-                Inventory(NODE, self.incarnation, 1, number, self.now, part, len(parts), some), 0
+                Inventory(
+                    NODE, self.incarnation, 1, number, self.now, part, len(parts), part_entries
+                ),
+                0,
             )
 
-    def restart_s(self, folder: str) -> float:
+    def measure_restart_s(self, folder: str) -> float:
         state = self.directory.state
         records = [
             (effects.GROUPS, group, GroupRecord(record, state.copies[group]))
             for group, record in state.groups.items()
         ]
-        with self.store(folder) as store:
+        with self.open_store(folder) as store:
             store.fence(1)
             store.commit([(effects.META, effects.META, state.meta)])
-            for at in range(0, len(records), PART):
-                store.commit(records[at : at + PART])
-        begun = thread_time()
-        with self.store(folder) as store:
+            for start in range(0, len(records), PART_SIZE):
+                store.commit(records[start : start + PART_SIZE])
+        started = thread_time()
+        with self.open_store(folder) as store:
             Directory(self.directory.config, Directory.load(store.load())).start(0, store.term)
-            return thread_time() - begun
+            return thread_time() - started
 
-    def store(self, folder: str) -> LmdbStore:
+    def open_store(self, folder: str) -> LmdbStore:
         return LmdbStore(
             folder, RECORD_TYPES, owner="directory/0", shard=0, check=False, versions=FORMAT
         )
 
 
-def resident() -> int:
+def read_resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGESIZE")
 
 
-def measure(groups: int, churn: int, folder: str) -> dict[str, float]:
+def measure_directory(groups: int, churn: int, folder: str) -> dict[str, float]:
     """Return all measurements of a directory with `groups` groups and its store in `folder`."""
     gc.disable()
-    before = resident()
-    bench = Growing(groups, churn)
-    found: dict[str, float] = {"bytes per group": round((resident() - before) / groups)}
-    found["restart, s"] = round(bench.restart_s(folder), 2)
-    found |= {f"{kind}, us": figure for kind, figure in bench.steps_us().items()}
-    some = next(iter(bench.directory.state.groups))
-    bench.command([c.Pin(some)])
-    questions = {
-        "refused evict": lambda: bench.command([c.Evict(some)]),
-        "explain": lambda: bench.step(c.Explain(CLIENT, "", bench.session, c.Pin(some))),
-        "describe": lambda: bench.step(c.Describe(CLIENT, "", some)),
-        "status": lambda: bench.step(c.Status(CLIENT, "")),
-        "list": lambda: bench.step(c.ListGroups(CLIENT, "", some)),
-        "list by node": lambda: bench.step(c.ListGroups(CLIENT, "", some, node=NODE)),
-        "list without a match": lambda: bench.step(c.ListGroups(CLIENT, "", some, tenant="nobody")),
+    before = read_resident_bytes()
+    bench = GrowthHarness(groups, churn)
+    results: dict[str, float] = {
+        "bytes per group": round((read_resident_bytes() - before) / groups)
     }
-    found |= {
-        f"query: {name}, ms": min(bench.longest_ms(ask) for _ in range(3))
-        for name, ask in questions.items()
+    results["restart, s"] = round(bench.measure_restart_s(folder), 2)
+    results |= {f"{kind}, us": value for kind, value in bench.measure_operations_us().items()}
+    group = next(iter(bench.directory.state.groups))
+    bench.send_command([commands.Pin(group)])
+    queries = {
+        "refused evict": lambda: bench.send_command([commands.Evict(group)]),
+        "explain": lambda: bench.step(
+            commands.Explain(CLIENT, "", bench.session, commands.Pin(group))
+        ),
+        "describe": lambda: bench.step(commands.Describe(CLIENT, "", group)),
+        "status": lambda: bench.step(commands.Status(CLIENT, "")),
+        "list": lambda: bench.step(commands.ListGroups(CLIENT, "", group)),
+        "list by node": lambda: bench.step(commands.ListGroups(CLIENT, "", group, node=NODE)),
+        "list without a match": lambda: bench.step(
+            commands.ListGroups(CLIENT, "", group, tenant="nobody")
+        ),
     }
-    bench.let_go()
-    found |= {
-        f"full: {policy}, ms": bench.longest_ms(lambda policy=policy: bench.turn_over(policy))
+    results |= {
+        f"query: {name}, ms": min(bench.measure_longest_step_ms(query) for _ in range(3))
+        for name, query in queries.items()
+    }
+    bench.release_holds()
+    results |= {
+        f"full: {policy}, ms": bench.measure_longest_step_ms(
+            lambda policy=policy: bench.churn_full_cache(policy)
+        )
         for policy in POLICIES
     }
-    ends = {
-        "inventory": bench.node_tells,
-        "session end": bench.session_ends,
-        "node lease expiry": bench.node_goes,
-        "node return": bench.node_comes,
+    events = {
+        "inventory": bench.send_inventory,
+        "session end": bench.close_pinning_session,
+        "node lease expiry": bench.expire_node_lease,
+        "node return": bench.rejoin_node,
     }
-    return found | {f"event: {name}, ms": bench.longest_ms(run) for name, run in ends.items()}
+    return results | {
+        f"event: {name}, ms": bench.measure_longest_step_ms(run) for name, run in events.items()
+    }
 
 
-def run(size: Size) -> Found:
+def run(size: RunSize) -> SectionResult:
     measured = []
-    for groups in (FEW, size.groups):
-        say(f"  {groups:,} groups")
+    for groups in (FEW_GROUPS, size.groups):
+        log_progress(f"  {groups:,} groups")
         # Use a new process, so that one size leaves nothing in the memory of the next.
         with (
             TemporaryDirectory(prefix="pinfold-bench-") as folder,
             get_context("spawn").Pool(1) as pool,
         ):
-            measured.append(pool.apply(measure, (groups, size.churn, folder)))
+            measured.append(pool.apply(measure_directory, (groups, size.churn, folder)))
     few, many = measured
-    rows = [(name, few[name], figure) for name, figure in many.items()]
-    head = ("", f"{FEW:,} groups", f"{size.groups:,}")
+    rows = [(name, few[name], value) for name, value in many.items()]
+    head = ("", f"{FEW_GROUPS:,} groups", f"{size.groups:,}")
     table = Table("Directory CPU time by size (ms: the longest step)", head, rows)
-    return Found("One directory in one process, one node, one-block groups.", tables=[table])
+    return SectionResult(
+        "One directory in one process, one node, one-block groups.", tables=[table]
+    )

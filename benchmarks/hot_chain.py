@@ -10,29 +10,36 @@ from collections.abc import Callable, Sequence
 from time import monotonic
 
 import pinfold
-from benchmarks.measure import Found, Size, Table
+from benchmarks.measure import RunSize, SectionResult, Table
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 CHUNK, CHUNKS, WARM_UP_S, MEASURE_S = bytes(2 << 20), 8, 8, 4
-VALUES = {"node.dram": "160MiB", "node.ssd": "0", "node.share": "false"}
-OPTIONS = ClusterOptions(("n1", "n2", "n3", "n4"), stores=(), values=VALUES)
+SETTINGS = {"node.dram": "160MiB", "node.ssd": "0", "node.share": "false"}
+OPTIONS = ClusterOptions(("n1", "n2", "n3", "n4"), stores=(), values=SETTINGS)
 Reader = Callable[[pinfold.Connection, Sequence[pinfold.Key]], list[pinfold.GotGroup]]
 
 
-def plain(cache: pinfold.Connection, chain: Sequence[pinfold.Key]) -> list[pinfold.GotGroup]:
+def read_with_cached_routes(
+    cache: pinfold.Connection, chain: Sequence[pinfold.Key]
+) -> list[pinfold.GotGroup]:
     return [cache.get_cache(key) for key in chain]
 
 
-def engine(cache: pinfold.Connection, chain: Sequence[pinfold.Key]) -> list[pinfold.GotGroup]:
+def read_like_engine(
+    cache: pinfold.Connection, chain: Sequence[pinfold.Key]
+) -> list[pinfold.GotGroup]:
     loaded = cache.load_prefix(chain[: cache.find_prefix(chain, request="request")])
     cache.release_request("request")
     return loaded
 
 
-def busiest_share(read: Reader) -> float:
+def measure_busiest_share(read: Reader) -> float:
     """Return the fraction of reads that the busiest node serves after the warm-up."""
     chains = [
-        [pinfold.Key("t", "m", "r", pinfold.Layout(), f"{name}/{at}", 1) for at in range(CHUNKS)]
+        [
+            pinfold.Key("t", "m", "r", pinfold.Layout(), f"{name}/{index}", 1)
+            for index in range(CHUNKS)
+        ]
         for name in range(50)
     ]
     served = Counter[str]()
@@ -40,28 +47,28 @@ def busiest_share(read: Reader) -> float:
         for chain in chains:
             cache.store_chain(chain, [[CHUNK]] * CHUNKS, node="n1" if chain is chains[-1] else "")
         assert dict(cache.status().counters)["evictions"] > 0
-        assert {got.route.node for got in read(cache, chains[-1])} == {"n1"}
-        warm = monotonic() + WARM_UP_S
-        while monotonic() < warm + MEASURE_S:
+        assert {group.route.node for group in read(cache, chains[-1])} == {"n1"}
+        warm_up_end = monotonic() + WARM_UP_S
+        while monotonic() < warm_up_end + MEASURE_S:
             loaded = read(cache, chains[-1])
             assert len(loaded) == CHUNKS
-            served.update(got.route.node for got in loaded if monotonic() > warm)
+            served.update(group.route.node for group in loaded if monotonic() > warm_up_end)
     return max(served.values()) / served.total()
 
 
-def run(_size: Size) -> Found:
-    found = Found(
+def run(_size: RunSize) -> SectionResult:
+    result = SectionResult(
         f"One chain of {CHUNKS} chunks of 2 MiB, written to one of four full nodes. Shared memory "
         "is off."
     )
     readers = {
-        "`get_cache` with cached routes": plain,
-        "`find_prefix` with pins, then `load_prefix`": engine,
+        "`get_cache` with cached routes": read_with_cached_routes,
+        "`find_prefix` with pins, then `load_prefix`": read_like_engine,
     }
-    rows = [(name, f"{busiest_share(read):.0%}") for name, read in readers.items()]
-    found.tables.append(
+    rows = [(name, f"{measure_busiest_share(read):.0%}") for name, read in readers.items()]
+    result.tables.append(
         Table(
             f"Reads after {WARM_UP_S} s of warm-up", ("Reader", "Share of the busiest node"), rows
         )
     )
-    return found
+    return result

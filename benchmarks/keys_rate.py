@@ -11,16 +11,16 @@ from contextlib import ExitStack
 from functools import partial
 from unittest.mock import patch
 
-from benchmarks.measure import Found, Side, Size, compare
+from benchmarks.measure import RunSize, SectionResult, Side, compare_sides
 from benchmarks.wire_rate import (
     BLOCKS,
     COPY,
     GROUPS_IN_FLIGHT,
-    MESSAGES_A_TRANSFER,
     MESSAGES_IN_FLIGHT,
+    MESSAGES_PER_TRANSFER,
     MIB,
-    serve,
-    window,
+    run_server,
+    time_pipelined_requests,
 )
 from pinfold.core.ids import Peer
 from pinfold.core.requests import NodeStat, Write
@@ -29,15 +29,15 @@ from pinfold.transport.keys import KeyPair, make_client_identity
 from pinfold.transport.sockets import generate_key_pair
 
 
-class Asking:
+class ClientServerPair:
     """A client connected to its own server, which runs in a separate process."""
 
     def __init__(self, stack: ExitStack, key: KeyPair | None, *, plain: bool = False) -> None:
         context = multiprocessing.get_context("spawn")
-        self.pipe, theirs = context.Pipe()
+        self.pipe, child_pipe = context.Pipe()
         context.Process(
-            target=serve,
-            args=(theirs, key and (generate_key_pair(), key.public), plain),
+            target=run_server,
+            args=(child_pipe, key and (generate_key_pair(), key.public), plain),
             daemon=True,
         ).start()
         self.server, _ = self.pipe.recv()
@@ -46,37 +46,40 @@ class Asking:
         stack.callback(self.pipe.send, "end")
         self.blocks = tuple([os.urandom(MIB) for _ in range(BLOCKS)])
 
-    def stat(self, number: int) -> None:
+    def send_stat(self, number: int) -> None:
         self.wire.send(self.server, NodeStat(self.name, str(number)))
 
-    def group(self, number: int) -> None:
+    def send_group(self, number: int) -> None:
         indices, checksums = tuple(range(BLOCKS)), (0,) * BLOCKS
         self.wire.send(
             self.server, Write(self.name, str(number), COPY, indices, checksums, self.blocks)
         )
 
 
-def run(size: Size) -> Found:
-    found = Found(
+def run(size: RunSize) -> SectionResult:
+    result = SectionResult(
         "The transport with and without access keys, over loopback TCP; a group is 16 blocks "
         "of 1 MiB."
     )
     with ExitStack() as stack:
         # Disable Unix sockets, which are not encrypted.
         stack.enter_context(patch("pinfold.transport.dialer.connect_unix", return_value=None))
-        locked, without = Asking(stack, generate_key_pair()), Asking(stack, None)
-        trusting = Asking(stack, generate_key_pair(), plain=True)
-        messages = size.transfers * MESSAGES_A_TRANSFER
-        for what, count, in_flight in (
+        encrypted, keyless = (
+            ClientServerPair(stack, generate_key_pair()),
+            ClientServerPair(stack, None),
+        )
+        authenticated_only = ClientServerPair(stack, generate_key_pair(), plain=True)
+        messages = size.transfers * MESSAGES_PER_TRANSFER
+        for label, count, in_flight in (
             (f"small messages, {MESSAGES_IN_FLIGHT} in flight", messages, MESSAGES_IN_FLIGHT),
             ("small messages, 1 in flight", messages // 10, 1),
             ("groups", size.transfers, GROUPS_IN_FLIGHT),
         ):
 
-            def side(
+            def make_side(
                 name: str,
-                one: Asking,
-                what: str = what,
+                pair: ClientServerPair,
+                label: str = label,
                 count: int = count,
                 in_flight: int = in_flight,
             ) -> Side:
@@ -84,20 +87,28 @@ def run(size: Size) -> Found:
                     name,
                     "",
                     partial(
-                        window,
-                        one.wire,
-                        one.group if what == "groups" else one.stat,
+                        time_pipelined_requests,
+                        pair.wire,
+                        pair.send_group if label == "groups" else pair.send_stat,
                         count,
                         in_flight,
                     ),
                 )
 
-            found.lines.append(
-                compare(what, side("with keys", locked), side("without", without), size.rounds)
-            )
-            found.lines.append(
-                compare(
-                    f"{what}, keys.plain", side("", trusting), side("without", without), size.rounds
+            result.lines.append(
+                compare_sides(
+                    label,
+                    make_side("with keys", encrypted),
+                    make_side("without", keyless),
+                    size.rounds,
                 )
             )
-    return found
+            result.lines.append(
+                compare_sides(
+                    f"{label}, keys.plain",
+                    make_side("", authenticated_only),
+                    make_side("without", keyless),
+                    size.rounds,
+                )
+            )
+    return result

@@ -21,7 +21,7 @@ from pinfold.workloads.report import LatencyHistogram
 
 
 @define(frozen=True)
-class Size:
+class RunSize:
     """The amount of work in a benchmark run."""
 
     rounds: int
@@ -36,8 +36,8 @@ class Size:
     """New groups put into a full cache, per eviction policy."""
 
 
-FULL = Size(rounds=11, slice_s=0.4, cycles=5_000, transfers=20, groups=1_000_000, churn=20_000)
-QUICK = Size(rounds=7, slice_s=0.2, cycles=2_000, transfers=8, groups=100_000, churn=4_000)
+FULL = RunSize(rounds=11, slice_s=0.4, cycles=5_000, transfers=20, groups=1_000_000, churn=20_000)
+QUICK = RunSize(rounds=7, slice_s=0.2, cycles=2_000, transfers=8, groups=100_000, churn=4_000)
 
 
 @define
@@ -45,8 +45,8 @@ class Slice:
     """One timed interval. `latencies_ns` is empty if the calls were not timed individually."""
 
     operations: int
-    spent_s: float
-    took_ns: list[int] = field(factory=list)
+    elapsed_s: float
+    latencies_ns: list[int] = field(factory=list)
 
 
 @define
@@ -62,30 +62,30 @@ class Side:
     rates: list[float] = field(factory=list)
     latency: LatencyHistogram = field(factory=LatencyHistogram)
 
-    def take(self) -> None:
-        done = self.work()
-        self.rates.append(done.operations / done.spent_s)
-        for took in done.took_ns:
-            self.latency.record(took)
+    def record_slice(self) -> None:
+        timing = self.work()
+        self.rates.append(timing.operations / timing.elapsed_s)
+        for latency_ns in timing.latencies_ns:
+            self.latency.record(latency_ns)
 
     @property
-    def tail(self) -> float:
+    def tail_ratio(self) -> float:
         """The ratio of p99 to p50 latency."""
         return self.latency.percentile_us(990) / self.latency.percentile_us(500)
 
-    def told(self) -> dict[str, Any]:
-        figures: dict[str, Any] = {
+    def to_json(self) -> dict[str, Any]:
+        fields: dict[str, Any] = {
             "name": self.name,
             "promise": self.promise,
             "per_s": round(median(self.rates), 1),
         }
         if self.latency.count:
-            figures |= {"latency_us": self.latency.summary(), "tail": round(self.tail, 2)}
-        return figures
+            fields |= {"latency_us": self.latency.summary(), "tail": round(self.tail_ratio, 2)}
+        return fields
 
 
 @define
-class Line:
+class Comparison:
     """One operation measured on pinfold and on a peer. `peer` is None if there is no baseline.
 
     `bar` is the target for the minimum ratio of the rates. `tail_bar` is the target for the maximum
@@ -102,44 +102,42 @@ class Line:
     def ratios(self) -> list[float]:
         """The ratio of pinfold's rate to the peer's in each round, in ascending order."""
         return (
-            sorted(
-                ours / theirs for ours, theirs in zip(self.ours.rates, self.peer.rates, strict=True)
-            )
+            sorted(ours / peer for ours, peer in zip(self.ours.rates, self.peer.rates, strict=True))
             if self.peer
             else []
         )
 
     @property
-    def met(self) -> bool | None:
+    def meets_bar(self) -> bool | None:
         """Whether the median ratio reaches `bar`. None without a target or a peer."""
         return median(self.ratios) >= self.bar if self.bar and self.peer else None
 
     @property
-    def tail_met(self) -> bool | None:
+    def meets_tail_bar(self) -> bool | None:
         """Whether the tail latency is within `tail_bar`. None without a target or a peer."""
         return (
-            self.ours.tail <= self.tail_bar * self.peer.tail
+            self.ours.tail_ratio <= self.tail_bar * self.peer.tail_ratio
             if self.tail_bar and self.peer
             else None
         )
 
-    def told(self) -> dict[str, Any]:
-        found: dict[str, Any] = {
+    def to_json(self) -> dict[str, Any]:
+        fields: dict[str, Any] = {
             "name": self.name,
-            "ours": self.ours.told(),
-            "peer": self.peer and self.peer.told(),
+            "ours": self.ours.to_json(),
+            "peer": self.peer and self.peer.to_json(),
         }
         if ratios := self.ratios:
-            found["ratio"] = {
+            fields["ratio"] = {
                 "min": round(ratios[0], 4),
                 "median": round(median(ratios), 4),
                 "max": round(ratios[-1], 4),
             }
-        return found | {
+        return fields | {
             "bar": self.bar,
-            "met": self.met,
+            "met": self.meets_bar,
             "tail_bar": self.tail_bar,
-            "tail_met": self.tail_met,
+            "tail_met": self.meets_tail_bar,
         }
 
 
@@ -153,67 +151,71 @@ class Table:
 
 
 @define
-class Found:
+class SectionResult:
     """The results of one section. `missing` says how to install each missing dependency."""
 
     about: str
-    lines: list[Line] = field(factory=list)
+    lines: list[Comparison] = field(factory=list)
     tables: list[Table] = field(factory=list)
     missing: list[str] = field(factory=list)
 
-    def told(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         tables = [
             {"title": table.title, "head": table.head, "rows": table.rows} for table in self.tables
         ]
         return {
             "about": self.about,
             "missing": self.missing,
-            "lines": [line.told() for line in self.lines],
+            "lines": [line.to_json() for line in self.lines],
             "tables": tables,
         }
 
 
-def python() -> str:
+def describe_python() -> str:
     """Return the Python version, with a note if the build is not optimized.
 
     An unoptimized build, which is pyenv's default, takes 1.5 times as long. Distribution builds in
     /usr are optimized, although their configure flags do not show it.
     """
-    optimised = sys.base_prefix == "/usr" or "--enable-optimizations" in str(
+    is_optimized = sys.base_prefix == "/usr" or "--enable-optimizations" in str(
         sysconfig.get_config_var("CONFIG_ARGS")
     )
-    note = "" if optimised else ", built without --enable-optimizations"
+    note = "" if is_optimized else ", built without --enable-optimizations"
     return f"Python {platform.python_version()}{note}"
 
 
-def say(sentence: str) -> None:
-    print(sentence, file=sys.stderr, flush=True)
+def log_progress(message: str) -> None:
+    print(message, file=sys.stderr, flush=True)
 
 
-def compare(name: str, ours: Side, peer: Side | None, rounds: int, bar: float = 0.0) -> Line:
+def compare_sides(
+    name: str, ours: Side, peer: Side | None, rounds: int, bar: float = 0.0
+) -> Comparison:
     """Run both sides for `rounds` interleaved slices, alternating which goes first.
 
     Each side first runs an uncounted slice, which opens connections and faults in memory.
     """
-    say(f"  {name}")
+    log_progress(f"  {name}")
     sides = [side for side in (ours, peer) if side]
     for side in sides:
         side.work()
     for number in range(rounds):
         for side in sides if number % 2 else reversed(sides):
-            side.take()
-    return Line(name, ours, peer, bar)
+            side.record_slice()
+    return Comparison(name, ours, peer, bar)
 
 
-def calls(call: Callable[[], object], seconds: float, each: int = 1) -> Callable[[], Slice]:
+def make_slice_runner(
+    call: Callable[[], object], seconds: float, operations_per_call: int = 1
+) -> Callable[[], Slice]:
     """Return a function that runs one slice by repeating `call` for `seconds`."""
 
-    def work() -> Slice:
-        begun, took = perf_counter(), list[int]()
-        while (spent := perf_counter() - begun) < seconds or not took:
-            start = perf_counter_ns()
+    def run_slice() -> Slice:
+        started, latencies_ns = perf_counter(), list[int]()
+        while (elapsed_s := perf_counter() - started) < seconds or not latencies_ns:
+            call_start_ns = perf_counter_ns()
             call()
-            took.append(perf_counter_ns() - start)
-        return Slice(len(took) * each, spent, took)
+            latencies_ns.append(perf_counter_ns() - call_start_ns)
+        return Slice(len(latencies_ns) * operations_per_call, elapsed_s, latencies_ns)
 
-    return work
+    return run_slice

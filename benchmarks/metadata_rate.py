@@ -16,18 +16,18 @@ from time import perf_counter, perf_counter_ns
 
 import pinfold
 from benchmarks import peers
-from benchmarks.cache_rate import BLOCK, KNOWN, VALUES, key
-from benchmarks.measure import Found, Side, Size, Slice, compare
+from benchmarks.cache_rate import BLOCK, PRELOADED_KEYS, SETTINGS, make_key
+from benchmarks.measure import RunSize, SectionResult, Side, Slice, compare_sides
 from pinfold.core.answers import BatchAnswer, Pinned, Released
 from pinfold.core.commands import Batch, Body, Command, OpenSession, Pin, Unpin
 from pinfold.core.ids import HoldId, Peer, SessionId, group_id
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.zmq import ClientWire
 
-ME = Peer("client/bench")
+CLIENT = Peer("client/bench")
 LEASE_MS = 60_000
-ANSWER_MS = 10_000
-SHAPES = (
+RESPONSE_TIMEOUT_MS = 10_000
+CASES = (
     ("1 in flight", (1, 1), (1, 1), 0.7),
     ("64 in flight", (64, 1), (64, 1), 1.2),
     ("256 in flight", (256, 1), (256, 1), 1.5),
@@ -39,64 +39,69 @@ SHAPES = (
 PROMISES = {1: "synced to its log", 32: "synced to its log, one transaction per batch"}
 
 
-class Session:
+class PinSession:
     """A directory session that pins groups and releases each pin in the next possible message."""
 
     def __init__(self, wire: ClientWire, directory: str) -> None:
         self.wire, self.directory, self.sequence = wire, Peer(directory), 0
-        self.groups = deque([group_id(key(number)) for number in range(KNOWN)])
+        self.groups = deque([group_id(make_key(number)) for number in range(PRELOADED_KEYS)])
         self.holds: deque[HoldId] = deque()
-        wire.send(self.directory, OpenSession(ME, "bench", lease_ms=LEASE_MS))
-        self.session: SessionId = self.hear()[0].answer.session
+        wire.send(self.directory, OpenSession(CLIENT, "bench", lease_ms=LEASE_MS))
+        self.session: SessionId = self.receive_responses()[0].answer.session
 
-    def hear(self) -> list:
-        heard = [message for _, message in self.wire.poll(ANSWER_MS)]
-        if not heard:
+    def receive_responses(self) -> list:
+        messages = [message for _, message in self.wire.poll(RESPONSE_TIMEOUT_MS)]
+        if not messages:
             raise TimeoutError(
-                f"no response from the directory in {ANSWER_MS} ms: {self.wire.take_problems()}"
+                f"no response from the directory in {RESPONSE_TIMEOUT_MS} ms: "
+                f"{self.wire.take_problems()}"
             )
-        return heard
+        return messages
 
-    def next(self) -> Body:
+    def next_command(self) -> Body:
         if self.holds:
             return Unpin(self.holds.popleft())
         self.groups.rotate()
         return Pin(self.groups[0])
 
-    def work(self, flight: int, batch: int, seconds: float) -> Slice:
-        under_way: dict[int, int] = {}
-        took: list[int] = []
-        begun = perf_counter()
+    def time_commands(self, in_flight: int, batch: int, seconds: float) -> Slice:
+        sent_ns: dict[int, int] = {}
+        latencies_ns: list[int] = []
+        started = perf_counter()
         while True:
-            while len(under_way) < flight and perf_counter() - begun < seconds:
+            while len(sent_ns) < in_flight and perf_counter() - started < seconds:
                 self.sequence += 1
                 body = (
-                    self.next() if batch == 1 else Batch(tuple([self.next() for _ in range(batch)]))
+                    self.next_command()
+                    if batch == 1
+                    else Batch(tuple([self.next_command() for _ in range(batch)]))
                 )
-                low = next(iter(under_way), self.sequence)
-                under_way[self.sequence] = perf_counter_ns()
-                self.wire.send(self.directory, Command(ME, self.session, self.sequence, low, body))
-            if not under_way:
-                return Slice(len(took) * batch, perf_counter() - begun, took)
-            for message in self.hear():
-                took.append(perf_counter_ns() - under_way.pop(message.sequence))
-                for answer in (
+                low = next(iter(sent_ns), self.sequence)
+                sent_ns[self.sequence] = perf_counter_ns()
+                self.wire.send(
+                    self.directory, Command(CLIENT, self.session, self.sequence, low, body)
+                )
+            if not sent_ns:
+                return Slice(len(latencies_ns) * batch, perf_counter() - started, latencies_ns)
+            for message in self.receive_responses():
+                latencies_ns.append(perf_counter_ns() - sent_ns.pop(message.sequence))
+                for response in (
                     message.answer.items
                     if isinstance(message.answer, BatchAnswer)
                     else (message.answer,)
                 ):
-                    assert isinstance(answer, Pinned | Released), answer
-                    if isinstance(answer, Pinned):
-                        self.holds.append(answer.hold)
+                    assert isinstance(response, Pinned | Released), response
+                    if isinstance(response, Pinned):
+                        self.holds.append(response.hold)
 
 
-def puts(etcd: peers.Etcd, flight: int, batch: int, seconds: float) -> Slice:
+def time_etcd_puts(etcd: peers.EtcdClient, in_flight: int, batch: int, seconds: float) -> Slice:
     """Time `in_flight` concurrent tasks that each overwrite their own etcd keys repeatedly."""
-    client, took = etcd.client, list[int]()
+    client, latencies_ns = etcd.client, list[int]()
 
-    async def write(name: int) -> None:
-        keys = [b"%d/%d" % (name, number) for number in range(batch)]
-        while perf_counter() - begun < seconds:
+    async def write_keys(task: int) -> None:
+        keys = [b"%d/%d" % (task, number) for number in range(batch)]
+        while perf_counter() - started < seconds:
             start = perf_counter_ns()
             if batch == 1:
                 await client.put(keys[0], b"v" * 64)
@@ -104,33 +109,39 @@ def puts(etcd: peers.Etcd, flight: int, batch: int, seconds: float) -> Slice:
                 await client.transaction(
                     [], [client.transactions.put(key, b"v" * 64) for key in keys], []
                 )
-            took.append(perf_counter_ns() - start)
+            latencies_ns.append(perf_counter_ns() - start)
 
-    async def all_of_them() -> None:
-        await asyncio.gather(*map(write, range(flight)))
+    async def run_writers() -> None:
+        await asyncio.gather(*map(write_keys, range(in_flight)))
 
-    begun = perf_counter()
-    etcd.runner.run(all_of_them())
-    return Slice(len(took) * batch, perf_counter() - begun, took)
+    started = perf_counter()
+    etcd.runner.run(run_writers())
+    return Slice(len(latencies_ns) * batch, perf_counter() - started, latencies_ns)
 
 
-def run(size: Size) -> Found:
-    found = Found(
+def run(size: RunSize) -> SectionResult:
+    result = SectionResult(
         "One client process; pinfold without the client library, etcd (one member) through aetcd."
     )
     with TemporaryDirectory(prefix="pinfold-bench-") as folder, ExitStack() as stack:
-        etcd = peers.enter(stack, peers.etcd(Path(folder, "etcd")), found.missing)
+        etcd = peers.enter_if_installed(
+            stack, peers.start_etcd(Path(folder, "etcd")), result.missing
+        )
         cluster = stack.enter_context(
-            LocalCluster(ClusterOptions(("n1",), Path(folder, "pinfold"), VALUES, stores=()))
+            LocalCluster(ClusterOptions(("n1",), Path(folder, "pinfold"), SETTINGS, stores=()))
         )
         with pinfold.connect(cluster.endpoint) as cache:
-            cache.put_many([(key(number), [BLOCK]) for number in range(KNOWN)])
-        session = Session(stack.enter_context(ClientWire(ME)), cluster.endpoint)
-        for name, own, theirs, bar in SHAPES:
+            cache.put_many([(make_key(number), [BLOCK]) for number in range(PRELOADED_KEYS)])
+        session = PinSession(stack.enter_context(ClientWire(CLIENT)), cluster.endpoint)
+        for name, pinfold_load, etcd_load, bar in CASES:
             promise = "validated, applied exactly once, synced"
-            ours = Side("pinfold", promise, partial(session.work, *own, size.slice_s))
-            peer = etcd and Side(
-                "etcd", PROMISES[theirs[1]], partial(puts, etcd, *theirs, size.slice_s)
+            ours = Side(
+                "pinfold", promise, partial(session.time_commands, *pinfold_load, size.slice_s)
             )
-            found.lines.append(compare(name, ours, peer, size.rounds, bar))
-    return found
+            peer = etcd and Side(
+                "etcd",
+                PROMISES[etcd_load[1]],
+                partial(time_etcd_puts, etcd, *etcd_load, size.slice_s),
+            )
+            result.lines.append(compare_sides(name, ours, peer, size.rounds, bar))
+    return result

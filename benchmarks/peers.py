@@ -33,40 +33,44 @@ STOP_S = 10.0
 T = TypeVar("T")
 
 
-class Absent(Exception):
+class NotInstalledError(Exception):
     """A dependency is missing. The message says how to get it."""
 
 
-def enter(stack: ExitStack, peer: AbstractContextManager[T], missing: list[str]) -> T | None:
+def enter_if_installed(
+    stack: ExitStack, peer: AbstractContextManager[T], missing: list[str]
+) -> T | None:
     """Enter `peer` on `stack`. If it is not installed, add a hint to `missing` and return None."""
     try:
         return stack.enter_context(peer)
-    except Absent as absent:
-        missing.append(str(absent))
+    except NotInstalledError as error:
+        missing.append(str(error))
         return None
 
 
-def trace(name: str) -> Path:
+def find_trace(name: str) -> Path:
     """Return the path of a public trace, or raise `NotInstalledError`."""
     path = Path(os.environ.get("PINFOLD_TRACES", ROOT.parent / "shared" / "data")) / name
     if not path.is_file():
-        raise Absent(f"{name} is missing: set PINFOLD_TRACES to the folder of the public traces")
+        raise NotInstalledError(
+            f"{name} is missing: set PINFOLD_TRACES to the folder of the public traces"
+        )
     return path
 
 
-def library(name: str) -> Any:
+def import_library(name: str) -> Any:
     try:
         return import_module(name)
     except ImportError:
-        raise Absent(
+        raise NotInstalledError(
             f"the library {name} is missing: pip install 'pinfold[bench]', as `make bench` does"
         ) from None
 
 
 @contextmanager
-def _child(program: str, package: str, arguments: Sequence[str]) -> Iterator[int]:
+def _run_child(program: str, package: str, arguments: Sequence[str]) -> Iterator[int]:
     if shutil.which(program) is None:
-        raise Absent(f"{program} is missing: on Debian, apt install {package}")
+        raise NotInstalledError(f"{program} is missing: on Debian, apt install {package}")
     # The kernel kills the child if this process dies. The child has its own process group, so
     # Ctrl-C does not reach it.
     command = ["setpriv", "--pdeathsig", "KILL", program, *arguments]
@@ -84,29 +88,29 @@ def _child(program: str, package: str, arguments: Sequence[str]) -> Iterator[int
             process.wait()
 
 
-def _until_up(ask: Callable[[], object], away: type[Exception]) -> None:
-    until = time.monotonic() + START_S
+def _wait_until_up(probe: Callable[[], object], retry_on: type[Exception]) -> None:
+    deadline = time.monotonic() + START_S
     while True:
         try:
-            ask()
+            probe()
             return
-        except away:
-            if time.monotonic() > until:
+        except retry_on:
+            if time.monotonic() > deadline:
                 raise
             time.sleep(0.05)
 
 
 @contextmanager
-def redis_server(folder: Path, *flags: str, durable: bool) -> Iterator[Any]:
+def start_redis(folder: Path, *flags: str, durable: bool) -> Iterator[Any]:
     """Start Redis and yield a redis-py client.
 
     With `durable`, Redis syncs each write to disk before responding. Otherwise it persists nothing.
     """
-    redis = library("redis")
-    library("hiredis")
+    redis = import_library("redis")
+    import_library("hiredis")
     port = find_free_port()
     folder.mkdir()
-    keep = ("--appendonly", "yes", "--appendfsync", "always") if durable else ()
+    persistence = ("--appendonly", "yes", "--appendfsync", "always") if durable else ()
     arguments = (
         "--bind",
         "127.0.0.1",
@@ -116,16 +120,16 @@ def redis_server(folder: Path, *flags: str, durable: bool) -> Iterator[Any]:
         str(folder),
         "--save",
         "",
-        *keep,
+        *persistence,
         *flags,
     )
-    with _child("redis-server", "redis-server", arguments), redis.Redis(port=port) as client:
-        _until_up(client.ping, redis.ConnectionError)
+    with _run_child("redis-server", "redis-server", arguments), redis.Redis(port=port) as client:
+        _wait_until_up(client.ping, redis.ConnectionError)
         yield client
 
 
 @define
-class Etcd:
+class EtcdClient:
     """An aetcd client and its event loop."""
 
     client: Any
@@ -133,11 +137,11 @@ class Etcd:
 
 
 @contextmanager
-def etcd(folder: Path) -> Iterator[Etcd]:
+def start_etcd(folder: Path) -> Iterator[EtcdClient]:
     """Start a single-member etcd and yield a client."""
-    aetcd = library("aetcd")
+    aetcd = import_library("aetcd")
     port = find_free_port()
-    own, others = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{find_free_port()}"
+    client_url, peer_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{find_free_port()}"
     arguments = (
         "--name",
         "one",
@@ -148,24 +152,24 @@ def etcd(folder: Path) -> Iterator[Etcd]:
         "--log-level",
         "error",
         "--listen-client-urls",
-        own,
+        client_url,
         "--advertise-client-urls",
-        own,
+        client_url,
         "--listen-peer-urls",
-        others,
+        peer_url,
         "--initial-advertise-peer-urls",
-        others,
+        peer_url,
         "--initial-cluster",
-        f"one={others}",
+        f"one={peer_url}",
     )
-    with _child("etcd", "etcd-server", arguments), asyncio.Runner() as runner:
+    with _run_child("etcd", "etcd-server", arguments), asyncio.Runner() as runner:
         client = aetcd.Client("127.0.0.1", port)
-        _until_up(lambda: runner.run(client.status()), aetcd.ClientError)
-        yield Etcd(client, runner)
+        _wait_until_up(lambda: runner.run(client.status()), aetcd.ClientError)
+        yield EtcdClient(client, runner)
         runner.run(client.close())
 
 
-class Mooncake:
+class MooncakeGroupClient:
     """A Mooncake Store client that transfers blocks to and from one registered buffer.
 
     The store's memory is in another process on this host, reached over TCP.
@@ -177,29 +181,37 @@ class Mooncake:
         start = ctypes.addressof((ctypes.c_char * len(self.buffer)).from_buffer(self.buffer))
         if store.register_buffer(start, len(self.buffer)):
             raise RuntimeError("Mooncake failed to register the buffer")
-        self._places = [start + block * size for block in range(blocks)], [size] * blocks
+        self._addresses_and_sizes = (
+            [start + block * size for block in range(blocks)],
+            [size] * blocks,
+        )
 
     def put(self, name: str) -> None:
-        assert not any(self._store.batch_put_from(self._keys(name), *self._places))
+        assert not any(
+            self._store.batch_put_from(self._block_keys(name), *self._addresses_and_sizes)
+        )
 
     def get(self, name: str) -> None:
-        assert self._store.batch_get_into(self._keys(name), *self._places) == self._places[1]
+        assert (
+            self._store.batch_get_into(self._block_keys(name), *self._addresses_and_sizes)
+            == self._addresses_and_sizes[1]
+        )
 
-    def _keys(self, name: str) -> list[str]:
-        return [f"{name}/{block}" for block in range(len(self._places[0]))]
+    def _block_keys(self, name: str) -> list[str]:
+        return [f"{name}/{block}" for block in range(len(self._addresses_and_sizes[0]))]
 
 
-def mooncake_store(port: int, room: int) -> Any:
+def connect_mooncake(port: int, capacity: int) -> Any:
     """Connect to the Mooncake master and contribute `capacity` bytes of memory to the store."""
     os.environ.update(GLOG_minloglevel="3", MC_LOG_LEVEL="ERROR")
     store = import_module("mooncake.store").MooncakeDistributedStore()
-    if store.setup("127.0.0.1", "P2PHANDSHAKE", room, 64 << 20, "tcp", "", f"127.0.0.1:{port}"):
+    if store.setup("127.0.0.1", "P2PHANDSHAKE", capacity, 64 << 20, "tcp", "", f"127.0.0.1:{port}"):
         raise RuntimeError("the Mooncake client failed to connect to the master")
     return store
 
 
-def _mooncake_room(port: int, room: int, pipe: Connection) -> None:
-    store = mooncake_store(port, room)
+def _serve_mooncake_memory(port: int, capacity: int, pipe: Connection) -> None:
+    store = connect_mooncake(port, capacity)
     pipe.send("ready")
     with suppress(EOFError):
         pipe.recv()
@@ -207,19 +219,19 @@ def _mooncake_room(port: int, room: int, pipe: Connection) -> None:
 
 
 @contextmanager
-def mooncake(blocks: int, size: int, room: int) -> Iterator[Mooncake]:
+def start_mooncake(blocks: int, size: int, capacity: int) -> Iterator[MooncakeGroupClient]:
     """Start Mooncake Store with `capacity` bytes, and yield a client with a one-group buffer."""
-    with mooncake_servers(room) as (port, _, _):
-        store = mooncake_store(port, 0)
-        yield Mooncake(store, blocks, size)
+    with start_mooncake_servers(capacity) as (port, _, _):
+        store = connect_mooncake(port, 0)
+        yield MooncakeGroupClient(store, blocks, size)
         store.close()
 
 
 @contextmanager
-def mooncake_servers(room: int, *flags: str) -> Iterator[tuple[int, int, int]]:
+def start_mooncake_servers(capacity: int, *flags: str) -> Iterator[tuple[int, int, int]]:
     """Start Mooncake's master and a storage process. Yield the master's port and both PIDs."""
     if find_spec("mooncake") is None:
-        raise Absent(
+        raise NotInstalledError(
             "Mooncake is missing: apt install libibverbs1 libnuma1, pip install "
             "mooncake-transfer-engine-non-cuda"
         )
@@ -234,19 +246,19 @@ def mooncake_servers(room: int, *flags: str) -> Iterator[tuple[int, int, int]]:
         "--minloglevel",
         "2",
     )
-    with _child(
+    with _run_child(
         str(Path(sys.executable).with_name("mooncake_master")), "", (*arguments, *flags)
     ) as master:
-        ours, theirs = multiprocessing.Pipe()
+        parent_pipe, child_pipe = multiprocessing.Pipe()
         process = multiprocessing.get_context("spawn").Process(
-            target=_mooncake_room, args=(port, room, theirs), daemon=True
+            target=_serve_mooncake_memory, args=(port, capacity, child_pipe), daemon=True
         )
         # Wait for the master, because a Mooncake client fails if it cannot connect.
-        _until_up(lambda: socket.create_connection(("127.0.0.1", port)).close(), OSError)
+        _wait_until_up(lambda: socket.create_connection(("127.0.0.1", port)).close(), OSError)
         process.start()
-        theirs.close()
+        child_pipe.close()
         try:
-            ours.recv()
+            parent_pipe.recv()
             yield port, master, process.pid or 0
         finally:
             process.kill()

@@ -108,10 +108,10 @@ class VllmManager:
         self.manager.complete_load(keys, self.request)
 
 
-Make = Callable[[int], ReferenceManager | VllmManager]
+ManagerFactory = Callable[[int], ReferenceManager | VllmManager]
 
 
-def best() -> tuple[Make, str, list[str]]:
+def choose_manager() -> tuple[ManagerFactory, str, list[str]]:
     """Return vLLM's manager if installed, else the minimal one, with its name and install hints."""
     try:
         VllmManager(1)
@@ -124,26 +124,28 @@ def best() -> tuple[Make, str, list[str]]:
     return VllmManager, "vLLM", []
 
 
-def cycles(make: Make, kind: str, batch: int, slots: int, seconds: float) -> Slice:
+def time_cycles(
+    make_manager: ManagerFactory, kind: str, batch: int, slots: int, seconds: float
+) -> Slice:
     """Time puts of new keys into free slots, or gets that all hit, with `batch` keys per call.
 
     Each pass uses all slots of a new manager. Passes repeat for `seconds`.
     """
     names = count()
-    done, spent = 0, 0.0
-    while spent < seconds:
+    done, elapsed_s = 0, 0.0
+    while elapsed_s < seconds:
         # Build the keys outside the timed section, as the pinfold side does.
-        manager, keys = make(slots), [next(names).to_bytes(16, "big") for _ in range(slots)]
-        batches = [keys[at : at + batch] for at in range(0, slots, batch)]
-        first, last = manager.put, manager.seal
+        manager, keys = make_manager(slots), [next(names).to_bytes(16, "big") for _ in range(slots)]
+        batches = [keys[start : start + batch] for start in range(0, slots, batch)]
+        begin_cycle, end_cycle = manager.put, manager.seal
         if kind == "get":
             manager.put(keys)
             manager.seal(keys)
-            first, last = manager.get, manager.unref
-        begin = perf_counter()
+            begin_cycle, end_cycle = manager.get, manager.unref
+        started = perf_counter()
         for part in batches:
-            first(part)
-            last(part)
-        spent += perf_counter() - begin
+            begin_cycle(part)
+            end_cycle(part)
+        elapsed_s += perf_counter() - started
         done += slots
-    return Slice(done, spent)
+    return Slice(done, elapsed_s)

@@ -14,7 +14,7 @@ from functools import partial
 from time import perf_counter
 
 from benchmarks import reference_manager
-from benchmarks.measure import Found, Side, Size, Slice, compare
+from benchmarks.measure import RunSize, SectionResult, Side, Slice, compare_sides
 from pinfold.core.answers import BatchAnswer, Created, Pinned
 from pinfold.core.commands import Batch, Command, Create, OpenSession, Pin, PinPrefix, Spec, Unpin
 from pinfold.core.directory import Directory
@@ -23,7 +23,7 @@ from pinfold.core.ids import Key, Layout, NodeName, Peer, SessionId, group_id
 from pinfold.core.reports import Inventory, Register, Report, Sealed
 
 BATCHES = (1, 32, 256)
-BARS = {"put": 0.05, "get": 0.02, "get_run": 0.05}
+TARGET_RATIOS = {"put": 0.05, "get": 0.02, "get_run": 0.05}
 """Target ratios against the minimal manager. Each key names a method of the harness."""
 CLIENT = Peer("client/bench")
 NODE = NodeName("n1")
@@ -32,7 +32,7 @@ HASH = b"m" * 16
 WARM_MEGABYTES = 256
 
 
-class Bench:
+class DirectoryHarness:
     """A directory with one node and one session, driven as a client and a node would drive it."""
 
     def __init__(self, groups: int) -> None:
@@ -48,52 +48,55 @@ class Bench:
         keys = [Key("t", "m", "r", LAYOUT, str(number), 1) for number in range(groups)]
         self.specs = [Spec(group_id(key), key, (4096,), (key.prefix,)) for key in keys]
 
-    def command(self, items: list) -> tuple:
+    def send_command(self, items: list) -> tuple:
         self.sequence += 1
         body = items[0] if len(items) == 1 else Batch(tuple(items))
         ready = self.step(Command(CLIENT, self.session, self.sequence, self.sequence, body), 0)
-        answer = ready.reply[0].message.answer
-        return answer.items if type(answer) is BatchAnswer else (answer,)
+        response = ready.reply[0].message.answer
+        return response.items if type(response) is BatchAnswer else (response,)
 
     def put(self, batch: int, specs: list[Spec]) -> None:
-        for at in range(0, len(specs), batch):
-            made = self.command([Create(spec) for spec in specs[at : at + batch]])
-            assert type(made[-1]) is Created, made[-1]
+        for start in range(0, len(specs), batch):
+            created = self.send_command([Create(spec) for spec in specs[start : start + batch]])
+            assert type(created[-1]) is Created, created[-1]
             self.step(
-                Report(NODE, self.incarnation, tuple([Sealed(one.copy, HASH) for one in made])), 0
+                Report(
+                    NODE, self.incarnation, tuple([Sealed(each.copy, HASH) for each in created])
+                ),
+                0,
             )
 
     def get(self, batch: int, specs: list[Spec]) -> None:
-        for at in range(0, len(specs), batch):
-            pinned = self.command([Pin(spec.group) for spec in specs[at : at + batch]])
+        for start in range(0, len(specs), batch):
+            pinned = self.send_command([Pin(spec.group) for spec in specs[start : start + batch]])
             assert type(pinned[-1]) is Pinned, pinned[-1]
-            self.command([Unpin(one.hold) for one in pinned])
+            self.send_command([Unpin(each.hold) for each in pinned])
 
     def get_run(self, batch: int, specs: list[Spec]) -> None:
         """Pin and unpin each batch as one prefix, with a single hold."""
-        for at in range(0, len(specs), batch):
-            (pinned,) = self.command(
-                [PinPrefix(tuple([spec.group for spec in specs[at : at + batch]]))]
+        for start in range(0, len(specs), batch):
+            (pinned,) = self.send_command(
+                [PinPrefix(tuple([spec.group for spec in specs[start : start + batch]]))]
             )
-            self.command([Unpin(pinned.hold, len(pinned.routes))])
+            self.send_command([Unpin(pinned.hold, len(pinned.routes))])
 
 
-def cycles(kind: str, batch: int, groups: int) -> Slice:
+def time_cycles(kind: str, batch: int, groups: int) -> Slice:
     """Time `groups` cycles of the operation `kind` on a new directory."""
-    bench = Bench(groups)
+    bench = DirectoryHarness(groups)
     if kind != "put":
         bench.put(256, bench.specs)
     gc.collect()
     gc.disable()
     try:
-        begun = perf_counter()
+        started = perf_counter()
         getattr(bench, kind)(batch, bench.specs)
-        return Slice(groups, perf_counter() - begun)
+        return Slice(groups, perf_counter() - started)
     finally:
         gc.enable()
 
 
-def warm(megabytes: int) -> list[list[int]]:
+def warm_heap(megabytes: int) -> list[list[int]]:
     """Grow the heap as in a long-running server, because a page fault costs more than a step.
 
     The returned objects keep the allocator from releasing its arenas.
@@ -102,28 +105,28 @@ def warm(megabytes: int) -> list[list[int]]:
     return junk[::4_000]
 
 
-def run(size: Size) -> Found:
-    ballast = warm(WARM_MEGABYTES)
-    make, name, missing = reference_manager.best()
-    found = Found("One process, no network or disk; one-block groups.", missing=missing)
-    for kind, bar in BARS.items():
+def run(size: RunSize) -> SectionResult:
+    ballast = warm_heap(WARM_MEGABYTES)
+    make_manager, name, missing = reference_manager.choose_manager()
+    result = SectionResult("One process, no network or disk; one-block groups.", missing=missing)
+    for kind, bar in TARGET_RATIOS.items():
         for batch in BATCHES:
             ours = Side(
                 "pinfold",
                 "validated and ready to commit",
-                partial(cycles, kind, batch, size.cycles),
+                partial(time_cycles, kind, batch, size.cycles),
             )
-            theirs = partial(
-                reference_manager.cycles,
-                make,
+            run_baseline = partial(
+                reference_manager.time_cycles,
+                make_manager,
                 kind.removesuffix("_run"),
                 batch,
                 size.cycles,
                 size.slice_s,
             )
-            peer = Side(name, "reference counts", theirs)
-            found.lines.append(
-                compare(
+            peer = Side(name, "reference counts", run_baseline)
+            result.lines.append(
+                compare_sides(
                     f"{kind}, batch {batch}",
                     ours,
                     peer,
@@ -132,4 +135,4 @@ def run(size: Size) -> Found:
                 )
             )
     assert ballast
-    return found
+    return result

@@ -9,12 +9,12 @@ from time import perf_counter, sleep
 from typing import Any
 
 import pinfold
-from benchmarks.measure import Found, Size, Table
+from benchmarks.measure import RunSize, SectionResult, Table
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 MIB = 2**20
 BLOCKS, LIMIT_MIB, WRITERS = 8, 100, 2
-VALUES = {"node.dram": "256MiB", "node.ssd": "0", "node.share": "false"}
+SETTINGS = {"node.dram": "256MiB", "node.ssd": "0", "node.share": "false"}
 CASES: dict[str, dict[str, Any]] = {
     "None": {},
     "Unlimited": {"write_bytes_per_s": 0, "priority": ""},
@@ -22,35 +22,39 @@ CASES: dict[str, dict[str, Any]] = {
 }
 
 
-def key(tenant: str, name: str) -> pinfold.Key:
+def make_key(tenant: str, name: str) -> pinfold.Key:
     return pinfold.Key(tenant, "m", "r", pinfold.Layout(), name, BLOCKS)
 
 
-def write(endpoint: str, running: Any, written: Any) -> None:
+def run_bulk_writer(endpoint: str, running: Any, written: Any) -> None:
     os.nice(19)  # simulates another host, so that only the load on the servers counts
     blocks = [os.urandom(MIB)] * BLOCKS
     with pinfold.connect(endpoint, timeout_ms=60_000) as cache:
         for number in count():
             running.wait()
-            cache.put_cache(key("train", f"{os.getpid()}/{number}"), blocks)
+            cache.put_cache(make_key("train", f"{os.getpid()}/{number}"), blocks)
             with written.get_lock():
                 written.value += BLOCKS
 
 
-def run(size: Size) -> Found:
+def run(size: RunSize) -> SectionResult:
     context = multiprocessing.get_context("spawn")
     running, written = context.Event(), context.Value("q", 0)
-    took: dict[str, list[float]] = {name: [] for name in CASES}
+    latencies_ms: dict[str, list[float]] = {name: [] for name in CASES}
     rates = dict.fromkeys(CASES, 0.0)
     nodes, rounds = ("n1", "n2"), size.rounds // 2
     with (
-        LocalCluster(ClusterOptions(nodes, stores=(), values=VALUES)) as cluster,
+        LocalCluster(ClusterOptions(nodes, stores=(), values=SETTINGS)) as cluster,
         pinfold.connect(cluster.endpoint) as cache,
     ):
         for node in nodes:
-            cache.put_cache(key("chat", node), [os.urandom(MIB)] * BLOCKS, node=node, keep_pin=True)
+            cache.put_cache(
+                make_key("chat", node), [os.urandom(MIB)] * BLOCKS, node=node, keep_pin=True
+            )
         writers = [
-            context.Process(target=write, args=(cluster.endpoint, running, written), daemon=True)
+            context.Process(
+                target=run_bulk_writer, args=(cluster.endpoint, running, written), daemon=True
+            )
             for _ in range(WRITERS)
         ]
         for writer in writers:
@@ -62,19 +66,19 @@ def run(size: Size) -> Found:
             cache.set_limits("train", **limits)
             (running.set if limits else running.clear)()
             sleep(1.2)  # wait one heartbeat for the limits to reach the nodes
-            begun, before = perf_counter(), written.value
-            while (start := perf_counter()) - begun < 10 * size.slice_s:
-                cache.get_cache(key("chat", nodes[len(took[name]) % 2]))
-                took[name].append(1_000 * (perf_counter() - start))
+            started, before = perf_counter(), written.value
+            while (read_start := perf_counter()) - started < 10 * size.slice_s:
+                cache.get_cache(make_key("chat", nodes[len(latencies_ms[name]) % 2]))
+                latencies_ms[name].append(1_000 * (perf_counter() - read_start))
                 sleep(0.005)
-            rates[name] += (written.value - before) / (start - begun) / rounds
+            rates[name] += (written.value - before) / (read_start - started) / rounds
         assert all(writer.is_alive() for writer in writers), "a writer has failed"
         for writer in writers:
             writer.terminate()
             writer.join()
     p50, p99 = (
-        {name: sorted(each)[len(each) * at // 100] for name, each in took.items()}
-        for at in (50, 99)
+        {name: sorted(each)[len(each) * percentile // 100] for name, each in latencies_ms.items()}
+        for percentile in (50, 99)
     )
     rows = [
         (
@@ -90,4 +94,4 @@ def run(size: Size) -> Found:
         f"Two full DRAM nodes, groups of {BLOCKS} MiB over sockets, {WRITERS} writer processes at "
         "nice 19, cases interleaved."
     )
-    return Found(about, tables=[Table("One tenant reads while another writes", head, rows)])
+    return SectionResult(about, tables=[Table("One tenant reads while another writes", head, rows)])

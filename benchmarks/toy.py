@@ -7,21 +7,21 @@ from torch import Tensor
 from torch.nn.functional import scaled_dot_product_attention
 
 
-class Toy:
+class ToyTransformer:
     """Causal attention with seeded random weights, which depend only on the model's shape."""
 
     def __init__(
         self, layers: int, heads: int, dim: int, vocabulary: int, device: str = "cpu"
     ) -> None:
-        chance, width = torch.Generator().manual_seed(0), heads * dim
+        rng, width = torch.Generator().manual_seed(0), heads * dim
         self.heads, self.dim, self.device = heads, dim, device
 
-        def made(*shape: int) -> Tensor:
-            return (torch.randn(*shape, generator=chance) / width**0.5).to(device)
+        def make_weights(*shape: int) -> Tensor:
+            return (torch.randn(*shape, generator=rng) / width**0.5).to(device)
 
-        self.embedding, self.head = made(vocabulary, width), made(width, vocabulary)
-        sides = ((width, 3 * width), (width, width), (width, 2 * width), (2 * width, width))
-        self.layers = [[made(*shape) for shape in sides] for _ in range(layers)]
+        self.embedding, self.head = make_weights(vocabulary, width), make_weights(width, vocabulary)
+        shapes = ((width, 3 * width), (width, width), (width, 2 * width), (2 * width, width))
+        self.layers = [[make_weights(*shape) for shape in shapes] for _ in range(layers)]
 
     @torch.inference_mode()
     def __call__(
@@ -31,11 +31,11 @@ class Toy:
 
         `past` holds the K and V of the preceding tokens, one tensor per layer.
         """
-        x, kept = self.embedding[tokens], []
-        before = 0 if past is None else past[0].shape[2]
+        x, kv = self.embedding[tokens], []
+        past_length = 0 if past is None else past[0].shape[2]
         mask = torch.ones(
-            len(tokens), before + len(tokens), dtype=torch.bool, device=self.device
-        ).tril(before)
+            len(tokens), past_length + len(tokens), dtype=torch.bool, device=self.device
+        ).tril(past_length)
         for layer, (qkv, out, up, down) in enumerate(self.layers):
             q, k, v = (
                 part.view(len(tokens), self.heads, self.dim).transpose(0, 1)
@@ -43,8 +43,8 @@ class Toy:
             )
             if past is not None:
                 k, v = torch.cat((past[layer][0], k), 1), torch.cat((past[layer][1], v), 1)
-            kept.append(torch.stack((k, v)))
+            kv.append(torch.stack((k, v)))
             mixed = scaled_dot_product_attention(q, k, v, attn_mask=mask)
             x = x + mixed.transpose(0, 1).reshape(len(tokens), -1) @ out
             x = x + torch.relu(x @ up) @ down
-        return x @ self.head, kept
+        return x @ self.head, kv

@@ -35,7 +35,7 @@ class Timer:
         yield
         self.samples[step].append((time.perf_counter() - wall, time.process_time() - cpu))
 
-    def show(self) -> None:
+    def print_table(self) -> None:
         medians = {
             step: [median(column) for column in zip(*rows, strict=True)]
             for step, rows in self.samples.items()
@@ -50,7 +50,7 @@ class Timer:
             print(f"| {step} | {wall:.3f} s | {cpu:.3f} s | {speedup} |")
 
 
-def run(folder: str, is_first: bool) -> bool:
+def store_or_measure(folder: str, is_first: bool) -> bool:
     """Store the prompt if `is_first`, otherwise time its hits. Return whether the checks pass."""
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
@@ -88,7 +88,7 @@ def run(folder: str, is_first: bool) -> bool:
         f"{os.getloadavg()[0]:.1f}"
     )
     timed.samples["The process's first SSD hit"] = timed.samples["First token, SSD hit"][:1]
-    timed.show()
+    timed.print_table()
     print(
         f"{cached.cached_tokens} of {TOKENS} tokens came from the cache. The 16 greedy tokens are "
         f"equal: {is_same}",
@@ -102,7 +102,7 @@ def main() -> int:
         for is_first in (True, False):
             print("Storing the prompt" if is_first else "Loading it in a new process", flush=True)
             with ProcessPoolExecutor(1, get_context("spawn")) as process:
-                if not process.submit(run, folder, is_first).result():
+                if not process.submit(store_or_measure, folder, is_first).result():
                     return 1
     return 0
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from benchmarks.measure import Found, Side, Size, Slice, compare
+from benchmarks.measure import RunSize, SectionResult, Side, Slice, compare_sides
 from pinfold.core.ids import CopyId, NodeName, Peer
 from pinfold.core.requests import LetGo, NodeStat, Write, Written
 from pinfold.transport.buffers import copy_blocks, keep_frames_on_heap
@@ -28,18 +28,18 @@ MIB = 1 << 20
 BLOCKS = 16
 GROUPS_IN_FLIGHT = 2
 MESSAGES_IN_FLIGHT = 64
-ANSWER_MS = 10_000
-MESSAGES_A_TRANSFER = 100
+RESPONSE_TIMEOUT_MS = 10_000
+MESSAGES_PER_TRANSFER = 100
 """Small messages per slice, for each group that a slice of group transfers sends."""
 COPY = CopyId(0, 1, 0)
 
 
-def touched(size: int) -> bytearray:
+def allocate_prefaulted(size: int) -> bytearray:
     """Return a buffer whose pages are faulted in, because a page fault costs more than a copy."""
     return bytearray(b"\1") * size
 
 
-def serve_raw(listener: socket.socket, target: bytearray) -> None:
+def serve_raw_tcp(listener: socket.socket, target: bytearray) -> None:
     connection, _ = listener.accept()
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     view = memoryview(target)
@@ -54,18 +54,20 @@ def serve_raw(listener: socket.socket, target: bytearray) -> None:
             connection.sendall(b"1")
 
 
-def serve(pipe: Connection, keys: tuple[KeyPair, str] | None = None, plain: bool = False) -> None:
+def run_server(
+    pipe: Connection, keys: tuple[KeyPair, str] | None = None, plain: bool = False
+) -> None:
     """Run the transport's server, and the raw TCP server on request, until `pipe` delivers "end".
 
     `keys` holds the server's key pair and the public key of the allowed client.
     """
     keep_frames_on_heap()
-    target = touched(BLOCKS * MIB)
-    own, guest = keys or (None, "")
-    guests = Allowlist(lambda: {guest: "client:bench"})
+    target = allocate_prefaulted(BLOCKS * MIB)
+    server_key, client_key = keys or (None, "")
+    allowlist = Allowlist(lambda: {client_key: "client:bench"})
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
-        ServerWire(key=own, allowlist=guests, plain=plain) as wire,
+        ServerWire(key=server_key, allowlist=allowlist, plain=plain) as wire,
     ):
         pipe.send((wire.address, listener.getsockname()))
         while True:
@@ -78,25 +80,27 @@ def serve(pipe: Connection, keys: tuple[KeyPair, str] | None = None, plain: bool
             if wire.ready_fds:
                 if pipe.recv() == "end":
                     return
-                serve_raw(listener, target)
+                serve_raw_tcp(listener, target)
 
 
-def window(wire: ClientWire, ask: Callable[[int], None], count: int, in_flight: int) -> Slice:
+def time_pipelined_requests(
+    wire: ClientWire, send_request: Callable[[int], None], count: int, in_flight: int
+) -> Slice:
     """Time `count` requests, with up to `in_flight` of them awaiting a response."""
     started = perf_counter()
-    asked = answered = 0
-    while answered < count:
-        while asked < count and asked - answered < in_flight:
-            ask(asked)
-            asked += 1
-        heard = wire.poll(ANSWER_MS)
-        if not heard:
-            raise TimeoutError(f"no response in {ANSWER_MS} ms: {wire.take_problems()}")
-        answered += len(heard)
+    sent = received = 0
+    while received < count:
+        while sent < count and sent - received < in_flight:
+            send_request(sent)
+            sent += 1
+        responses = wire.poll(RESPONSE_TIMEOUT_MS)
+        if not responses:
+            raise TimeoutError(f"no response in {RESPONSE_TIMEOUT_MS} ms: {wire.take_problems()}")
+        received += len(responses)
     return Slice(count, perf_counter() - started)
 
 
-def raw_groups(pipe: Connection, address: Any, blocks: list[bytes], count: int) -> Slice:
+def time_raw_tcp(pipe: Connection, address: Any, blocks: list[bytes], count: int) -> Slice:
     pipe.send("raw")
     with socket.create_connection(address) as connection:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -110,23 +114,23 @@ def raw_groups(pipe: Connection, address: Any, blocks: list[bytes], count: int) 
         return Slice(count, perf_counter() - started)
 
 
-def run(size: Size) -> Found:
+def run(size: RunSize) -> SectionResult:
     congestion = Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip()
-    found = Found(
+    result = SectionResult(
         f"Between two processes over loopback TCP ({congestion}); a group is 16 blocks of 1 MiB."
     )
     context = multiprocessing.get_context("spawn")
-    ours, theirs = context.Pipe()
-    context.Process(target=serve, args=(theirs,), daemon=True).start()
-    server, raw_address = ours.recv()
+    parent_pipe, child_pipe = context.Pipe()
+    context.Process(target=run_server, args=(child_pipe,), daemon=True).start()
+    server, raw_address = parent_pipe.recv()
     blocks = [os.urandom(MIB) for _ in range(BLOCKS)]
     indices, checksums = tuple(range(BLOCKS)), (0,) * BLOCKS
     with ClientWire("client/bench") as wire:
 
-        def stat(number: int) -> None:
+        def send_stat(number: int) -> None:
             wire.send(server, NodeStat(Peer("client/bench"), str(number)))
 
-        def group(number: int) -> None:
+        def send_group(number: int) -> None:
             wire.send(
                 server,
                 Write(Peer("client/bench"), str(number), COPY, indices, checksums, tuple(blocks)),
@@ -135,19 +139,23 @@ def run(size: Size) -> Found:
         groups = Side(
             "wire",
             "one message per block, copied into place",
-            partial(window, wire, group, size.transfers, GROUPS_IN_FLIGHT),
+            partial(time_pipelined_requests, wire, send_group, size.transfers, GROUPS_IN_FLIGHT),
         )
         raw = Side(
             "raw TCP",
             "received in place",
-            partial(raw_groups, ours, raw_address, blocks, size.transfers),
+            partial(time_raw_tcp, parent_pipe, raw_address, blocks, size.transfers),
         )
-        found.lines.append(compare("groups", groups, raw, size.rounds))
-        messages = size.transfers * MESSAGES_A_TRANSFER
+        result.lines.append(compare_sides("groups", groups, raw, size.rounds))
+        messages = size.transfers * MESSAGES_PER_TRANSFER
         for in_flight, count in ((MESSAGES_IN_FLIGHT, messages), (1, messages // 10)):
-            small = Side("wire", "answered", partial(window, wire, stat, count, in_flight))
-            found.lines.append(
-                compare(f"small messages, {in_flight} in flight", small, None, size.rounds)
+            small = Side(
+                "wire",
+                "answered",
+                partial(time_pipelined_requests, wire, send_stat, count, in_flight),
             )
-    ours.send("end")
-    return found
+            result.lines.append(
+                compare_sides(f"small messages, {in_flight} in flight", small, None, size.rounds)
+            )
+    parent_pipe.send("end")
+    return result

@@ -11,7 +11,7 @@ Chains = list[list[int]]
 BLOCK_TOKENS = 512
 
 
-def public_trace(path: Path) -> Chains:
+def load_public_trace(path: Path) -> Chains:
     lines = map(json.loads, path.read_text().splitlines())
     return [
         chain
@@ -20,22 +20,24 @@ def public_trace(path: Path) -> Chains:
     ]
 
 
-def _document(number: int) -> list[int]:
+def _document_chain(number: int) -> list[int]:
     """Return a document's chain of 4 to 28 blocks, 16 on average."""
-    return [number * 32 + at for at in range(4 + number * 7 % 25)]
+    return [number * 32 + index for index in range(4 + number * 7 % 25)]
 
 
-def zipf(
+def make_zipf_chains(
     requests: int = 12_000, documents: int = 20_000, exponent: float = 0.9, seed: int = 1
 ) -> Chains:
     """Return independent requests for documents with Zipf popularity."""
     weights = list(accumulate((rank + 1) ** -exponent for rank in range(documents)))
     return list(
-        map(_document, Random(seed).choices(range(documents), cum_weights=weights, k=requests))
+        map(
+            _document_chain, Random(seed).choices(range(documents), cum_weights=weights, k=requests)
+        )
     )
 
 
-def shifting(
+def make_shifting_chains(
     requests: int = 12_000,
     documents: int = 1_000,
     phases: int = 8,
@@ -43,8 +45,8 @@ def shifting(
     seed: int = 1,
 ) -> Chains:
     """Return Zipf requests whose working set is replaced completely in each phase."""
-    chains = zipf(requests, documents, exponent, seed)
+    chains = make_zipf_chains(requests, documents, exponent, seed)
     return [
-        [block + at * phases // requests * documents * 32 for block in chain]
-        for at, chain in enumerate(chains)
+        [block + index * phases // requests * documents * 32 for block in chain]
+        for index, chain in enumerate(chains)
     ]

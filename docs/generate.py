@@ -44,31 +44,35 @@ Blocks = Iterator[str]
 """Markdown blocks, to be separated by blank lines."""
 
 
-def table(header: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
+def format_table(header: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
     lines = [list(header), ["---" for _ in header], *rows]
     return "\n".join(
         "| " + " | ".join(cell.replace("|", "&#124;") for cell in line) + " |" for line in lines
     )
 
 
-def code(*words: str) -> str:
+def format_code(*names: str) -> str:
     """Format names as inline code, separated by commas.
 
     A `|` in a table cell needs an HTML entity, which backticks would not decode.
     """
     return ", ".join(
-        f"<code>{word}</code>" if "|" in word else f"`{word}`" for word in words if word
+        f"<code>{name}</code>" if "|" in name else f"`{name}`" for name in names if name
     )
 
 
-def signature(name: str, function: Any) -> str:
+def format_signature(name: str, function: Any) -> str:
     """Format the signature from the source, which is the same in every Python version."""
     (node,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body
     assert isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     node.args.args = [each for each in node.args.args if each.arg not in ("self", "cls")]
     start = f"{'async ' * isinstance(node, ast.AsyncFunctionDef)}{name}("
-    end = f") -> {unqualified(node.returns)}" if node.returns and node.name != "__init__" else ")"
-    arguments = unqualified(node.args).replace("=", " = ")
+    end = (
+        f") -> {unparse_unqualified(node.returns)}"
+        if node.returns and node.name != "__init__"
+        else ")"
+    )
+    arguments = unparse_unqualified(node.args).replace("=", " = ")
     if len(start + arguments + end) > CODE_COLUMNS:
         unbreakable = arguments.replace(" ", "\0").replace(",\0", ", ")
         lines = textwrap.fill(
@@ -78,7 +82,7 @@ def signature(name: str, function: Any) -> str:
     return f"```python\n{start}{arguments}{end}\n```"
 
 
-def unqualified(node: ast.AST) -> str:
+def unparse_unqualified(node: ast.AST) -> str:
     """Unparse without module aliases: `a.Pinned` becomes `Pinned`."""
     text = ast.unparse(node)
     for each in ast.walk(node):
@@ -87,43 +91,43 @@ def unqualified(node: ast.AST) -> str:
     return text
 
 
-def heading(level: int, name: str) -> str:
+def format_heading(level: int, name: str) -> str:
     return f'<a id="pinfold.{name}"></a>\n\n{"#" * level} `{name}`'
 
 
-def docstring(value: Any) -> str:
+def clean_docstring(value: Any) -> str:
     return inspect.cleandoc(value.__doc__ or "")
 
 
-def members(kind: type) -> dict[str, Any]:
+def find_public_members(cls: type) -> dict[str, Any]:
     """Return a class's public methods and properties.
 
     Inherited members are included if their base class has no entry of its own.
     """
-    found: dict[str, Any] = {}
-    for base in kind.__mro__:
-        if base is not kind and (
+    by_name: dict[str, Any] = {}
+    for base in cls.__mro__:
+        if base is not cls and (
             base.__name__ in pinfold.__all__ or not base.__module__.startswith("pinfold")
         ):
             break
-        found |= {
+        by_name |= {
             name: value
             for name, value in vars(base).items()
-            if name not in found and not name.startswith("_")
+            if name not in by_name and not name.startswith("_")
         }
     return {
         name: value
-        for name, value in found.items()
+        for name, value in by_name.items()
         if inspect.isfunction(value) or isinstance(value, property)
     }
 
 
-def fields(kind: type) -> str:
+def format_fields(cls: type) -> str:
     """Format the fields or enum members as declared, with their docstrings as comments."""
     lines = []
-    for node in ast.iter_child_nodes(ast.parse(inspect.getsource(kind)).body[0]):
-        if isinstance(node, ast.AnnAssign) and isinstance(node.value, ast.Call) and attrs.has(kind):
-            default = attrs.fields_dict(kind)[ast.unparse(node.target)].default
+    for node in ast.iter_child_nodes(ast.parse(inspect.getsource(cls)).body[0]):
+        if isinstance(node, ast.AnnAssign) and isinstance(node.value, ast.Call) and attrs.has(cls):
+            default = attrs.fields_dict(cls)[ast.unparse(node.target)].default
             node.value = (
                 ast.Constant(default) if type(default) in (str, int, bool, tuple) else node.value
             )
@@ -132,52 +136,54 @@ def fields(kind: type) -> str:
             if not name.startswith("_"):
                 lines += [
                     f"# {line}"
-                    for line in textwrap.wrap(field_docs(kind).get(name, ""), CODE_COLUMNS - 2)
+                    for line in textwrap.wrap(field_docs(cls).get(name, ""), CODE_COLUMNS - 2)
                 ]
-                lines.append(unqualified(node))
+                lines.append(unparse_unqualified(node))
     return "\n".join(["```python", *lines, "```"]) if lines else ""
 
 
-def entry(name: str, value: Any) -> Blocks:
-    yield heading(3, name)
+def format_api_entry(name: str, value: Any) -> Blocks:
+    yield format_heading(3, name)
     if not inspect.isclass(value):
-        yield from (signature(name, value), docstring(value))
+        yield from (format_signature(name, value), clean_docstring(value))
         return
     if value is pinfold.LocalCache:
-        yield signature(name, vars(value)["__init__"])
-    yield docstring(value)
+        yield format_signature(name, vars(value)["__init__"])
+    yield clean_docstring(value)
     if issubclass(value, Exception):
-        yield f"Subclass of {code(*(base.__name__ for base in value.__bases__))}."
+        yield f"Subclass of {format_code(*(base.__name__ for base in value.__bases__))}."
     elif value is pinfold.ClientConfig:
         yield (
             "It has the [client settings](configuration.md#client), and these fields that can "
             "only be set from Python:"
         )
-        own = [
+        python_only = [
             each
             for each in attrs.fields(value)
             if each.name in PROCESS_FIELDS and isinstance(each.default, str | int)
         ]
         rows = [
-            (code(each.name), code(repr(each.default)), field_docs(value)[each.name])
-            for each in own
+            (format_code(each.name), format_code(repr(each.default)), field_docs(value)[each.name])
+            for each in python_only
         ]
-        yield table(("Field", "Default", "Description"), rows)
+        yield format_table(("Field", "Default", "Description"), rows)
     elif attrs.has(value) or issubclass(value, Enum | tuple):
-        yield fields(value)
-    for member, function in members(value).items():
-        yield heading(4, f"{name}.{member}")
+        yield format_fields(value)
+    for member, function in find_public_members(value).items():
+        yield format_heading(4, f"{name}.{member}")
         yield (
-            "Read-only property." if isinstance(function, property) else signature(member, function)
+            "Read-only property."
+            if isinstance(function, property)
+            else format_signature(member, function)
         )
-        same = (
+        has_same_docstring = (
             value is pinfold.AsyncConnection
             and function.__doc__ == getattr(pinfold.Connection, member, None).__doc__
         )
         yield (
             f"See [`Connection.{member}`](#pinfold.Connection.{member})."
-            if same
-            else docstring(function)
+            if has_same_docstring
+            else clean_docstring(function)
         )
 
 
@@ -205,12 +211,12 @@ def python() -> Blocks:
             title = (
                 "Data types" if attrs.has(value) or issubclass(value, Enum | tuple) else "Clients"
             )
-        sections[title] += entry(name, value)
+        sections[title] += format_api_entry(name, value)
     for title, blocks in sections.items():
         yield from (f"## {title}", *blocks)
 
 
-def rendered(*names: str) -> Blocks:
+def format_api_directives(*names: str) -> Blocks:
     yield "The documentation site (`make docs`) expands the entries below from their docstrings."
     yield from (f"::: pinfold.{name}" for name in names)
 
@@ -219,7 +225,7 @@ def testing() -> Blocks:
     """Yield testing.md, the reference of the backend interfaces and conformance suites."""
     yield "# Backend and testing API"
     yield "The interfaces and conformance test suites for [custom backends](../backends.md)."
-    yield from rendered(
+    yield from format_api_directives(
         "backends.base.MetadataStore", "backends.tier.ByteTier", "backends.tier.FolderTier"
     )
     yield from ("::: pinfold.testing.stores.StoreKit", "::: pinfold.testing")
@@ -245,32 +251,37 @@ def core() -> Blocks:
         "effects",
         "errors",
     )
-    yield from rendered("embedded", *(f"core.{name}" for name in machines + vocabulary))
+    yield from format_api_directives(
+        "embedded", *(f"core.{name}" for name in machines + vocabulary)
+    )
 
 
-def options(context: click.Context) -> list[tuple[str, str]]:
+def list_option_rows(context: click.Context) -> list[tuple[str, str]]:
     records = [
         each.get_help_record(context)
         for each in context.command.params
         if isinstance(each, click.Option)
     ]
     return [
-        (code(flags), " ".join(text.split()).replace("[", "(").replace("]", ")"))
+        (format_code(flags), " ".join(text.split()).replace("[", "(").replace("]", ")"))
         for flags, text in filter(None, records)
     ]
 
 
-def command(shown: click.Command, parent: click.Context) -> Blocks:
-    context = click.Context(shown, parent, shown.name)
+def format_command(cli_command: click.Command, parent: click.Context) -> Blocks:
+    context = click.Context(cli_command, parent, cli_command.name)
     yield f"### `{context.command_path}`"
-    yield f"```text\n{context.command_path} {' '.join(shown.collect_usage_pieces(context))}\n```"
-    yield inspect.cleandoc(shown.help or "")
-    common = options(context.find_root())
-    if own := [row for row in options(context) if row not in common]:
-        yield table(("Option", "Description"), own)
-    if isinstance(shown, click.Group):
-        for each in shown.commands.values():
-            yield from command(each, context)
+    yield (
+        f"```text\n{context.command_path} {' '.join(cli_command.collect_usage_pieces(context))}\n"
+        "```"
+    )
+    yield inspect.cleandoc(cli_command.help or "")
+    common = list_option_rows(context.find_root())
+    if own_options := [row for row in list_option_rows(context) if row not in common]:
+        yield format_table(("Option", "Description"), own_options)
+    if isinstance(cli_command, click.Group):
+        for each in cli_command.commands.values():
+            yield from format_command(each, context)
 
 
 def cli() -> Blocks:
@@ -283,11 +294,11 @@ def cli() -> Blocks:
     )
     yield "## Global options"
     yield "Except for `--version`, these can be given before or after the command."
-    yield table(("Option", "Description"), options(context))
+    yield format_table(("Option", "Description"), list_option_rows(context))
     for title, commands in root.commands_by_heading(context).items():
         yield f"## {title} commands"
         for each in commands:
-            yield from command(each, context)
+            yield from format_command(each, context)
 
 
 SETTINGS = {key.path: key for section in SCHEMA.values() for key in section.values()}
@@ -359,18 +370,18 @@ capacity = "500GiB"
 ```"""
 
 
-def allowed(key: SettingSpec) -> str:
+def format_allowed_values(key: SettingSpec) -> str:
     if key.kind is SettingKind.CHOICE:
-        return code(*key.choices)
-    kind = TYPES.get(key.kind, key.kind.name.lower())
+        return format_code(*key.choices)
+    type_name = TYPES.get(key.kind, key.kind.name.lower())
     if key.kind not in (SettingKind.COUNT, SettingKind.SIZE, SettingKind.DURATION):
-        return kind
+        return type_name
     is_count_max = (key.kind, key.high) == (SettingKind.COUNT, COUNT_MAX)
     high = "2⁴⁰" if is_count_max else format_setting(key, key.high)
-    return f"{kind}, {format_setting(key, key.low)} to {high}"
+    return f"{type_name}, {format_setting(key, key.low)} to {high}"
 
 
-def settings(paths: Iterable[str]) -> str:
+def format_settings_table(paths: Iterable[str]) -> str:
     rows = []
     for path in paths:
         key = SETTINGS[path]
@@ -382,17 +393,22 @@ def settings(paths: Iterable[str]) -> str:
         default = (
             "required"
             if key.default == Path()
-            else code(format_setting(key, key.default)) or "unset"
+            else format_code(format_setting(key, key.default)) or "unset"
         )
         rows.append(
-            (code(path), allowed(key), default, f"{key.help[:1].upper()}{key.help[1:]}.{argument}")
+            (
+                format_code(path),
+                format_allowed_values(key),
+                default,
+                f"{key.help[:1].upper()}{key.help[1:]}.{argument}",
+            )
         )
-    return table(("Setting", "Type and range", "Default", "Description"), rows)
+    return format_table(("Setting", "Type and range", "Default", "Description"), rows)
 
 
 def configuration() -> Blocks:
     """Yield configuration.md, the reference of all settings."""
-    yield from (CONFIGURATION, "## Essential settings", settings(ESSENTIAL))
+    yield from (CONFIGURATION, "## Essential settings", format_settings_table(ESSENTIAL))
     for section in [*SCHEMA, "stores"]:
         yield f"## {section.capitalize()}"
         if section == "client":
@@ -400,19 +416,23 @@ def configuration() -> Blocks:
                 "`pinfold.connect` takes these as keyword arguments, with durations in "
                 "milliseconds and sizes in bytes."
             )
-        yield settings(path for path, key in SETTINGS.items() if key.section == section)
+        yield format_settings_table(
+            path for path, key in SETTINGS.items() if key.section == section
+        )
 
 
-def constants(kind: type[attrs.AttrsInstance]) -> str:
+def format_limits_table(cls: type[attrs.AttrsInstance]) -> str:
     rows = []
-    for each in attrs.fields(kind):
+    for each in attrs.fields(cls):
         if f"node.{each.name}" in SIZE_LIMITS:
             continue
         unit = (
             format_duration if "_ms" in each.name else format_size if "bytes" in each.name else str
         )
-        rows.append((code(each.name), unit(each.default), field_docs(kind).get(each.name, "")))
-    return table(("Limit", "Value", "Description"), rows)
+        rows.append(
+            (format_code(each.name), unit(each.default), field_docs(cls).get(each.name, ""))
+        )
+    return format_table(("Limit", "Value", "Description"), rows)
 
 
 def limits() -> Blocks:
@@ -429,14 +449,18 @@ def limits() -> Blocks:
         "These bound the size of groups and clusters. The [configuration "
         "reference](configuration.md) lists the rest."
     )
-    yield settings(SIZE_LIMITS)
-    yield from ("## Fixed transport limits", "No setting changes these.", constants(Limits))
+    yield format_settings_table(SIZE_LIMITS)
+    yield from (
+        "## Fixed transport limits",
+        "No setting changes these.",
+        format_limits_table(Limits),
+    )
     yield "## Circuit breaker"
     yield (
         "To change these, pass a `pinfold.core.client.pacing.BreakerLimits` as the `breaker` "
         "argument of `pinfold.connect`."
     )
-    yield constants(BreakerLimits)
+    yield format_limits_table(BreakerLimits)
 
 
 def metrics() -> Blocks:
@@ -449,12 +473,18 @@ def metrics() -> Blocks:
     )
     for title, listed in METRICS_BY_SECTION.items():
         rows = [
-            (code(each.name), each.kind, code(*each.labels), ", ".join(each.roles), each.help)
+            (
+                format_code(each.name),
+                each.kind,
+                format_code(*each.labels),
+                ", ".join(each.roles),
+                each.help,
+            )
             for each in listed
         ]
         yield from (
             f"## {title}",
-            table(("Metric", "Type", "Labels", "Source", "Description"), rows),
+            format_table(("Metric", "Type", "Labels", "Source", "Description"), rows),
         )
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = ROOT / "build" / "pages"
-SHOWN = (".md", ".png", ".svg", ".html", ".css", ".js")
+PUBLISHED_SUFFIXES = (".md", ".png", ".svg", ".html", ".css", ".js")
 UNSEARCHED = (
     "specs/cases.md",
     "specs/coverage.md",
@@ -41,7 +41,7 @@ def main() -> None:
         check=True,
     ).stdout.splitlines()
     for name in tracked:
-        if name.endswith((*SHOWN, "LICENSE")):
+        if name.endswith((*PUBLISHED_SUFFIXES, "LICENSE")):
             (PAGES / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, PAGES / name)
     for path in PAGES.rglob("*.md"):

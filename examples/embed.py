@@ -63,32 +63,38 @@ class DictBytes:
         self.blocks: dict[tuple[CopyId, Tier, int], bytes] = {}
         self.done: deque[Any] = deque()
 
-    def submit(self, work: Any) -> None:
-        if isinstance(work, effects.CloneInstance | effects.ListStore):
+    def submit(self, operation: Any) -> None:
+        if isinstance(operation, effects.CloneInstance | effects.ListStore):
             raise TypeError(
                 "this engine has one tier and no shared stores, so it does not support "
-                f"{type(work).__name__}"
+                f"{type(operation).__name__}"
             )
-        copy, tier = work.instance.copy, work.instance.tier
-        if isinstance(work, effects.StoreBlocks):
-            for block, data in zip(work.blocks, work.data, strict=True):
+        copy, tier = operation.instance.copy, operation.instance.tier
+        if isinstance(operation, effects.StoreBlocks):
+            for block, data in zip(operation.blocks, operation.data, strict=True):
                 self.blocks[copy, tier, block] = bytes(data)
-            self.done.append(events.BlocksStored(work.job, copy))
-        elif isinstance(work, effects.VerifyInstance):
-            held = [self.blocks[copy, tier, block] for block in range(work.spec.key.blocks)]
-            found = manifest_hash(
-                work.spec.checksum, work.spec.sizes, tuple(zlib.crc32(data) for data in held)
+            self.done.append(events.BlocksStored(operation.job, copy))
+        elif isinstance(operation, effects.VerifyInstance):
+            stored = [self.blocks[copy, tier, block] for block in range(operation.spec.key.blocks)]
+            manifest = manifest_hash(
+                operation.spec.checksum,
+                operation.spec.sizes,
+                tuple(zlib.crc32(data) for data in stored),
             )
-            self.done.append(events.InstanceVerified(work.job, copy, found))
-        elif isinstance(work, effects.LoadBlocks):
-            read = tuple(self.blocks[copy, tier, block] for block in work.blocks)
+            self.done.append(events.InstanceVerified(operation.job, copy, manifest))
+        elif isinstance(operation, effects.LoadBlocks):
+            loaded = tuple(self.blocks[copy, tier, block] for block in operation.blocks)
             self.done.append(
-                events.BlocksLoaded(work.job, copy, tuple(zlib.crc32(data) for data in read), read)
+                events.BlocksLoaded(
+                    operation.job, copy, tuple(zlib.crc32(data) for data in loaded), loaded
+                )
             )
-        elif isinstance(work, effects.ReleaseInstance):
-            for place in [place for place in self.blocks if place[:2] == (copy, tier)]:
-                del self.blocks[place]
-            self.done.append(events.InstanceReleased(work.job, copy))
+        elif isinstance(operation, effects.ReleaseInstance):
+            for block_key in [
+                block_key for block_key in self.blocks if block_key[:2] == (copy, tier)
+            ]:
+                del self.blocks[block_key]
+            self.done.append(events.InstanceReleased(operation.job, copy))
 
 
 class Engine:
@@ -158,8 +164,8 @@ class Engine:
         self.inbox.clear()
         self.send(target, message)
         self.run()
-        answer = self.inbox[-1]
-        return getattr(answer, "answer", answer)
+        response = self.inbox[-1]
+        return getattr(response, "answer", response)
 
     def command(self, session: SessionId, body: Any) -> Any:
         """Send `body` to the directory as the session's next command, and return the response."""
@@ -174,22 +180,24 @@ def main() -> None:
     session = engine.ask(DIRECTORY, commands.OpenSession(ENGINE, "engine-token")).session
     key = Key("tenant", "model", "r1", Layout(), prefix="the quick brown fox", blocks=2)
     blocks = (b"k-and-v0", b"k-and-v1")
-    sums = tuple(zlib.crc32(block) for block in blocks)
+    checksums = tuple(zlib.crc32(block) for block in blocks)
 
-    made = engine.command(session, commands.Create(commands.Spec(group_id(key), key, (8, 8))))
-    print(f"created {made.copy} at {made.node}; pinned by {made.hold}")
-    engine.ask(made.address, requests.Write(ENGINE, "w", made.copy, (0, 1), sums, blocks))
-    ended = engine.ask(
-        made.address,
-        requests.EndWrite(ENGINE, "e", made.copy, manifest_hash("crc32", (8, 8), sums)),
+    created = engine.command(session, commands.Create(commands.Spec(group_id(key), key, (8, 8))))
+    print(f"created {created.copy} at {created.node}; pinned by {created.hold}")
+    engine.ask(
+        created.address, requests.Write(ENGINE, "w", created.copy, (0, 1), checksums, blocks)
     )
-    print(f"sealed {ended.copy}: {engine.directory.state.groups[made.group].state.name}")
+    sealed = engine.ask(
+        created.address,
+        requests.EndWrite(ENGINE, "e", created.copy, manifest_hash("crc32", (8, 8), checksums)),
+    )
+    print(f"sealed {sealed.copy}: {engine.directory.state.groups[created.group].state.name}")
 
-    refused = engine.command(session, commands.Evict(made.group))
+    refused = engine.command(session, commands.Evict(created.group))
     print(f"evict: {refused.refusal}")
-    engine.command(session, commands.Unpin(made.hold))
-    moved = engine.command(session, commands.Move(made.group, NodeName("n2")))
-    pinned = engine.command(session, commands.Pin(made.group))
+    engine.command(session, commands.Unpin(created.hold))
+    moved = engine.command(session, commands.Move(created.group, NodeName("n2")))
+    pinned = engine.command(session, commands.Pin(created.group))
     read = engine.ask(pinned.route.address, requests.Read(ENGINE, "r", pinned.route.copy, (0, 1)))
     assert isinstance(read, requests.Blocks)
     assert read.data == blocks
@@ -202,10 +210,11 @@ def main() -> None:
     closed = engine.ask(DIRECTORY, commands.CloseSession(ENGINE, "bye", session))
     assert isinstance(closed, answers.SessionClosed)
     invariants.check_all(engine.directory.state, engine.directory.config)
-    again = Directory.load(engine.store.load())
-    assert again.groups == engine.directory.state.groups, "the store is missing records"
+    restored = Directory.load(engine.store.load())
+    assert restored.groups == engine.directory.state.groups, "the store is missing records"
     print(
-        f"{len(again.groups)} group in the store, {len(again.holds)} holds: every invariant holds"
+        f"{len(restored.groups)} group in the store, {len(restored.holds)} holds: every invariant "
+        "holds"
     )
 
 

@@ -56,13 +56,13 @@ class Engine:
             self.seen.popitem(last=False)
 
 
-def pieces_of(asked: dict[str, Any]) -> list[GroupId]:
+def pieces_of(request: dict[str, Any]) -> list[GroupId]:
     """Hash a request's prompt into a chain, in which each ID covers a piece and all before it."""
-    text = json.dumps(asked.get("messages") or asked.get("prompt") or "", ensure_ascii=False)
-    chain, last = [], asked.get("model", "").encode()
-    for at in range(0, len(text) - PIECE + 1, PIECE):
-        last = blake2b(last + text[at : at + PIECE].encode(), digest_size=16).digest()
-        chain.append(GroupId(last))
+    text = json.dumps(request.get("messages") or request.get("prompt") or "", ensure_ascii=False)
+    chain, digest = [], request.get("model", "").encode()
+    for start in range(0, len(text) - PIECE + 1, PIECE):
+        digest = blake2b(digest + text[start : start + PIECE].encode(), digest_size=16).digest()
+        chain.append(GroupId(digest))
     return chain
 
 
@@ -82,23 +82,23 @@ class Router:
         """
         with self._lock:
             self._number += 1
-            known = {
+            locations = {
                 piece: ("", Tier.DRAM)
                 for piece in pieces
                 if any(piece in engine.seen for engine in self.engines.values())
             }
             workers = [
-                pinfold.Worker(one.url, has=one.seen, waiting_ms=one.busy_ms)
-                for one in self.engines.values()
+                pinfold.Worker(each.url, has=each.seen, waiting_ms=each.busy_ms)
+                for each in self.engines.values()
             ]
-            found = pinfold.advise(
-                pieces, workers, known, policy=self.policy, costs=COSTS, number=self._number
+            advice = pinfold.advise(
+                pieces, workers, locations, policy=self.policy, costs=COSTS, number=self._number
             )
             ranked = [
-                (self.engines[one.worker], one.compute_ms + one.move_ms + COSTS.compute)
-                for one in found
+                (self.engines[each.worker], each.compute_ms + each.move_ms + COSTS.compute)
+                for each in advice
             ]
-            return sorted(ranked, key=lambda one: one[0].away_until > monotonic())
+            return sorted(ranked, key=lambda each: each[0].away_until > monotonic())
 
     def begins(self, engine: Engine, pieces: list[GroupId], busy_ms: float) -> None:
         """Record that a request has started on `engine`, adding its load and its prefix."""
@@ -141,14 +141,14 @@ class Handler(BaseHTTPRequestHandler):
         engine fails.
         """
         dropped = "stream", "stream_options", "max_completion_tokens", "min_tokens", "n"
-        short = {name: value for name, value in request.items() if name not in dropped}
-        short |= {"max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
+        prefill_request = {name: value for name, value in request.items() if name not in dropped}
+        prefill_request |= {"max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
         for engine, busy_ms in self.prefill.ranked(pieces):
             self.prefill.begins(engine, pieces, busy_ms)
             connection, reply = HTTPConnection(urlsplit(engine.url).netloc, timeout=ANSWER_S), None
             with closing(connection), suppress(OSError, HTTPException, ValueError):
-                answer = self._ask(connection, json.dumps(short).encode())
-                reply = answer and json.load(answer)
+                response = self._ask(connection, json.dumps(prefill_request).encode())
+                reply = response and json.load(response)
             self.prefill.ends(engine, busy_ms, failed=reply is None)
             if reply is not None:
                 return json.dumps(
@@ -160,41 +160,46 @@ class Handler(BaseHTTPRequestHandler):
         """Try the engines in rank order, and relay the first response."""
         for engine, busy_ms in self.router.ranked(pieces):
             self.router.begins(engine, pieces, busy_ms)
-            connection, answer = HTTPConnection(urlsplit(engine.url).netloc, timeout=ANSWER_S), None
+            connection, response = (
+                HTTPConnection(urlsplit(engine.url).netloc, timeout=ANSWER_S),
+                None,
+            )
             try:
-                answer = self._ask(connection, body)
-                if answer is not None:
-                    self._pass_on(answer, engine)
+                response = self._ask(connection, body)
+                if response is not None:
+                    self._pass_on(response, engine)
                     return
             finally:
                 connection.close()
-                self.router.ends(engine, busy_ms, failed=answer is None)
+                self.router.ends(engine, busy_ms, failed=response is None)
         self.send_error(503, "no engine answers")
 
     def _ask(self, connection: HTTPConnection, body: bytes) -> HTTPResponse | None:
         """Send the request to an engine. Return None if it failed and another may be tried."""
-        ours = "host", "connection", "content-length"
-        headers = {name: value for name, value in self.headers.items() if name.lower() not in ours}
+        skipped = "host", "connection", "content-length"
+        headers = {
+            name: value for name, value in self.headers.items() if name.lower() not in skipped
+        }
         try:
             connection.request(self.command, self.path, body, headers)
-            answer = connection.getresponse()
+            response = connection.getresponse()
         except (OSError, HTTPException):
             return None
-        return None if answer.status >= 500 else answer
+        return None if response.status >= 500 else response
 
-    def _pass_on(self, answer: HTTPResponse, engine: Engine) -> None:
+    def _pass_on(self, response: HTTPResponse, engine: Engine) -> None:
         """Stream the engine's response to the client, so that tokens arrive without delay."""
-        self.send_response(answer.status)
+        self.send_response(response.status)
         for name in ("Content-Type", "Content-Length"):
-            if answer.headers[name]:
-                self.send_header(name, answer.headers[name])
+            if response.headers[name]:
+                self.send_header(name, response.headers[name])
         self.send_header("X-Engine", engine.url)
         self.send_header("Connection", "close")
         self.end_headers()
         self.close_connection = True
         # If either side disconnects, the client sees a truncated response.
         with suppress(ConnectionError):
-            while data := answer.read1(1 << 16):
+            while data := response.read1(1 << 16):
                 self.wfile.write(data)
 
     def log_message(self, *_: Any) -> None:
@@ -227,8 +232,8 @@ if __name__ == "__main__":
         metavar="URL",
         help="a prefill engine; may be repeated",
     )
-    told = parser.parse_args()
-    with serve(told.engines, told.port, told.policy, told.prefill) as server:
+    args = parser.parse_args()
+    with serve(args.engines, args.port, args.policy, args.prefill) as server:
         print(f"http://127.0.0.1:{server.server_port}", flush=True)
         with suppress(KeyboardInterrupt):
             server.serve_forever()

@@ -70,7 +70,7 @@ class Node:
         """
         handler = HANDLERS.get(type(event))
         if handler is None:
-            raise TypeError(f"a node does not take {type(event).__name__}")
+            raise TypeError(f"a node cannot handle {type(event).__name__}")
         ctx = StepContext(self.state, self.config, self.boot, now)
         handler(ctx, event)
         if not ctx.no_op:

@@ -58,7 +58,7 @@ class Engine:
 
     def ask(self, prompt: str, tokens: int = 1) -> tuple[float, int, str]:
         """Return the seconds to the first token, the cached prompt tokens and the completion."""
-        told = {
+        request = {
             "prompt": prompt,
             "max_tokens": tokens,
             "temperature": 0,
@@ -66,24 +66,24 @@ class Engine:
             "stream_options": {"include_usage": True},
         }
         with closing(HTTPConnection("127.0.0.1", self.port, timeout=START_S)) as connection:
-            begun = time.perf_counter()
+            started = time.perf_counter()
             connection.request(
-                "POST", "/v1/completions", json.dumps(told), {"Content-Type": "application/json"}
+                "POST", "/v1/completions", json.dumps(request), {"Content-Type": "application/json"}
             )
-            answer = connection.getresponse()
-            if answer.status != 200:
-                raise SystemExit(f"{self.name}: {answer.read().decode()}")
-            first, text, cached = 0.0, "", 0
-            for line in answer:
+            response = connection.getresponse()
+            if response.status != 200:
+                raise SystemExit(f"{self.name}: {response.read().decode()}")
+            first_token_s, text, cached = 0.0, "", 0
+            for line in response:
                 if not line.startswith(b"data: {"):
                     continue
-                first = first or time.perf_counter() - begun
-                said = json.loads(line[6:])
-                text += "".join(choice["text"] for choice in said["choices"])
-                cached = ((said.get("usage") or {}).get("prompt_tokens_details") or {}).get(
+                first_token_s = first_token_s or time.perf_counter() - started
+                event = json.loads(line[6:])
+                text += "".join(choice["text"] for choice in event["choices"])
+                cached = ((event.get("usage") or {}).get("prompt_tokens_details") or {}).get(
                     "cached_tokens"
                 ) or cached
-        return first, cached, text
+        return first_token_s, cached, text
 
     def answers(self) -> bool:
         """Return whether the engine's health endpoint responds with 200."""
@@ -126,9 +126,9 @@ def serving(
         subprocess.Popen(command, env=environment, stdout=output, stderr=output) as process,
     ):
         try:
-            engine, until = Engine(name, port), time.monotonic() + START_S
+            engine, deadline = Engine(name, port), time.monotonic() + START_S
             while not engine.answers():
-                if process.poll() is not None or time.monotonic() > until:
+                if process.poll() is not None or time.monotonic() > deadline:
                     raise SystemExit(
                         f"{name} did not start:\n" + "\n".join(log.read_text().splitlines()[-20:])
                     )
@@ -145,21 +145,21 @@ def serving(
 def text_of(number: int, words: int) -> str:
     """Return a prompt that differs for each `number`, so that it is not cached yet."""
     return " ".join(
-        f"Item {number}.{at} costs {(at * 7919 + number * 104729) % 997} coins."
-        for at in range(words // 6)
+        f"Item {number}.{item} costs {(item * 7919 + number * 104729) % 997} coins."
+        for item in range(words // 6)
     )
 
 
 def stored(cache: pinfold.Connection) -> int:
     """Wait until the number of chunks in pinfold stops changing, and return it."""
-    before, until = -1, time.monotonic() + STORED_S
-    while time.monotonic() < until:
-        now = cache.status().groups
-        if now == before:
-            return now
-        before = now
+    previous, deadline = -1, time.monotonic() + STORED_S
+    while time.monotonic() < deadline:
+        count = cache.status().groups
+        if count == previous:
+            return count
+        previous = count
         time.sleep(1)
-    return before
+    return previous
 
 
 def main() -> None:
@@ -170,48 +170,52 @@ def main() -> None:
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--json", action="store_true")
-    told = parser.parse_args()
+    args = parser.parse_args()
 
-    def say(what: str) -> None:
+    def log_progress(message: str) -> None:
         """Print a progress message to stderr."""
-        print(what, file=sys.stderr, flush=True)
+        print(message, file=sys.stderr, flush=True)
 
-    found: dict[str, list[tuple[float, int]]] = {"computed": [], "its own cache": [], "pinfold": []}
+    samples: dict[str, list[tuple[float, int]]] = {
+        "computed": [],
+        "its own cache": [],
+        "pinfold": [],
+    }
     with ExitStack() as stack:
         folder = Path(stack.enter_context(TemporaryDirectory(prefix="pinfold-")))
         cluster = stack.enter_context(
             LocalCluster(ClusterOptions(("n1", "n2"), folder / "cluster"))
         )
         cache = stack.enter_context(pinfold.connect(cluster.endpoint))
-        say(f"pinfold is at {cluster.endpoint}; starting two engines")
+        log_progress(f"pinfold is at {cluster.endpoint}; starting two engines")
         config = transfer_config(cluster.endpoint)
-        one, other = [
-            stack.enter_context(serving(name, told.model, config, told.device, gpu, folder))
+        first_engine, second_engine = [
+            stack.enter_context(serving(name, args.model, config, args.device, gpu, folder))
             for gpu, name in enumerate(("one", "other"))
         ]
-        for engine in (one, other):
+        for engine in (first_engine, second_engine):
             engine.ask("Hello")
-        for number in range(told.rounds):
+        for number in range(args.rounds):
             text = text_of(number, 400)
-            found["computed"].append(one.ask(text)[:2])
-            found["its own cache"].append(one.ask(text)[:2])
-            say(f"round {number + 1}: {stored(cache)} chunks in pinfold")
-            found["pinfold"].append(other.ask(text)[:2])
-        same = one.ask(text, 16)[2] == other.ask(text, 16)[2]
+            samples["computed"].append(first_engine.ask(text)[:2])
+            samples["its own cache"].append(first_engine.ask(text)[:2])
+            log_progress(f"round {number + 1}: {stored(cache)} chunks in pinfold")
+            samples["pinfold"].append(second_engine.ask(text)[:2])
+        is_same_output = first_engine.ask(text, 16)[2] == second_engine.ask(text, 16)[2]
     table = {
         name: {
             "first_token_s": median(s for s, _ in times),
             "cached_tokens": median(c for _, c in times),
         }
-        for name, times in found.items()
+        for name, times in samples.items()
     }
-    if told.json:
-        print(json.dumps({"table": table, "same_answer": same}))
+    if args.json:
+        print(json.dumps({"table": table, "same_answer": is_same_output}))
         return
     print(f"{'KV of the prompt':20} {'first token':>12} {'tokens from a cache':>20}")
     for name, row in table.items():
         print(f"{name:20} {row['first_token_s']:10.2f} s {row['cached_tokens']:20.0f}")
-    print("the same answer" if same else "ANSWERS DIFFER")
+    print("the same answer" if is_same_output else "ANSWERS DIFFER")
 
 
 if __name__ == "__main__":

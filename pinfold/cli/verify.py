@@ -35,9 +35,7 @@ def _parse_mutant(_context: click.Context, _option: click.Parameter, name: str |
         return name or ""
     closest = get_close_matches(name, MUTANTS, 1, 0.5)
     hint = (
-        f"did you mean {closest[0]!r}?"
-        if closest
-        else "see pinfold/verify/mutants/registry.py for the list"
+        f"did you mean {closest[0]!r}?" if closest else "see pinfold/verify/mutants/ for the list"
     )
     raise click.BadParameter(f"unknown mutant {name!r}; {hint}")
 

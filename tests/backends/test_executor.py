@@ -40,26 +40,37 @@ from pinfold.core.reports import Condition, InventoryEntry
 from pinfold.core.requests import Payload
 from pinfold.testing.samples import Sample, make_sample
 from pinfold.testing.tiers import TierConformance, expect_error
-from tests.support.executor_harness import STORE, Work, at, clone, do, dram, settle, ssd_store
+from tests.support.executor_harness import (
+    STORE,
+    AnyExecutor,
+    make_clone_to_ssd,
+    make_dram_sample,
+    make_instance,
+    make_ssd_write,
+    run_operation,
+    wait_for_completions,
+)
 
 put, assert_readable = TierConformance.put, TierConformance.assert_readable
 
 
 @pytest.fixture(params=["inline", "threaded"])
-def make(request: pytest.FixtureRequest) -> Iterator[Callable[..., Work]]:
-    made: list[Work] = []
+def make_executor(request: pytest.FixtureRequest) -> Iterator[Callable[..., AnyExecutor]]:
+    executors: list[AnyExecutor] = []
 
-    def build(tiers: dict[Tier, Any], stores: dict[NodeName, Any] | None = None) -> Work:
+    def build_executor(
+        tiers: dict[Tier, Any], stores: dict[NodeName, Any] | None = None
+    ) -> AnyExecutor:
         kind = InlineExecutor if request.param == "inline" else ThreadedExecutor
-        made.append(kind(tiers, stores))
-        return made[-1]
+        executors.append(kind(tiers, stores))
+        return executors[-1]
 
-    yield build
-    for work in made:
-        work.close()
+    yield build_executor
+    for executor in executors:
+        executor.close()
 
 
-def whole(copy: CopyId, sample: Sample) -> InventoryEntry:
+def make_inventory_entry(copy: CopyId, sample: Sample) -> InventoryEntry:
     """Return the inventory entry of a complete, verified object in a shared store."""
     spec = sample.spec
     return InventoryEntry(
@@ -67,69 +78,95 @@ def whole(copy: CopyId, sample: Sample) -> InventoryEntry:
     )
 
 
-def test_a_group_goes_through_all_tiers_and_comes_back(
-    make: Callable[..., Work], tmp_path: Path
+def test_group_round_trips_through_all_tiers(
+    make_executor: Callable[..., AnyExecutor], tmp_path: Path
 ) -> None:
     ssd, store = SsdTier(tmp_path / "ssd"), RemoteDirectoryStore(tmp_path / "store")
-    work = make({Tier.DRAM: DramTier(8), Tier.SSD: ssd}, {STORE: store})
-    one = dram(1)
-    c, spec = one.copy, one.spec
-    away = CopyId(0, 2, 0)
-    assert do(
-        work, StoreBlocks(1, one.instance, spec, (1,), one.checksums[1:], one.data[1:])
-    ) == BlocksStored(1, c)
-    do(work, StoreBlocks(2, one.instance, spec, (0,), one.checksums[:1], one.data[:1]))
-    assert do(work, VerifyInstance(3, one.instance, spec, one.manifest)) == InstanceVerified(
-        3, c, one.manifest
+    executor = make_executor({Tier.DRAM: DramTier(8), Tier.SSD: ssd}, {STORE: store})
+    sample = make_dram_sample(1)
+    copy, spec = sample.copy, sample.spec
+    remote_copy = CopyId(0, 2, 0)
+    assert run_operation(
+        executor, StoreBlocks(1, sample.instance, spec, (1,), sample.checksums[1:], sample.data[1:])
+    ) == BlocksStored(1, copy)
+    run_operation(
+        executor, StoreBlocks(2, sample.instance, spec, (0,), sample.checksums[:1], sample.data[:1])
     )
-    demote = CloneInstance(4, one.instance, at(c, Tier.SSD), spec, one.manifest)
-    assert do(work, demote) == InstanceCloned(4, c, one.manifest)
-    assert do(work, ReleaseInstance(5, one.instance)) == InstanceReleased(5, c)
-    assert do(work, ReleaseInstance(6, one.instance)) == InstanceReleased(6, c)
-    spill = CloneInstance(7, at(c, Tier.SSD), at(away, Tier.REMOTE_SSD), spec, one.manifest)
-    assert do(work, spill) == InstanceCloned(7, away, one.manifest)
-    assert do(work, ListStore(8, STORE)) == StoreListed(8, STORE, (away,))
-    listed = do(work, ListStore(8, STORE, (away, c)))
-    assert listed == StoreListed(8, STORE, (away,), (whole(away, one),)), (
-        "a sought object that exists is listed with its metadata"
+    assert run_operation(
+        executor, VerifyInstance(3, sample.instance, spec, sample.manifest)
+    ) == InstanceVerified(3, copy, sample.manifest)
+    demote = CloneInstance(4, sample.instance, make_instance(copy, Tier.SSD), spec, sample.manifest)
+    assert run_operation(executor, demote) == InstanceCloned(4, copy, sample.manifest)
+    assert run_operation(executor, ReleaseInstance(5, sample.instance)) == InstanceReleased(5, copy)
+    assert run_operation(executor, ReleaseInstance(6, sample.instance)) == InstanceReleased(6, copy)
+    spill = CloneInstance(
+        7,
+        make_instance(copy, Tier.SSD),
+        make_instance(remote_copy, Tier.REMOTE_SSD),
+        spec,
+        sample.manifest,
     )
+    assert run_operation(executor, spill) == InstanceCloned(7, remote_copy, sample.manifest)
+    assert run_operation(executor, ListStore(8, STORE)) == StoreListed(8, STORE, (remote_copy,))
+    listed = run_operation(executor, ListStore(8, STORE, (remote_copy, copy)))
+    assert listed == StoreListed(
+        8, STORE, (remote_copy,), (make_inventory_entry(remote_copy, sample),)
+    ), "a sought object that exists is listed with its metadata"
     fetch = CloneInstance(
-        9, at(away, Tier.REMOTE_SSD), at(c, Tier.DRAM, ((5, 1), (3, 1))), spec, one.manifest
+        9,
+        make_instance(remote_copy, Tier.REMOTE_SSD),
+        make_instance(copy, Tier.DRAM, ((5, 1), (3, 1))),
+        spec,
+        sample.manifest,
     )
-    assert do(work, fetch) == InstanceCloned(9, c, one.manifest, one.checksums)
-    loaded = do(work, LoadBlocks(10, at(c, Tier.DRAM, ((5, 1), (3, 1))), spec, (1, 0)))
+    assert run_operation(executor, fetch) == InstanceCloned(
+        9, copy, sample.manifest, sample.checksums
+    )
+    loaded = run_operation(
+        executor, LoadBlocks(10, make_instance(copy, Tier.DRAM, ((5, 1), (3, 1))), spec, (1, 0))
+    )
     assert isinstance(loaded, BlocksLoaded)
     assert (loaded.job, loaded.copy, loaded.checksums) == (
         10,
-        c,
-        (one.checksums[1], one.checksums[0]),
+        copy,
+        (sample.checksums[1], sample.checksums[0]),
     )
-    assert [bytes(buffer) for buffer in loaded.data] == [one.data[1], one.data[0]]
+    assert [bytes(buffer) for buffer in loaded.data] == [sample.data[1], sample.data[0]]
     ssd.close()
     store.close()
 
 
-def test_without_bytes_the_same_work_ends_in_the_same_manifests() -> None:
-    work = InlineExecutor.without_payloads([Tier.DRAM, Tier.SSD], [STORE])
-    one = dram(1)
-    away = CopyId(0, 2, 0)
-    do(work, StoreBlocks(1, one.instance, one.spec, one.blocks, one.checksums))
-    assert do(work, VerifyInstance(2, one.instance, one.spec, one.manifest)) == InstanceVerified(
-        2, one.copy, one.manifest
+def test_executor_without_payloads_gives_same_manifests() -> None:
+    executor = InlineExecutor.without_payloads([Tier.DRAM, Tier.SSD], [STORE])
+    sample = make_dram_sample(1)
+    remote_copy = CopyId(0, 2, 0)
+    run_operation(
+        executor, StoreBlocks(1, sample.instance, sample.spec, sample.blocks, sample.checksums)
     )
-    spill = CloneInstance(3, one.instance, at(away, Tier.REMOTE_SSD), one.spec, one.manifest)
-    assert do(work, spill) == InstanceCloned(3, away, one.manifest)
-    loaded = do(work, LoadBlocks(4, at(away, Tier.REMOTE_SSD), one.spec, (1,)))
-    assert loaded == BlocksLoaded(4, away, one.checksums[1:], ())
-    assert do(work, ListStore(5, STORE)) == StoreListed(5, STORE, (away,))
+    assert run_operation(
+        executor, VerifyInstance(2, sample.instance, sample.spec, sample.manifest)
+    ) == InstanceVerified(2, sample.copy, sample.manifest)
+    spill = CloneInstance(
+        3,
+        sample.instance,
+        make_instance(remote_copy, Tier.REMOTE_SSD),
+        sample.spec,
+        sample.manifest,
+    )
+    assert run_operation(executor, spill) == InstanceCloned(3, remote_copy, sample.manifest)
+    loaded = run_operation(
+        executor, LoadBlocks(4, make_instance(remote_copy, Tier.REMOTE_SSD), sample.spec, (1,))
+    )
+    assert loaded == BlocksLoaded(4, remote_copy, sample.checksums[1:], ())
+    assert run_operation(executor, ListStore(5, STORE)) == StoreListed(5, STORE, (remote_copy,))
     shared = {STORE: PhantomTier()}
-    do(
+    run_operation(
         InlineExecutor.without_payloads([], shared),
-        StoreBlocks(1, at(away, Tier.REMOTE_SSD), one.spec, (), ()),
+        StoreBlocks(1, make_instance(remote_copy, Tier.REMOTE_SSD), sample.spec, (), ()),
     )
-    assert do(InlineExecutor.without_payloads([], shared), ListStore(2, STORE)) == StoreListed(
-        2, STORE, (away,)
-    )
+    assert run_operation(
+        InlineExecutor.without_payloads([], shared), ListStore(2, STORE)
+    ) == StoreListed(2, STORE, (remote_copy,))
 
 
 @pytest.mark.parametrize(
@@ -142,108 +179,127 @@ def test_without_bytes_the_same_work_ends_in_the_same_manifests() -> None:
         (TierRefused("refused"), Reason.FAILED),
     ],
 )
-def test_what_a_tier_raises_is_an_event_with_its_reason(
-    make: Callable[..., Work], error: Any, reason: Reason
+def test_tier_error_becomes_failure_with_reason(
+    make_executor: Callable[..., AnyExecutor], error: Any, reason: Reason
 ) -> None:
-    tier, one = MemoryTier(), dram(1)
-    work = make({Tier.DRAM: tier})
-    put(tier, one)
+    tier, sample = MemoryTier(), make_dram_sample(1)
+    executor = make_executor({Tier.DRAM: tier})
+    put(tier, sample)
     tier.fail("load", error)
-    assert do(work, LoadBlocks(1, one.instance, one.spec, (0,))) == WorkFailed(
-        1, one.copy, reason, str(error)
+    assert run_operation(executor, LoadBlocks(1, sample.instance, sample.spec, (0,))) == WorkFailed(
+        1, sample.copy, reason, str(error)
     )
-    assert isinstance(do(work, LoadBlocks(2, one.instance, one.spec, (0,))), BlocksLoaded)
+    assert isinstance(
+        run_operation(executor, LoadBlocks(2, sample.instance, sample.spec, (0,))), BlocksLoaded
+    )
 
 
-def told_or_raised(work: Work, effect: Any) -> Completion | TierError:
+def run_catching_tier_error(executor: AnyExecutor, effect: Any) -> Completion | TierError:
     """Run an effect. Return its completion, or the tier error if one escapes the executor."""
     try:
-        return do(work, effect)
+        return run_operation(executor, effect)
     except TierError as error:
         return error
 
 
 @pytest.mark.parametrize("operation", ["write", "verify", "load", "release"])
-def test_a_tier_that_fails_ends_its_work_and_the_next_work_is_done(
-    make: Callable[..., Work], operation: str
+def test_executor_continues_after_tier_failure(
+    make_executor: Callable[..., AnyExecutor], operation: str
 ) -> None:
     """A tier's error becomes a `WorkFailed` completion.
 
     It is never raised to the caller, and later operations still run.
     """
-    tier, one, two = MemoryTier(), dram(1), dram(2, 2)
-    work = make({Tier.DRAM: tier})
-    put(tier, two)
+    tier, first, second = MemoryTier(), make_dram_sample(1), make_dram_sample(2, 2)
+    executor = make_executor({Tier.DRAM: tier})
+    put(tier, second)
     effects: dict[str, Any] = {
-        "write": StoreBlocks(1, one.instance, one.spec, one.blocks, one.checksums, one.data),
-        "verify": VerifyInstance(1, two.instance, two.spec, two.manifest),
-        "load": LoadBlocks(1, two.instance, two.spec, (0,)),
-        "release": ReleaseInstance(1, two.instance),
+        "write": StoreBlocks(
+            1, first.instance, first.spec, first.blocks, first.checksums, first.data
+        ),
+        "verify": VerifyInstance(1, second.instance, second.spec, second.manifest),
+        "load": LoadBlocks(1, second.instance, second.spec, (0,)),
+        "release": ReleaseInstance(1, second.instance),
     }
-    copy = (one if operation == "write" else two).copy
+    copy = (first if operation == "write" else second).copy
     tier.fail(operation, TierIo("the disk is not responding"))
-    assert told_or_raised(work, effects[operation]) == WorkFailed(
+    assert run_catching_tier_error(executor, effects[operation]) == WorkFailed(
         1, copy, Reason.FAILED, "the disk is not responding"
     )
-    loaded = told_or_raised(work, LoadBlocks(2, two.instance, two.spec, (0, 1)))
+    loaded = run_catching_tier_error(executor, LoadBlocks(2, second.instance, second.spec, (0, 1)))
     assert isinstance(loaded, BlocksLoaded)
-    assert tuple(bytes(block) for block in loaded.data) == two.data
+    assert tuple(bytes(block) for block in loaded.data) == second.data
 
 
-def test_a_write_that_the_medium_has_no_room_for_is_never_told_as_done(
-    make: Callable[..., Work],
-) -> None:
+def test_write_to_full_tier_fails_with_no_space(make_executor: Callable[..., AnyExecutor]) -> None:
     """`BlocksStored` promises that the bytes are stored (COPY-1).
 
     A full device must give `NO_SPACE` instead, and the copy must not be readable.
     """
-    one, two = dram(1), dram(2, 2)
-    tier = MemoryTier(capacity_bytes=sum(one.spec.sizes))
-    work = make({Tier.DRAM: tier})
-    ends = [
-        do(work, StoreBlocks(job, each.instance, each.spec, each.blocks, each.checksums, each.data))
-        for job, each in enumerate((one, two))
+    first, second = make_dram_sample(1), make_dram_sample(2, 2)
+    tier = MemoryTier(capacity_bytes=sum(first.spec.sizes))
+    executor = make_executor({Tier.DRAM: tier})
+    completions = [
+        run_operation(
+            executor,
+            StoreBlocks(job, each.instance, each.spec, each.blocks, each.checksums, each.data),
+        )
+        for job, each in enumerate((first, second))
     ]
-    assert ends[0] == BlocksStored(0, one.copy)
-    assert isinstance(ends[1], WorkFailed)
-    assert (ends[1].copy, ends[1].reason) == (two.copy, Reason.NO_SPACE)
-    assert isinstance(do(work, VerifyInstance(2, two.instance, two.spec, two.manifest)), WorkFailed)
-    assert do(work, VerifyInstance(3, one.instance, one.spec, one.manifest)) == InstanceVerified(
-        3, one.copy, one.manifest
+    assert completions[0] == BlocksStored(0, first.copy)
+    assert isinstance(completions[1], WorkFailed)
+    assert (completions[1].copy, completions[1].reason) == (second.copy, Reason.NO_SPACE)
+    assert isinstance(
+        run_operation(executor, VerifyInstance(2, second.instance, second.spec, second.manifest)),
+        WorkFailed,
     )
+    assert run_operation(
+        executor, VerifyInstance(3, first.instance, first.spec, first.manifest)
+    ) == InstanceVerified(3, first.copy, first.manifest)
 
 
-def test_bytes_that_were_given_to_be_stored_are_only_read(make: Callable[..., Work]) -> None:
-    """The buffers belong to the caller, and are not written during or after the store (USE-1)."""
-    one = make_sample(1)
-    work = make({Tier.SSD: MemoryTier()})
-    given = tuple(bytearray(block) for block in one.data)
-    assert do(
-        work, StoreBlocks(1, one.instance, one.spec, one.blocks, one.checksums, given)
-    ) == BlocksStored(1, one.copy)
-    assert tuple(bytes(block) for block in given) == one.data
-
-
-def test_verification_of_other_bytes_is_corrupt_and_names_the_block(
-    make: Callable[..., Work],
+def test_storing_blocks_does_not_modify_input_buffers(
+    make_executor: Callable[..., AnyExecutor],
 ) -> None:
-    tier, one = MemoryTier(), dram(1)
-    work = make({Tier.DRAM: tier})
-    do(work, StoreBlocks(1, one.instance, one.spec, one.blocks, one.checksums, one.data))
-    tier.corrupt(one.copy, 1)
-    failed = do(work, VerifyInstance(2, one.instance, one.spec, one.manifest))
+    """The buffers belong to the caller, and are not written during or after the store (USE-1)."""
+    sample = make_sample(1)
+    executor = make_executor({Tier.SSD: MemoryTier()})
+    buffers = tuple(bytearray(block) for block in sample.data)
+    assert run_operation(
+        executor,
+        StoreBlocks(1, sample.instance, sample.spec, sample.blocks, sample.checksums, buffers),
+    ) == BlocksStored(1, sample.copy)
+    assert tuple(bytes(block) for block in buffers) == sample.data
+
+
+def test_failed_verification_names_the_corrupt_block(
+    make_executor: Callable[..., AnyExecutor],
+) -> None:
+    tier, sample = MemoryTier(), make_dram_sample(1)
+    executor = make_executor({Tier.DRAM: tier})
+    run_operation(
+        executor,
+        StoreBlocks(1, sample.instance, sample.spec, sample.blocks, sample.checksums, sample.data),
+    )
+    tier.corrupt(sample.copy, 1)
+    failed = run_operation(
+        executor, VerifyInstance(2, sample.instance, sample.spec, sample.manifest)
+    )
     assert isinstance(failed, WorkFailed)
     assert failed.reason is Reason.CORRUPT
     assert "block 1" in failed.detail
 
 
-def test_a_tier_that_is_not_here_is_a_failure(make: Callable[..., Work]) -> None:
-    work, one = make({Tier.DRAM: MemoryTier()}), dram(1)
-    ssd = do(work, VerifyInstance(1, at(one.copy, Tier.SSD), one.spec, one.manifest))
-    assert ssd == WorkFailed(1, one.copy, Reason.FAILED, "this node has no SSD")
-    store = do(work, ReleaseInstance(2, at(one.copy, Tier.REMOTE_SSD)))
-    assert store == WorkFailed(2, one.copy, Reason.FAILED, "this node has no store")
-    listed = do(work, ListStore(3, STORE))
+def test_operation_on_missing_tier_fails(make_executor: Callable[..., AnyExecutor]) -> None:
+    executor, sample = make_executor({Tier.DRAM: MemoryTier()}), make_dram_sample(1)
+    ssd = run_operation(
+        executor,
+        VerifyInstance(1, make_instance(sample.copy, Tier.SSD), sample.spec, sample.manifest),
+    )
+    assert ssd == WorkFailed(1, sample.copy, Reason.FAILED, "this node has no SSD")
+    store = run_operation(executor, ReleaseInstance(2, make_instance(sample.copy, Tier.REMOTE_SSD)))
+    assert store == WorkFailed(2, sample.copy, Reason.FAILED, "this node has no store")
+    listed = run_operation(executor, ListStore(3, STORE))
     assert listed == WorkFailed(3, NO_COPY, Reason.FAILED, "this node has no store store")
 
 
@@ -256,73 +312,85 @@ def test_a_tier_that_is_not_here_is_a_failure(make: Callable[..., Work]) -> None
         ("verify", TierLost("lost"), Reason.FAILED),
     ],
 )
-def test_a_clone_that_fails_at_its_target_leaves_nothing_there(
-    make: Callable[..., Work], operation: str, error: Any, reason: Reason
+def test_failed_clone_leaves_nothing_at_target(
+    make_executor: Callable[..., AnyExecutor], operation: str, error: Any, reason: Reason
 ) -> None:
-    source, target, one = MemoryTier(), MemoryTier(), dram(1)
-    work = make({Tier.DRAM: source, Tier.SSD: target})
-    put(source, one)
+    source, target, sample = MemoryTier(), MemoryTier(), make_dram_sample(1)
+    executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
+    put(source, sample)
     target.fail(operation, error)
-    failed = do(work, clone(1, one))
+    failed = run_operation(executor, make_clone_to_ssd(1, sample))
     assert isinstance(failed, WorkFailed)
-    assert (failed.copy, failed.reason) == (one.copy, reason)
+    assert (failed.copy, failed.reason) == (sample.copy, reason)
     assert target.copies() == ()
-    assert_readable(source, one)
-    assert do(work, clone(2, one)) == InstanceCloned(2, one.copy, one.manifest)
+    assert_readable(source, sample)
+    assert run_operation(executor, make_clone_to_ssd(2, sample)) == InstanceCloned(
+        2, sample.copy, sample.manifest
+    )
 
 
-def test_corrupt_and_lost_of_a_clone_speak_of_its_source(make: Callable[..., Work]) -> None:
-    source, target, one, two = MemoryTier(), MemoryTier(), dram(1), dram(2, 2)
-    work = make({Tier.DRAM: source, Tier.SSD: target})
-    put(source, one)
-    other = CloneInstance(1, one.instance, at(one.copy, Tier.SSD), one.spec, two.manifest)
-    failed = do(work, other)
+def test_clone_reports_corrupt_or_lost_source(make_executor: Callable[..., AnyExecutor]) -> None:
+    source, target, first, second = (
+        MemoryTier(),
+        MemoryTier(),
+        make_dram_sample(1),
+        make_dram_sample(2, 2),
+    )
+    executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
+    put(source, first)
+    other = CloneInstance(
+        1, first.instance, make_instance(first.copy, Tier.SSD), first.spec, second.manifest
+    )
+    failed = run_operation(executor, other)
     assert isinstance(failed, WorkFailed)
     assert (failed.reason, target.copies()) == (Reason.CORRUPT, ())
-    source.corrupt(one.copy, 1)
-    for effect, reason in [(clone(2, one), Reason.CORRUPT), (clone(3, two), Reason.LOST)]:
-        failed = do(work, effect)
+    source.corrupt(first.copy, 1)
+    for effect, reason in [
+        (make_clone_to_ssd(2, first), Reason.CORRUPT),
+        (make_clone_to_ssd(3, second), Reason.LOST),
+    ]:
+        failed = run_operation(executor, effect)
         assert isinstance(failed, WorkFailed)
         assert failed.reason is reason
     assert target.copies() == ()
 
 
-def test_a_clone_does_not_touch_a_target_that_was_sealed_before(make: Callable[..., Work]) -> None:
-    source, target, one = MemoryTier(), MemoryTier(), dram(1)
-    work = make({Tier.DRAM: source, Tier.SSD: target})
-    put(source, one)
-    assert isinstance(do(work, clone(1, one)), InstanceCloned)
-    again = do(work, clone(2, one))
+def test_clone_leaves_sealed_target_untouched(make_executor: Callable[..., AnyExecutor]) -> None:
+    source, target, sample = MemoryTier(), MemoryTier(), make_dram_sample(1)
+    executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
+    put(source, sample)
+    assert isinstance(run_operation(executor, make_clone_to_ssd(1, sample)), InstanceCloned)
+    again = run_operation(executor, make_clone_to_ssd(2, sample))
     assert isinstance(again, WorkFailed)
     assert again.reason is Reason.FAILED
-    assert target.scan().found[0].manifest == one.manifest
+    assert target.scan().found[0].manifest == sample.manifest
 
 
-def test_a_clone_whose_clean_up_fails_says_so(make: Callable[..., Work]) -> None:
-    source, target, one = MemoryTier(), MemoryTier(), dram(1)
-    work = make({Tier.DRAM: source, Tier.SSD: target})
-    put(source, one)
+def test_failed_clone_reports_cleanup_error_too(make_executor: Callable[..., AnyExecutor]) -> None:
+    source, target, sample = MemoryTier(), MemoryTier(), make_dram_sample(1)
+    executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
+    put(source, sample)
     target.fail("verify", TierIo("no verify"))
     target.fail("release", TierIo("no release"))
-    failed = do(work, clone(1, one))
+    failed = run_operation(executor, make_clone_to_ssd(1, sample))
     assert isinstance(failed, WorkFailed)
     assert "no verify" in failed.detail
     assert "no release" in failed.detail
 
 
-def test_a_large_clone_goes_in_pieces(
-    make: Callable[..., Work], monkeypatch: pytest.MonkeyPatch
+def test_large_clone_is_split_into_bounded_writes(
+    make_executor: Callable[..., AnyExecutor], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pinfold.backends.tiers.tierset.CLONE_BYTES_MAX", 250)
-    source, target = MemoryTier(), _Counting()
-    one = make_sample(1, (100,) * 7 + (400,), tier=Tier.DRAM)
-    put(source, one)
-    work = make({Tier.DRAM: source, Tier.SSD: target})
-    assert isinstance(do(work, clone(1, one)), InstanceCloned)
+    source, target = MemoryTier(), _WriteRecordingTier()
+    sample = make_sample(1, (100,) * 7 + (400,), tier=Tier.DRAM)
+    put(source, sample)
+    executor = make_executor({Tier.DRAM: source, Tier.SSD: target})
+    assert isinstance(run_operation(executor, make_clone_to_ssd(1, sample)), InstanceCloned)
     assert target.writes == [(0, 1), (2, 3), (4, 5), (6,), (7,)]
 
 
-class _Counting(MemoryTier):
+class _WriteRecordingTier(MemoryTier):
     def __init__(self) -> None:
         super().__init__()
         self.writes: list[tuple[int, ...]] = []
@@ -339,72 +407,82 @@ class _Counting(MemoryTier):
         super().write(instance, spec, blocks, checksums, data)
 
 
-def test_a_bug_is_raised_by_poll_and_nothing_more_is_done(make: Callable[..., Work]) -> None:
+def test_invariant_violation_is_raised_by_every_poll(
+    make_executor: Callable[..., AnyExecutor],
+) -> None:
     tier = MemoryTier()
-    work = make({Tier.DRAM: tier})
-    one, two = dram(1), dram(2)  # both copies use the same slots
-    do(work, StoreBlocks(1, one.instance, one.spec, (0,), one.checksums[:1], one.data[:1]))
-    work.submit(StoreBlocks(2, two.instance, two.spec, (0,), two.checksums[:1], two.data[:1]))
+    executor = make_executor({Tier.DRAM: tier})
+    first, second = make_dram_sample(1), make_dram_sample(2)  # both copies use the same slots
+    run_operation(
+        executor,
+        StoreBlocks(1, first.instance, first.spec, (0,), first.checksums[:1], first.data[:1]),
+    )
+    executor.submit(
+        StoreBlocks(2, second.instance, second.spec, (0,), second.checksums[:1], second.data[:1])
+    )
     for _ in range(2):
         with pytest.raises(InvariantViolation, match="USE-1"):
-            work.poll()
+            executor.poll()
 
 
-def test_a_tier_that_lies_about_a_manifest_is_not_believed(make: Callable[..., Work]) -> None:
-    class Liar(PhantomTier):
+def test_wrong_manifest_from_tier_is_rejected(make_executor: Callable[..., AnyExecutor]) -> None:
+    class WrongManifestTier(PhantomTier):
         def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
             return b"something else"
 
-    one, source = dram(1), PhantomTier()
-    put(source, one)
-    work = make({Tier.DRAM: source, Tier.SSD: Liar()})
-    failed = do(work, VerifyInstance(1, at(one.copy, Tier.SSD), one.spec, one.manifest))
+    sample, source = make_dram_sample(1), PhantomTier()
+    put(source, sample)
+    executor = make_executor({Tier.DRAM: source, Tier.SSD: WrongManifestTier()})
+    failed = run_operation(
+        executor,
+        VerifyInstance(1, make_instance(sample.copy, Tier.SSD), sample.spec, sample.manifest),
+    )
     assert isinstance(failed, WorkFailed)
     assert failed.reason is Reason.CORRUPT
-    assert isinstance(do(work, clone(2, one)), WorkFailed)
+    assert isinstance(run_operation(executor, make_clone_to_ssd(2, sample)), WorkFailed)
 
 
-def test_completions_of_a_delayed_tier_wait_for_resume_and_others_do_not() -> None:
-    slow, fast, one = MemoryTier(), MemoryTier(), dram(1)
-    work = InlineExecutor({Tier.DRAM: fast, Tier.SSD: slow})
-    put(fast, one)
+def test_delayed_tier_withholds_only_its_completions() -> None:
+    slow, fast, sample = MemoryTier(), MemoryTier(), make_dram_sample(1)
+    executor = InlineExecutor({Tier.DRAM: fast, Tier.SSD: slow})
+    put(fast, sample)
     slow.delay()
-    work.submit(clone(1, one))
-    work.submit(LoadBlocks(2, one.instance, one.spec, ()))
-    assert [completion.job for completion in work.poll()] == [2]
-    assert (work.poll(), work.pending) == ([], 1)
-    assert slow.copies() == (one.copy,)  # the clone has run; only its completion is withheld
+    executor.submit(make_clone_to_ssd(1, sample))
+    executor.submit(LoadBlocks(2, sample.instance, sample.spec, ()))
+    assert [completion.job for completion in executor.poll()] == [2]
+    assert (executor.poll(), executor.pending) == ([], 1)
+    assert slow.copies() == (sample.copy,)  # the clone has run; only its completion is withheld
     slow.resume()
-    assert [completion.job for completion in work.poll()] == [1]
+    assert [completion.job for completion in executor.poll()] == [1]
 
 
-def test_a_memory_tier_loses_and_crashes_on_command() -> None:
+def test_memory_tier_simulates_loss_and_crash() -> None:
     durable, volatile = MemoryTier(durable=True), MemoryTier(capacity_bytes=1000)
-    one, two = dram(1), dram(2, 2)
+    first, second = make_dram_sample(1), make_dram_sample(2, 2)
     for tier in (durable, volatile):
-        put(tier, one)
-        TierConformance.write(tier, two)
+        put(tier, first)
+        TierConformance.write(tier, second)
         tier.fail("load", times=5)
         tier.crash()
-    assert (durable.copies(), volatile.copies(), volatile.used_bytes) == ((one.copy,), (), 0)
-    assert_readable(durable, one)
-    durable.lose(one.copy)
-    expect_error(TierLost, durable.load, one.instance, one.spec, (0,))
+    assert (durable.copies(), volatile.copies(), volatile.used_bytes) == ((first.copy,), (), 0)
+    assert_readable(durable, first)
+    durable.lose(first.copy)
+    expect_error(TierLost, durable.load, first.instance, first.spec, (0,))
     expect_error(TierRefused, durable.fail, "no-such-operation")
 
 
-def test_the_driver_takes_either_as_its_port(make: Callable[..., Work]) -> None:
-    class Machine:
+def test_driver_accepts_either_executor(make_executor: Callable[..., AnyExecutor]) -> None:
+    class TransferMachine:
         def step(self, event: Any, now: int) -> Ready:
             return Ready(transfer=(event,))
 
-    class NoWire:
+    class UnusedWire:
         def send(self, target: str, message: Any) -> None:
             raise AssertionError("nothing is to be sent")
 
-    work, one = make({Tier.SSD: MemoryTier()}), make_sample(1)
-    driver = Driver(Machine(), wire=NoWire(), bytework=work)
-    driver.handle(ssd_store(1, 7), 0)
-    assert work.poll() == []
+    executor, sample = make_executor({Tier.SSD: MemoryTier()}), make_sample(1)
+    driver = Driver(TransferMachine(), wire=UnusedWire(), bytework=executor)
+    driver.handle(make_ssd_write(1, 7), 0)
+    assert executor.poll() == []
     driver.flush()
-    assert settle(work, 1) == [BlocksStored(7, one.copy)]
+    assert wait_for_completions(executor, 1) == [BlocksStored(7, sample.copy)]

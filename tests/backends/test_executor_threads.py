@@ -18,12 +18,18 @@ from pinfold.core.ids import CopyId, Reason, Tier
 from pinfold.core.requests import Payload
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance, expect_error
-from tests.support.executor_harness import at, clone, dram, settle, ssd_store
+from tests.support.executor_harness import (
+    make_clone_to_ssd,
+    make_dram_sample,
+    make_instance,
+    make_ssd_write,
+    wait_for_completions,
+)
 
 put, assert_readable = TierConformance.put, TierConformance.assert_readable
 
 
-class Gate(MemoryTier):
+class GatedTier(MemoryTier):
     """A memory tier whose writes block until `open` is set."""
 
     def __init__(self) -> None:
@@ -51,182 +57,197 @@ class Gate(MemoryTier):
 
 
 @pytest.fixture
-def gate() -> Iterator[Gate]:
-    tier = Gate()
+def gated_tier() -> Iterator[GatedTier]:
+    tier = GatedTier()
     yield tier
     tier.open.set()
 
 
 @pytest.fixture
-def threaded() -> Iterator[Callable[..., ThreadedExecutor]]:
-    made: list[ThreadedExecutor] = []
+def make_executor() -> Iterator[Callable[..., ThreadedExecutor]]:
+    executors: list[ThreadedExecutor] = []
 
-    def build(tiers: dict[Tier, ByteTier], **options: Any) -> ThreadedExecutor:
-        made.append(ThreadedExecutor(tiers, **options))
-        return made[-1]
+    def build_executor(tiers: dict[Tier, ByteTier], **options: Any) -> ThreadedExecutor:
+        executors.append(ThreadedExecutor(tiers, **options))
+        return executors[-1]
 
-    yield build
-    for work in made:
-        assert work.close()
+    yield build_executor
+    for executor in executors:
+        assert executor.close()
 
 
-def test_a_slow_disk_delays_its_own_work_alone(
-    threaded: Callable[..., ThreadedExecutor], gate: Gate
+def test_slow_disk_does_not_delay_dram_writes(
+    make_executor: Callable[..., ThreadedExecutor], gated_tier: GatedTier
 ) -> None:
-    memory, one = MemoryTier(), dram(9)
-    work = threaded({Tier.DRAM: memory, Tier.SSD: gate})
-    work.submit(ssd_store(1, 1))
-    work.submit(StoreBlocks(2, one.instance, one.spec, one.blocks, one.checksums, one.data))
-    assert work.poll() == [BlocksStored(2, one.copy)]  # the DRAM write completed inside `submit`
-    assert work.pending == 1
-    gate.open.set()
-    assert settle(work, 1) == [BlocksStored(1, CopyId(0, 1, 0))]
+    memory, sample = MemoryTier(), make_dram_sample(9)
+    executor = make_executor({Tier.DRAM: memory, Tier.SSD: gated_tier})
+    executor.submit(make_ssd_write(1, 1))
+    executor.submit(
+        StoreBlocks(2, sample.instance, sample.spec, sample.blocks, sample.checksums, sample.data)
+    )
+    # The DRAM write completed inside `submit`.
+    assert executor.poll() == [BlocksStored(2, sample.copy)]
+    assert executor.pending == 1
+    gated_tier.open.set()
+    assert wait_for_completions(executor, 1) == [BlocksStored(1, CopyId(0, 1, 0))]
 
 
-def test_work_about_one_copy_keeps_its_order_whatever_tier_it_is_for(
-    threaded: Callable[..., ThreadedExecutor], gate: Gate
+def test_operations_on_one_copy_keep_order_across_tiers(
+    make_executor: Callable[..., ThreadedExecutor], gated_tier: GatedTier
 ) -> None:
-    memory, one = MemoryTier(), dram(1)
-    put(memory, one)
-    work = threaded({Tier.DRAM: memory, Tier.SSD: gate}, workers=3)
-    work.submit(clone(1, one))
-    work.submit(ReleaseInstance(2, one.instance))  # normally inline, but the clone still reads it
-    work.submit(ReleaseInstance(3, at(one.copy, Tier.SSD)))
-    work.submit(ReleaseInstance(4, at(CopyId(0, 5, 0), Tier.SSD)))  # another copy, so not queued
-    assert settle(work, 1) == [InstanceReleased(4, CopyId(0, 5, 0))]
-    assert work.poll() == []
-    assert_readable(memory, one)
-    gate.open.set()
-    assert [completion.job for completion in settle(work, 3)] == [1, 2, 3]
-    assert gate.order == ["release 5", "write 1", "release 1"]
+    memory, sample = MemoryTier(), make_dram_sample(1)
+    put(memory, sample)
+    executor = make_executor({Tier.DRAM: memory, Tier.SSD: gated_tier}, workers=3)
+    executor.submit(make_clone_to_ssd(1, sample))
+    # Normally inline, but the clone still reads it.
+    executor.submit(ReleaseInstance(2, sample.instance))
+    executor.submit(ReleaseInstance(3, make_instance(sample.copy, Tier.SSD)))
+    # Another copy, so not queued.
+    executor.submit(ReleaseInstance(4, make_instance(CopyId(0, 5, 0), Tier.SSD)))
+    assert wait_for_completions(executor, 1) == [InstanceReleased(4, CopyId(0, 5, 0))]
+    assert executor.poll() == []
+    assert_readable(memory, sample)
+    gated_tier.open.set()
+    assert [completion.job for completion in wait_for_completions(executor, 3)] == [1, 2, 3]
+    assert gated_tier.order == ["release 5", "write 1", "release 1"]
     assert memory.copies() == ()
 
 
-def test_many_copies_on_few_workers_all_end(threaded: Callable[..., ThreadedExecutor]) -> None:
-    memory, ssd = MemoryTier(), MemoryTier()
-    work = threaded({Tier.DRAM: memory, Tier.SSD: ssd}, workers=3)
-    samples = [dram(number, 2 * number) for number in range(40)]
-    for one in samples:
-        put(memory, one)
-        work.submit(clone(one.copy.revision, one))
-        work.submit(
-            LoadBlocks(100 + one.copy.revision, at(one.copy, Tier.SSD), one.spec, one.blocks)
-        )
-        work.submit(ReleaseInstance(200 + one.copy.revision, one.instance))
-    done = settle(work, 120)
-    assert not [each for each in done if isinstance(each, WorkFailed)]
-    place = {each.job: index for index, each in enumerate(done)}
-    assert all(place[n] < place[100 + n] < place[200 + n] for n in range(40))
-    assert (work.pending, memory.copies()) == (0, ())
-
-
-def test_too_much_work_ends_at_once_and_giving_back_has_room(
-    threaded: Callable[..., ThreadedExecutor], gate: Gate
+def test_many_copies_complete_on_few_workers(
+    make_executor: Callable[..., ThreadedExecutor],
 ) -> None:
-    work = threaded({Tier.SSD: gate}, workers=1, limit=2)
+    memory, ssd = MemoryTier(), MemoryTier()
+    executor = make_executor({Tier.DRAM: memory, Tier.SSD: ssd}, workers=3)
+    samples = [make_dram_sample(number, 2 * number) for number in range(40)]
+    for sample in samples:
+        put(memory, sample)
+        executor.submit(make_clone_to_ssd(sample.copy.revision, sample))
+        executor.submit(
+            LoadBlocks(
+                100 + sample.copy.revision,
+                make_instance(sample.copy, Tier.SSD),
+                sample.spec,
+                sample.blocks,
+            )
+        )
+        executor.submit(ReleaseInstance(200 + sample.copy.revision, sample.instance))
+    done = wait_for_completions(executor, 120)
+    assert not [each for each in done if isinstance(each, WorkFailed)]
+    position = {each.job: index for index, each in enumerate(done)}
+    assert all(position[n] < position[100 + n] < position[200 + n] for n in range(40))
+    assert (executor.pending, memory.copies()) == (0, ())
+
+
+def test_full_io_queue_refuses_writes_but_not_releases(
+    make_executor: Callable[..., ThreadedExecutor], gated_tier: GatedTier
+) -> None:
+    executor = make_executor({Tier.SSD: gated_tier}, workers=1, limit=2)
     for number in (1, 2, 3):
-        work.submit(ssd_store(number, number))
-    assert work.poll() == [
+        executor.submit(make_ssd_write(number, number))
+    assert executor.poll() == [
         WorkFailed(3, CopyId(0, 3, 0), Reason.FAILED, "the I/O queue is full (2 jobs)")
     ]
-    work.submit(ReleaseInstance(4, at(CopyId(0, 8, 0), Tier.SSD)))
-    gate.open.set()
-    assert sorted(done.job for done in settle(work, 3) if not isinstance(done, WorkFailed)) == [
-        1,
-        2,
-        4,
-    ]
-    work.submit(ssd_store(5, 5))
-    assert settle(work, 1) == [BlocksStored(5, CopyId(0, 5, 0))]
+    executor.submit(ReleaseInstance(4, make_instance(CopyId(0, 8, 0), Tier.SSD)))
+    gated_tier.open.set()
+    assert sorted(
+        done.job for done in wait_for_completions(executor, 3) if not isinstance(done, WorkFailed)
+    ) == [1, 2, 4]
+    executor.submit(make_ssd_write(5, 5))
+    assert wait_for_completions(executor, 1) == [BlocksStored(5, CopyId(0, 5, 0))]
 
 
-def test_a_poll_loop_is_woken_once_per_batch(
-    threaded: Callable[..., ThreadedExecutor], gate: Gate
+def test_executor_wakes_poll_loop_once_per_batch(
+    make_executor: Callable[..., ThreadedExecutor], gated_tier: GatedTier
 ) -> None:
     woken: list[int] = []
-    work = threaded({Tier.SSD: gate}, workers=1, wake=lambda: woken.append(1))
-    assert select.select([work], [], [], 0)[0] == []
-    work.submit(ssd_store(1, 1))
-    work.submit(ssd_store(2, 2))
-    gate.open.set()
-    while work.pending:
-        select.select([work], [], [], 1)
-    assert select.select([work], [], [], 5)[0] == [work]
-    assert len(work.poll()) == 2
+    executor = make_executor({Tier.SSD: gated_tier}, workers=1, wake=lambda: woken.append(1))
+    assert select.select([executor], [], [], 0)[0] == []
+    executor.submit(make_ssd_write(1, 1))
+    executor.submit(make_ssd_write(2, 2))
+    gated_tier.open.set()
+    while executor.pending:
+        select.select([executor], [], [], 1)
+    assert select.select([executor], [], [], 5)[0] == [executor]
+    assert len(executor.poll()) == 2
     assert woken == [1]
-    assert select.select([work], [], [], 0)[0] == []
+    assert select.select([executor], [], [], 0)[0] == []
 
 
-def test_the_bytes_of_a_job_are_the_caller_s_again_when_it_is_told_as_done(
-    threaded: Callable[..., ThreadedExecutor], gate: Gate
+def test_buffers_are_released_before_completion(
+    make_executor: Callable[..., ThreadedExecutor], gated_tier: GatedTier
 ) -> None:
-    one = make_sample(1)
-    memory = [bytearray(block) for block in one.data]
+    sample = make_sample(1)
+    memory = [bytearray(block) for block in sample.data]
 
-    def reuse() -> None:
+    def reuse_buffers() -> None:
         for block in memory:
             block.clear()  # raises BufferError while any view of the block exists
 
-    work = threaded({Tier.SSD: gate}, workers=1, wake=reuse)
-    work.submit(
+    executor = make_executor({Tier.SSD: gated_tier}, workers=1, wake=reuse_buffers)
+    executor.submit(
         StoreBlocks(
-            1, one.instance, one.spec, one.blocks, one.checksums, tuple(map(memoryview, memory))
+            1,
+            sample.instance,
+            sample.spec,
+            sample.blocks,
+            sample.checksums,
+            tuple(map(memoryview, memory)),
         )
     )
-    gate.open.set()
-    assert settle(work, 1) == [BlocksStored(1, one.copy)]
+    gated_tier.open.set()
+    assert wait_for_completions(executor, 1) == [BlocksStored(1, sample.copy)]
     assert memory == [b""] * len(memory)
 
 
-def test_a_bug_in_a_worker_wakes_the_loop_and_is_raised(
-    threaded: Callable[..., ThreadedExecutor],
+def test_worker_exception_wakes_loop_and_is_raised(
+    make_executor: Callable[..., ThreadedExecutor],
 ) -> None:
-    class Broken(MemoryTier):
+    class BrokenTier(MemoryTier):
         def release(self, instance: Instance) -> None:
             raise ZeroDivisionError("a bug")
 
-    work = threaded({Tier.SSD: Broken()})
-    work.submit(ReleaseInstance(1, at(CopyId(0, 1, 0), Tier.SSD)))
-    assert select.select([work], [], [], 10)[0] == [work]
+    executor = make_executor({Tier.SSD: BrokenTier()})
+    executor.submit(ReleaseInstance(1, make_instance(CopyId(0, 1, 0), Tier.SSD)))
+    assert select.select([executor], [], [], 10)[0] == [executor]
     with pytest.raises(ZeroDivisionError, match="a bug"):
-        work.poll()
+        executor.poll()
 
 
-def test_close_does_not_wait_for_a_stuck_worker_and_drops_what_waits(gate: Gate) -> None:
-    work = ThreadedExecutor({Tier.SSD: gate}, workers=1)
-    work.submit(ssd_store(1, 1))
-    work.submit(ssd_store(2, 2))
-    assert gate.reached.wait(20)
-    begun = monotonic()
-    assert not work.close(timeout_s=0.1)
-    assert monotonic() - begun < 5
-    expect_error(TierRefused, work.submit, ssd_store(3, 3))
-    gate.open.set()
-    assert work.close(timeout_s=10)
-    assert [completion.job for completion in work.poll()] == [1]
-    assert gate.order == ["write 1"]
+def test_close_skips_stuck_worker_and_drops_queue(gated_tier: GatedTier) -> None:
+    executor = ThreadedExecutor({Tier.SSD: gated_tier}, workers=1)
+    executor.submit(make_ssd_write(1, 1))
+    executor.submit(make_ssd_write(2, 2))
+    assert gated_tier.reached.wait(20)
+    started = monotonic()
+    assert not executor.close(timeout_s=0.1)
+    assert monotonic() - started < 5
+    expect_error(TierRefused, executor.submit, make_ssd_write(3, 3))
+    gated_tier.open.set()
+    assert executor.close(timeout_s=10)
+    assert [completion.job for completion in executor.poll()] == [1]
+    assert gated_tier.order == ["write 1"]
 
 
-def test_byte_work_needs_a_worker_and_room() -> None:
+def test_executor_refuses_zero_workers_or_limit() -> None:
     expect_error(TierRefused, lambda: ThreadedExecutor({}, workers=0))
     expect_error(TierRefused, lambda: ThreadedExecutor({}, limit=0))
 
 
-def test_hung_store_neither_fills_the_local_queue_nor_blocks_reads_of_its_source(gate, threaded):
+def test_hung_shared_store_does_not_block_local_io(gated_tier, make_executor):
     """The hung store neither fills the local queue nor blocks reads of the clone's source."""
-    memory, one = MemoryTier(), make_sample(1, tier=Tier.SSD)
-    put(memory, one)
-    work = threaded({Tier.SSD: memory}, stores={"s": gate}, limit=1)
-    work.submit(
+    memory, sample = MemoryTier(), make_sample(1, tier=Tier.SSD)
+    put(memory, sample)
+    executor = make_executor({Tier.SSD: memory}, stores={"s": gated_tier}, limit=1)
+    executor.submit(
         CloneInstance(
             1,
-            one.instance,
+            sample.instance,
             Instance(CopyId(0, 99, 0), Tier.REMOTE_SSD, place="s"),
-            one.spec,
-            one.manifest,
+            sample.spec,
+            sample.manifest,
         )
     )
-    assert gate.reached.wait(20)
-    work.submit(LoadBlocks(2, one.instance, one.spec, one.blocks))
-    assert [type(done) for done in settle(work, 1)] == [BlocksLoaded]
-    gate.open.set()
+    assert gated_tier.reached.wait(20)
+    executor.submit(LoadBlocks(2, sample.instance, sample.spec, sample.blocks))
+    assert [type(done) for done in wait_for_completions(executor, 1)] == [BlocksLoaded]
+    gated_tier.open.set()

@@ -19,7 +19,7 @@ from pinfold.client.calls import make_put_request
 from pinfold.core.effects import CloneInstance, Instance, ListStore, LoadBlocks, ReleaseInstance
 from pinfold.core.events import BlocksLoaded, InstanceCloned, InstanceReleased, WorkFailed
 from pinfold.core.ids import CopyId, manifest_hash
-from tests.support.zmq_harness import run
+from tests.support.zmq_harness import poll_until
 
 PUTS = [
     make_put_request(
@@ -40,22 +40,22 @@ CLONES = [
 
 
 @pytest.fixture
-def ssd(tmp_path):
+def ssd_tier(tmp_path):
     tier = SsdTier(tmp_path / "ssd")
     yield tier
     tier.close()
 
 
 @pytest.fixture
-def tiers(ssd):
+def tier_set(ssd_tier):
     memory = MemoryTier()
     for op, clone in zip(PUTS, CLONES, strict=True):
         memory.write(clone.source, op.spec, (0, 1), op.checksums, op.data)
         memory.verify(clone.source, op.spec, clone.manifest)
-    return TierSet({Tier.DRAM: memory, Tier.SSD: ssd}, {})
+    return TierSet({Tier.DRAM: memory, Tier.SSD: ssd_tier}, {})
 
 
-def reopened(folder):
+def scan_after_restart(folder):
     """Reopen the tier, check that nothing is damaged, and return the ordinals of its copies."""
     tier = SsdTier(folder)
     report = tier.scan()
@@ -64,104 +64,108 @@ def reopened(folder):
     return [found.copy.ordinal for found in report.found]
 
 
-def fail(*_):
+def raise_eio(*_):
     raise OSError(errno.EIO, "injected")
 
 
-def test_a_run_syncs_its_bytes_once_before_any_name_appears(tiers, tmp_path, monkeypatch):
+def test_run_file_is_synced_once_before_publication(tier_set, tmp_path, monkeypatch):
     crashes = []
     monkeypatch.setattr(
         os,
         "fsync",
         lambda _: crashes.append(shutil.copytree(tmp_path / "ssd", tmp_path / str(len(crashes)))),
     )
-    assert {type(done) for done in tiers.run_batch(CLONES)} == {InstanceCloned}
-    assert list(map(reopened, crashes)) == [[], list(range(8))]
+    assert {type(done) for done in tier_set.run_batch(CLONES)} == {InstanceCloned}
+    assert list(map(scan_after_restart, crashes)) == [[], list(range(8))]
 
 
-def test_a_released_copy_returns_its_space_and_leaves_its_neighbors(tiers, ssd, tmp_path):
-    tiers.run_batch(CLONES)
+def test_released_copy_frees_space_and_keeps_neighbors(tier_set, ssd_tier, tmp_path):
+    tier_set.run_batch(CLONES)
     for clone in CLONES[::2]:
-        ssd.release(clone.target)
+        ssd_tier.release(clone.target)
     (blocks,) = {path.stat().st_blocks for path in tmp_path.glob("ssd/*.blocks")}
     assert blocks * 512 < 4.2 * 204_800
-    ssd.close()
-    assert reopened(tmp_path / "ssd") == [1, 3, 5, 7]
+    ssd_tier.close()
+    assert scan_after_restart(tmp_path / "ssd") == [1, 3, 5, 7]
 
 
-def test_corruption_costs_only_the_copy_that_it_hits(tiers, ssd, tmp_path):
-    tiers.run_batch(CLONES)
+def test_corruption_in_run_file_affects_one_copy(tier_set, ssd_tier, tmp_path):
+    tier_set.run_batch(CLONES)
     with next(tmp_path.glob("ssd/*.blocks")).open("r+b") as file:
         os.pwrite(file.fileno(), bytes(16), 5_000)
     with pytest.raises(TierCorrupt):
-        ssd.load(CLONES[0].target, PUTS[0].spec, (0,))
-    assert ssd.load(CLONES[1].target, PUTS[1].spec, (0, 1))[1] == PUTS[1].data
+        ssd_tier.load(CLONES[0].target, PUTS[0].spec, (0,))
+    assert ssd_tier.load(CLONES[1].target, PUTS[1].spec, (0, 1))[1] == PUTS[1].data
 
 
-def test_a_failed_sync_fails_the_whole_run_and_leaves_nothing(tiers, ssd, tmp_path, monkeypatch):
-    monkeypatch.setattr(os, "fsync", fail)
-    assert {type(done) for done in tiers.run_batch(CLONES)} == {WorkFailed}
-    assert (ssd.copies(), ssd.used_bytes, os.listdir(tmp_path / "ssd")) == ((), 0, ["lock"])
+def test_failed_sync_fails_whole_run_and_leaves_nothing(tier_set, ssd_tier, tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fsync", raise_eio)
+    assert {type(done) for done in tier_set.run_batch(CLONES)} == {WorkFailed}
+    assert (ssd_tier.copies(), ssd_tier.used_bytes, os.listdir(tmp_path / "ssd")) == (
+        (),
+        0,
+        ["lock"],
+    )
 
 
-def test_no_copy_is_published_from_a_file_whose_sync_has_failed(ssd, monkeypatch):
-    with ssd.together():
+def test_no_copy_is_published_after_failed_sync(ssd_tier, monkeypatch):
+    with ssd_tier.together():
         for op, clone in zip(PUTS, CLONES, strict=True):
-            ssd.write(clone.target, op.spec, (0, 1), op.checksums, op.data)
-    monkeypatch.setattr(os, "fsync", fail)
+            ssd_tier.write(clone.target, op.spec, (0, 1), op.checksums, op.data)
+    monkeypatch.setattr(os, "fsync", raise_eio)
     for clone in CLONES[:2]:
         with pytest.raises(TierIo):
-            ssd.verify(clone.target, clone.spec, clone.manifest)
+            ssd_tier.verify(clone.target, clone.spec, clone.manifest)
         monkeypatch.undo()
 
 
-def test_without_hard_links_each_copy_gets_its_own_file(tiers, ssd, tmp_path, monkeypatch):
-    monkeypatch.setattr(os, "link", fail)
-    tiers.run_batch(CLONES)
-    ssd.close()
-    assert reopened(tmp_path / "ssd") == list(range(8))
+def test_without_hard_links_each_copy_gets_own_file(tier_set, ssd_tier, tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "link", raise_eio)
+    tier_set.run_batch(CLONES)
+    ssd_tier.close()
+    assert scan_after_restart(tmp_path / "ssd") == list(range(8))
 
 
-def test_queued_releases_complete_together(tiers, ssd, monkeypatch):
-    tiers.run_batch(CLONES)
-    go, pending, release = threading.Event(), [], ssd.release
-    work = ThreadedExecutor(tiers.tiers, workers=1)
+def test_queued_releases_complete_in_one_batch(tier_set, ssd_tier, monkeypatch):
+    tier_set.run_batch(CLONES)
+    unblocked, pending, release = threading.Event(), [], ssd_tier.release
+    executor = ThreadedExecutor(tier_set.tiers, workers=1)
     monkeypatch.setattr(
-        ssd,
+        ssd_tier,
         "release",
-        lambda instance: (pending.append(work.pending), go.wait(), release(instance)),
+        lambda instance: (pending.append(executor.pending), unblocked.wait(), release(instance)),
     )
     try:
         for clone in CLONES:
-            work.submit(ReleaseInstance(clone.job, clone.target))
-            run(until=lambda _: pending)
-        go.set()
-        run(until=lambda _: not work.pending)
+            executor.submit(ReleaseInstance(clone.job, clone.target))
+            poll_until(until=lambda _: pending)
+        unblocked.set()
+        poll_until(until=lambda _: not executor.pending)
         assert pending == [1] + [7] * 7
-        assert list(map(type, work.poll())) == [InstanceReleased] * 8
-        assert not ssd.copies()
+        assert list(map(type, executor.poll())) == [InstanceReleased] * 8
+        assert not ssd_tier.copies()
     finally:
-        go.set()
-        work.close()
+        unblocked.set()
+        executor.close()
 
 
-def test_writes_behind_a_slow_sync_form_a_run_and_delay_no_read(tiers, monkeypatch):
-    tiers.run(CLONES[0])
-    go, syncs, done, store = threading.Event(), [], [], MemoryTier()
-    monkeypatch.setattr(os, "fsync", lambda fd: (syncs.append(fd), go.wait()))
-    monkeypatch.setattr(store, "copies", lambda _: go.wait() and ())
-    work = ThreadedExecutor(tiers.tiers, {"hung": store}, workers=1)
+def test_writes_batch_behind_slow_sync_and_reads_pass(tier_set, monkeypatch):
+    tier_set.run(CLONES[0])
+    unblocked, syncs, done, store = threading.Event(), [], [], MemoryTier()
+    monkeypatch.setattr(os, "fsync", lambda fd: (syncs.append(fd), unblocked.wait()))
+    monkeypatch.setattr(store, "copies", lambda _: unblocked.wait() and ())
+    executor = ThreadedExecutor(tier_set.tiers, {"hung": store}, workers=1)
     try:
-        work.submit(ListStore(98, "hung"))
-        work.submit(CLONES[1])
-        run(until=lambda _: syncs)
+        executor.submit(ListStore(98, "hung"))
+        executor.submit(CLONES[1])
+        poll_until(until=lambda _: syncs)
         for job in (*CLONES[2:], LoadBlocks(99, CLONES[0].target, PUTS[0].spec, (0,))):
-            work.submit(job)
-        run(until=lambda _: done.extend(work.poll()) or done)
+            executor.submit(job)
+        poll_until(until=lambda _: done.extend(executor.poll()) or done)
         assert list(map(type, done)) == [BlocksLoaded]
-        go.set()
-        run(until=lambda _: not work.pending)
+        unblocked.set()
+        poll_until(until=lambda _: not executor.pending)
         assert len(syncs) == 4  # file and folder, for the first clone and for the other six
     finally:
-        go.set()
-        work.close()
+        unblocked.set()
+        executor.close()

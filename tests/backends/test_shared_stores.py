@@ -29,41 +29,37 @@ from pinfold.core.ids import manifest_hash
 from pinfold.settings.sources import ConfigError, load
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import FileTierConformance, TierConformance, expect_error
-from tests.support.processes import until
+from tests.support.processes import wait_until
 
 
-def listed(store, page=1, **fields):
+def list_store_page(store, page=1, **fields):
     return TierSet({}, {"cold": store}).run(ListStore(1, "cold", page=page, **fields))
 
 
 class SharedStoreChecks:
     compress = False
 
-    def test_pages_cover_the_store_once(self, monkeypatch):
+    def test_listing_pages_cover_each_object_once(self, monkeypatch):
         monkeypatch.setattr(shared, "NAMES_PER_PAGE", 2)
         store, samples = self.fresh(), [self.sample(number) for number in range(8, 13)]
         for sample in samples:
             self.put(store, sample)
-        first, second, again, last = [listed(store, page) for page in (1, 2, 2, 3)]
-        assert [(one.page, one.more, len(one.objects)) for one in (first, second, last)] == [
-            (1, 1, 2),
-            (2, 1, 2),
-            (3, 0, 1),
-        ]
+        first, second, again, last = [list_store_page(store, page) for page in (1, 2, 2, 3)]
+        assert [
+            (listing.page, listing.more, len(listing.objects)) for listing in (first, second, last)
+        ] == [(1, 1, 2), (2, 1, 2), (3, 0, 1)]
         assert again == second
         assert sorted(first.objects + second.objects + last.objects) == [
             sample.copy for sample in samples
         ]
-        assert set(listed(store, 3, sought=first.objects).objects) == {
+        assert set(list_store_page(store, 3, sought=first.objects).objects) == {
             *first.objects,
             *last.objects,
         }
-        assert listed(self.fresh(), 3).page == listed(store, 9).page == 1
-        assert len(listed(store, 0).objects) == 5, "an older directory expects all objects"
+        assert list_store_page(self.fresh(), 3).page == list_store_page(store, 9).page == 1
+        assert len(list_store_page(store, 0).objects) == 5, "an older directory expects all objects"
 
-    def test_scrubbing_reads_each_object_once_per_interval_and_deletes_corrupt_ones(
-        self, monkeypatch
-    ):
+    def test_scrubbing_deletes_only_corrupt_objects(self, monkeypatch):
         """Each object is read once per scrub interval."""
         monkeypatch.setattr(shared, "time", count().__next__)
         monkeypatch.setattr(shared, "SCRUB_S", 300)
@@ -73,40 +69,40 @@ class SharedStoreChecks:
         self.turn_a_bit(store, bad, 2)
         store.scrub_ms, store.on_corrupt, find = 5_000, warnings.append, store.find
         store.find = lambda copy: reads.append(copy) or find(copy)
-        assert [listed(store) for _ in range(6)][-1].objects == (good.copy,)
+        assert [list_store_page(store) for _ in range(6)][-1].objects == (good.copy,)
         assert (reads.count(good.copy), len(warnings)) == (1, 1)
 
-    def test_only_the_current_term_deletes(self):
-        steward, late, one = self.fresh(), self.fresh(), self.sample(1)
-        self.put(steward, one)
+    def test_only_current_term_can_delete_objects(self):
+        steward, late, sample = self.fresh(), self.fresh(), self.sample(1)
+        self.put(steward, sample)
         steward.fence(0, 9)
-        assert listed(steward, fence=(0, 10), sought=(one.copy,)).found
+        assert list_store_page(steward, fence=(0, 10), sought=(sample.copy,)).found
         expect_error(TierIo, late.fence, 0, 9)
-        late.release_in(9, one.instance)
-        self.assert_readable(steward, one)
-        late.release_in(10, one.instance)
-        self.assert_gone(steward, one)
+        late.release_in(9, sample.instance)
+        self.assert_readable(steward, sample)
+        late.release_in(10, sample.instance)
+        self.assert_gone(steward, sample)
 
-    def test_both_formats_are_readable_and_verified(self):
+    def test_compressed_and_raw_objects_are_read_and_verified(self):
         data = (bytes(100_000), os.urandom(3_000), b"", b"kv" * 50_000)
-        one = self.sample(1, tuple(map(len, data)))
-        sums = compute_checksums(one.spec.checksum, data)
-        one = evolve(
-            one,
+        sample = self.sample(1, tuple(map(len, data)))
+        sums = compute_checksums(sample.spec.checksum, data)
+        sample = evolve(
+            sample,
             data=data,
             checksums=sums,
-            manifest=manifest_hash(one.spec.checksum, one.spec.sizes, sums),
+            manifest=manifest_hash(sample.spec.checksum, sample.spec.sizes, sums),
         )
-        self.write(store := self.fresh(), one, (1, 3, 2, 0))
-        store.verify(one.instance, one.spec, one.manifest)
-        raw = self.read_raw(name := published_file_name(one.copy))
+        self.write(store := self.fresh(), sample, (1, 3, 2, 0))
+        store.verify(sample.instance, sample.spec, sample.manifest)
+        raw = self.read_raw(name := published_file_name(sample.copy))
         assert (len(raw) < 8_000) == self.compress
         self.compress = not self.compress
-        self.assert_readable(other := self.fresh(), one)
+        self.assert_readable(other := self.fresh(), sample)
         flipped = [raw[:at] + bytes([raw[at] ^ 0xFF]) + raw[at + 1 :] for at in range(-20, -1, 3)]
         for damaged in (*flipped, raw[:-1], b""):
             self.write_raw(name, damaged)
-            expect_error(TierCorrupt, other.find, one.copy)
+            expect_error(TierCorrupt, other.find, sample.copy)
 
 
 class TestCompressedFolder(SharedStoreChecks, FileTierConformance):
@@ -123,51 +119,49 @@ class TestCompressedFolder(SharedStoreChecks, FileTierConformance):
 
 
 @pytest.mark.parametrize("stalls_before", range(5))
-def test_a_bucket_never_deletes_an_adopted_object_wherever_the_deletion_stalls(
-    stalls_before, monkeypatch
-):
+def test_late_deletion_never_removes_adopted_object(stalls_before, monkeypatch):
     """This holds whichever request of a late deletion stalls."""
     memory, requests, adopted = MemoryStore(), count(), []
     monkeypatch.setattr(objects, "S3Store", lambda *_, **__: memory)
     steward, late, other = (BucketStore("s3://bucket") for _ in range(3))
-    TierConformance.put(steward, one := make_sample(1))
+    TierConformance.put(steward, sample := make_sample(1))
 
-    class Stalling:
+    class StallingBucket:
         def __getattr__(self, name):
             if next(requests) == stalls_before:
                 steward.fence(0, 5)
                 if stalls_before == 2:
-                    adopted.extend(listed(steward, sought=(one.copy,)).found)
-                    other.release_in(4, one.instance)
-                adopted.extend(listed(steward, sought=(one.copy,)).found)
+                    adopted.extend(list_store_page(steward, sought=(sample.copy,)).found)
+                    other.release_in(4, sample.instance)
+                adopted.extend(list_store_page(steward, sought=(sample.copy,)).found)
             return getattr(memory, name)
 
-    late._objects._s3 = Stalling()
-    late.release_in(4, one.instance)
+    late._objects._s3 = StallingBucket()
+    late.release_in(4, sample.instance)
     assert bool(adopted) == (stalls_before == 0)
     if stalls_before < 2:
-        TierConformance.assert_readable(steward, one)
+        TierConformance.assert_readable(steward, sample)
     else:
-        expect_error(TierLost, steward.find, one.copy)
-    steward.release_in(5, one.instance)
+        expect_error(TierLost, steward.find, sample.copy)
+    steward.release_in(5, sample.instance)
     assert steward.copies() == ()
 
 
-def test_a_backlog_of_deletions_does_not_block_the_store(tmp_path):
+def test_deletion_backlog_does_not_block_listing(tmp_path):
     store, resume = RemoteDirectoryStore(tmp_path), Event()
     store.release = lambda _: resume.wait()
-    work = ThreadedExecutor({}, {"cold": store}, limit=4)
+    executor = ThreadedExecutor({}, {"cold": store}, limit=4)
     try:
         for job in range(8):
-            work.submit(ReleaseInstance(job, evolve(make_sample(job).instance, place="cold")))
-        work.submit(ListStore(9, "cold"))
-        assert until(work.poll, "the listing ends") == [StoreListed(9, "cold", ())]
+            executor.submit(ReleaseInstance(job, evolve(make_sample(job).instance, place="cold")))
+        executor.submit(ListStore(9, "cold"))
+        assert wait_until(executor.poll, "the listing ends") == [StoreListed(9, "cold", ())]
     finally:
         resume.set()
-        work.close()
+        executor.close()
 
 
-def test_a_bucket_url_survives_a_configuration_file(tmp_path):
+def test_bucket_url_round_trips_through_config_file(tmp_path):
     (file := tmp_path / "pinfold.toml").write_text(
         load({"stores": "cold= S3://bucket/a/B/ , 2TB, ZSTD"}).to_toml()
     )
@@ -183,6 +177,6 @@ def test_a_bucket_url_survives_a_configuration_file(tmp_path):
     "url",
     ["s3://", "s3:/bucket", "gs://bucket", "s3://bucket/../a", "s3://bucket/a?b", "s3://host:9/a"],
 )
-def test_a_malformed_url_is_not_taken_for_a_folder(url):
+def test_malformed_bucket_url_is_not_taken_as_folder(url):
     with pytest.raises(ConfigError, match="s3://BUCKET/PREFIX"):
         load({"stores": f"cold={url}"})

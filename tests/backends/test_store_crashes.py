@@ -28,42 +28,42 @@ PROCESSES = Path(__file__).parents[1] / "support" / "store_processes.py"
 ENVIRONMENT = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[2])}
 
 
-def lines_of(*words: object) -> list[str]:
+def run_store_process(*args: object) -> list[str]:
     """Run a command of `store_processes.py`, and return its output lines."""
-    command = [sys.executable, str(PROCESSES), *map(str, words)]
+    command = [sys.executable, str(PROCESSES), *map(str, args)]
     return subprocess.run(
         command, capture_output=True, text=True, timeout=60, check=True, env=ENVIRONMENT
     ).stdout.splitlines()
 
 
 @pytest.mark.processes
-def test_a_killed_writer_leaves_all_that_was_answered_and_nothing_in_part(tmp_path: Path) -> None:
+def test_killed_writer_keeps_confirmed_commits_whole(tmp_path: Path) -> None:
     for round_number in range(4):
         command = [sys.executable, str(PROCESSES), "stream", str(tmp_path / str(round_number))]
         with subprocess.Popen(
             command, stdout=subprocess.PIPE, text=True, env=ENVIRONMENT
         ) as writer:
             assert writer.stdout is not None
-            said = [writer.stdout.readline() for _ in range(3 + 9 * round_number)]
+            output = [writer.stdout.readline() for _ in range(3 + 9 * round_number)]
             writer.kill()
-            said += writer.stdout.read().splitlines()
-        answered = int(said[-1])
+            output += writer.stdout.read().splitlines()
+        confirmed = int(output[-1])
         with LmdbStore(tmp_path / str(round_number), KIT_SCHEMA) as store:
             parts = Counter(n for n, _ in store.load()["small"])
         assert set(parts.values()) == {3}
         last = max(parts)
         # The writer may have died before it printed the last commit.
-        assert last in (answered, answered + 1)
+        assert last in (confirmed, confirmed + 1)
         assert sorted(parts) == list(range(max(0, last - 9), last + 1))
 
 
 @pytest.mark.processes
-def test_a_file_size_limit_refuses_commits_and_loses_nothing(tmp_path: Path) -> None:
+def test_file_size_limit_refuses_commits_without_loss(tmp_path: Path) -> None:
     """Case C92, with a file size limit instead of a full disk.
 
     A short write has no error number of its own.
     """
-    assert lines_of("fill", tmp_path / "s", 400_000) == [
+    assert run_store_process("fill", tmp_path / "s", 400_000) == [
         "NOT_DONE StoreError True",
         "NOT_DONE True",
         "DONE True",
@@ -72,34 +72,34 @@ def test_a_file_size_limit_refuses_commits_and_loses_nothing(tmp_path: Path) -> 
 
 
 @pytest.mark.processes
-def test_a_fork_neither_uses_nor_breaks_nor_keeps_its_parent_s_store(tmp_path: Path) -> None:
+def test_forked_child_does_not_affect_parent_store(tmp_path: Path) -> None:
     """The child can neither use nor break the store, and does not keep it locked (case C89)."""
-    said = lines_of("fork", tmp_path / "s")
-    assert said == ["child StoreClosed"] * 4 + ["parent [1, 3] 0"]
+    output = run_store_process("fork", tmp_path / "s")
+    assert output == ["child StoreClosed"] * 4 + ["parent [1, 3] 0"]
     # An orphaned grandchild process is still alive.
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         assert list(store.load()["small"]) == [1, 3]
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-@pytest.mark.parametrize("begin", [lambda folder: LmdbStore(folder, KIT_SCHEMA), SsdTier])
-def test_a_folder_is_free_when_its_writer_has_closed_it_though_a_forked_child_lives(
-    begin: Callable[[Path], LmdbStore | SsdTier], tmp_path: Path
+@pytest.mark.parametrize("open_writer", [lambda folder: LmdbStore(folder, KIT_SCHEMA), SsdTier])
+def test_closed_folder_is_unlocked_despite_forked_child(
+    open_writer: Callable[[Path], LmdbStore | SsdTier], tmp_path: Path
 ) -> None:
-    writer = begin(tmp_path / "s")
-    begun, asked = os.pipe(), os.pipe()
+    writer = open_writer(tmp_path / "s")
+    ready_pipe, exit_pipe = os.pipe(), os.pipe()
     child = os.fork()
     if child == 0:
-        os.close(asked[1])
-        os.write(begun[1], b"x")
-        os.read(asked[0], 1)
+        os.close(exit_pipe[1])
+        os.write(ready_pipe[1], b"x")
+        os.read(exit_pipe[0], 1)
         os._exit(0)
-    os.read(begun[0], 1)
+    os.read(ready_pipe[0], 1)
     writer.close()
     try:
-        begin(tmp_path / "s").close()
+        open_writer(tmp_path / "s").close()
     finally:
-        for fd in (*begun, *asked):
+        for fd in (*ready_pipe, *exit_pipe):
             os.close(fd)
         os.waitpid(child, 0)
 
@@ -126,24 +126,24 @@ def small_disk() -> Iterator[Path]:
             subprocess.run(["umount", folder], check=True)
 
 
-def test_a_full_disk_refuses_commits_and_takes_them_when_there_is_room(small_disk: Path) -> None:
+def test_commits_fail_on_full_disk_until_space_is_freed(small_disk: Path) -> None:
     """Covers case C92 on a real file system."""
     (small_disk / "ballast").write_bytes(bytes(300_000))
     store = LmdbStore(small_disk / "s", KIT_SCHEMA)
     done = 0
-    while store.commit(batch(done)) is Outcome.DONE:
+    while store.commit(make_batch(done)) is Outcome.DONE:
         done += 1
     assert isinstance(store.failure, StoreFull)
     assert len(store.load()["small"]) == 8 * done > 0
-    assert store.commit(batch(done)) is Outcome.NOT_DONE
+    assert store.commit(make_batch(done)) is Outcome.NOT_DONE
     (small_disk / "ballast").unlink()
-    assert store.commit(batch(done)) is Outcome.DONE
+    assert store.commit(make_batch(done)) is Outcome.DONE
     store.close()
     with LmdbStore(small_disk / "s", KIT_SCHEMA) as store:
         assert len(store.load()["small"]) == 8 * (done + 1)
 
 
-def test_no_store_can_be_made_on_a_full_disk(small_disk: Path) -> None:
+def test_store_creation_fails_on_full_disk(small_disk: Path) -> None:
     with (small_disk / "ballast").open("wb", buffering=0) as file, suppress(OSError):
         while file.write(bytes(4096)):
             pass
@@ -151,7 +151,7 @@ def test_no_store_can_be_made_on_a_full_disk(small_disk: Path) -> None:
         LmdbStore(small_disk / "s", KIT_SCHEMA)
 
 
-def test_an_existing_store_opens_on_a_full_disk_and_is_claimed_when_there_is_room(small_disk):
+def test_existing_store_opens_on_full_disk(small_disk):
     """A term can be claimed once there is free space again."""
     with LmdbStore(small_disk / "s", KIT_SCHEMA) as store:
         store.fence(1)
@@ -164,14 +164,14 @@ def test_an_existing_store_opens_on_a_full_disk_and_is_claimed_when_there_is_roo
             store.fence(2)
         (small_disk / "ballast").unlink()
         store.fence(2)
-        assert store.commit(batch(0)) is Outcome.DONE
+        assert store.commit(make_batch(0)) is Outcome.DONE
 
 
-def batch(number: int) -> list[tuple[str, Any, Small]]:
+def make_batch(number: int) -> list[tuple[str, Any, Small]]:
     return [("small", (number, part), Small(part, "x" * 2000)) for part in range(8)]
 
 
-def test_every_state_of_the_file_between_two_commits_opens_to_one_of_them(tmp_path: Path) -> None:
+def test_torn_commit_opens_in_old_or_new_state(tmp_path: Path) -> None:
     """Simulate a power loss during a commit.
 
     Any of the commit's pages may be on disk, but the meta page is written last. So with the old
@@ -179,10 +179,10 @@ def test_every_state_of_the_file_between_two_commits_opens_to_one_of_them(tmp_pa
     """
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         for number in range(6):
-            store.commit(batch(number))
+            store.commit(make_batch(number))
         old = store.load()
         before = (tmp_path / "s" / "data.mdb").read_bytes()
-        store.commit([*batch(7), *(("small", (2, part), None) for part in range(8))])
+        store.commit([*make_batch(7), *(("small", (2, part), None) for part in range(8))])
         new = store.load()
         after = (tmp_path / "s" / "data.mdb").read_bytes()
     pages = [
@@ -200,11 +200,11 @@ def test_every_state_of_the_file_between_two_commits_opens_to_one_of_them(tmp_pa
         torn = bytearray(before.ljust(len(after), b"\0"))
         for page in written:
             torn[4096 * page : 4096 * (page + 1)] = after[4096 * page : 4096 * (page + 1)]
-        assert opened(tmp_path, bytes(torn)) == old
-    assert opened(tmp_path, after) == new
+        assert load_file_image(tmp_path, bytes(torn)) == old
+    assert load_file_image(tmp_path, after) == new
 
 
-def opened(tmp_path: Path, data: bytes) -> dict[str, dict[Any, Any]]:
+def load_file_image(tmp_path: Path, data: bytes) -> dict[str, dict[Any, Any]]:
     """Open `data` as a store's database file, and return its tables."""
     folder = Path(tempfile.mkdtemp(dir=tmp_path))
     (folder / "data.mdb").write_bytes(data)
@@ -212,7 +212,7 @@ def opened(tmp_path: Path, data: bytes) -> dict[str, dict[Any, Any]]:
         return store.load()
 
 
-class Broken:
+class FailingEnvironment:
     """A wrapper of an LMDB environment that raises `error` when a write transaction begins."""
 
     def __init__(self, env: Any, error: Exception) -> None:
@@ -227,26 +227,24 @@ class Broken:
         return self.env.begin(write=write)
 
 
-def test_an_error_before_anything_was_written_is_not_done(tmp_path: Path) -> None:
+def test_error_before_any_write_gives_not_done(tmp_path: Path) -> None:
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         real = store._database._env
-        store._database._env = Broken(real, lmdb.Error("mdb_txn_begin", 12))
-        assert store.commit(batch(1)) is Outcome.NOT_DONE
+        store._database._env = FailingEnvironment(real, lmdb.Error("mdb_txn_begin", 12))
+        assert store.commit(make_batch(1)) is Outcome.NOT_DONE
         assert "cannot write to" in str(store.failure)
         store._database._env = real
-        assert store.commit(batch(1)) is Outcome.DONE
+        assert store.commit(make_batch(1)) is Outcome.DONE
 
 
-def test_a_handle_whose_outcome_is_unknown_serves_nothing_more_and_lets_go_of_the_store(
-    tmp_path: Path,
-) -> None:
+def test_store_refuses_all_calls_after_unknown_outcome(tmp_path: Path) -> None:
     """The handle keeps the folder locked until it is closed."""
     store = LmdbStore(tmp_path / "s", KIT_SCHEMA)
     store._database._uncertain = True
     calls: list[Callable[[], object]] = [
         store.load,
         store.scan,
-        lambda: store.commit(batch(1)),
+        lambda: store.commit(make_batch(1)),
         lambda: store.fence(1),
         lambda: store.backup(tmp_path / "b"),
     ]

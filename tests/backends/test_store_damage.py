@@ -13,7 +13,7 @@ from pinfold.testing.records import Small
 
 
 @pytest.fixture
-def full(tmp_path: Path) -> Path:
+def store_folder(tmp_path: Path) -> Path:
     """Return a closed store that has pages of every kind."""
     with LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
         for start in range(0, 400, 40):
@@ -23,50 +23,50 @@ def full(tmp_path: Path) -> Path:
     return tmp_path / "s"
 
 
-def test_a_truncated_file_is_damaged_unless_only_free_pages_are_gone(full: Path) -> None:
-    with LmdbStore(full, KIT_SCHEMA) as store:
-        wanted = store.load()
-    good = (full / "data.mdb").read_bytes()
+def test_truncated_store_is_refused_unless_data_is_intact(store_folder: Path) -> None:
+    with LmdbStore(store_folder, KIT_SCHEMA) as store:
+        expected = store.load()
+    original = (store_folder / "data.mdb").read_bytes()
     intact = 0
-    for size in range(len(good) - 1000, 8192, -4096 * 3):
-        (full / "data.mdb").write_bytes(good[:size])
+    for size in range(len(original) - 1000, 8192, -4096 * 3):
+        (store_folder / "data.mdb").write_bytes(original[:size])
         try:
-            with LmdbStore(full, KIT_SCHEMA, readonly=True) as store:
-                assert store.load() == wanted
+            with LmdbStore(store_folder, KIT_SCHEMA, readonly=True) as store:
+                assert store.load() == expected
                 intact += 1
         except StoreDamaged:
             continue
     assert intact <= 3
 
 
-def test_a_file_cut_inside_its_header_is_refused(full: Path) -> None:
-    os.truncate(full / "data.mdb", 5000)
+def test_store_truncated_in_header_is_refused(store_folder: Path) -> None:
+    os.truncate(store_folder / "data.mdb", 5000)
     with pytest.raises(StoreError):
-        LmdbStore(full, KIT_SCHEMA)
-    assert (full / "data.mdb").stat().st_size == 5000
+        LmdbStore(store_folder, KIT_SCHEMA)
+    assert (store_folder / "data.mdb").stat().st_size == 5000
 
 
-def test_flipped_bits_are_found_or_lie_where_nothing_is(full: Path) -> None:
+def test_bit_flip_in_store_is_detected_or_harmless(store_folder: Path) -> None:
     """Wherever a bit is flipped, either the store raises an error or its contents are intact."""
-    with LmdbStore(full, KIT_SCHEMA) as store:
-        wanted, identity = store.load(), store.identity
-    good = (full / "data.mdb").read_bytes()
-    found = 0
-    for offset in range(3, len(good), len(good) // 150):
-        (full / "data.mdb").write_bytes(
-            good[:offset] + bytes([good[offset] ^ 0x10]) + good[offset + 1 :]
+    with LmdbStore(store_folder, KIT_SCHEMA) as store:
+        expected, identity = store.load(), store.identity
+    original = (store_folder / "data.mdb").read_bytes()
+    detected = 0
+    for offset in range(3, len(original), len(original) // 150):
+        (store_folder / "data.mdb").write_bytes(
+            original[:offset] + bytes([original[offset] ^ 0x10]) + original[offset + 1 :]
         )
         try:
-            with LmdbStore(full, KIT_SCHEMA, readonly=True) as store:
-                assert store.load() == wanted
+            with LmdbStore(store_folder, KIT_SCHEMA, readonly=True) as store:
+                assert store.load() == expected
                 assert store.identity == identity
         except StoreError:
-            found += 1
-    assert found > 20
+            detected += 1
+    assert detected > 20
 
 
 @pytest.mark.parametrize("commits", [6, 9])
-def test_a_flipped_bit_in_a_meta_page_loses_no_commit(tmp_path: Path, commits: int) -> None:
+def test_bit_flip_in_meta_page_loses_no_commit(tmp_path: Path, commits: int) -> None:
     """Flip each bit of the flags, of a root page number and of the transaction ID.
 
     LMDB picks the newer meta page by that ID, so the test covers either page being the newer one.
@@ -74,59 +74,57 @@ def test_a_flipped_bit_in_a_meta_page_loses_no_commit(tmp_path: Path, commits: i
     writer = LmdbStore(tmp_path / "s", KIT_SCHEMA)
     for number in range(commits):
         writer.commit([("small", 0, Small(number, ""))])
-    wanted = writer.load()
-    good = (tmp_path / "s" / "data.mdb").read_bytes()
+    expected = writer.load()
+    original = (tmp_path / "s" / "data.mdb").read_bytes()
     writer.close()
     for page in (0, 4096):
         for offset in (44, 45, 87, 92, 93, *range(144, 152)):
             for bit in range(8):
-                damaged = bytearray(good)
+                damaged = bytearray(original)
                 damaged[page + offset] ^= 1 << bit
                 (tmp_path / "s" / "data.mdb").write_bytes(damaged)
                 with suppress(StoreError), LmdbStore(tmp_path / "s", KIT_SCHEMA) as store:
-                    assert store.load() == wanted, (page, offset, bit)
+                    assert store.load() == expected, (page, offset, bit)
                     store.commit([("small", 0, Small(-1, ""))])
                     assert store.load()["small"] == {0: Small(-1, "")}, (page, offset, bit)
 
 
-def test_only_a_store_that_was_closed_is_opened_without_a_look_at_all_pages(
-    full: Path, monkeypatch: pytest.MonkeyPatch
+def test_pages_are_verified_only_after_unclean_close(
+    store_folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A writer that was killed, perhaps by a damaged page, leaves no record of a clean close."""
     walks: list[str] = []
     monkeypatch.setattr("lmdb.verify.verify", lambda folder: walks.append(folder) or [])
-    with LmdbStore(full, KIT_SCHEMA, readonly=True):
+    with LmdbStore(store_folder, KIT_SCHEMA, readonly=True):
         pass
-    LmdbStore(full, KIT_SCHEMA)._lock.release()  # type: ignore[union-attr]
+    LmdbStore(store_folder, KIT_SCHEMA)._lock.release()  # type: ignore[union-attr]
     assert not walks
-    with LmdbStore(full, KIT_SCHEMA):
+    with LmdbStore(store_folder, KIT_SCHEMA):
         assert len(walks) == 1
 
 
-def test_a_flipped_bit_in_a_record_names_its_key(full: Path) -> None:
-    data = (full / "data.mdb").read_bytes()
-    place = data.rfind(b"t" * 80)
-    (full / "data.mdb").write_bytes(data[:place] + b"T" + data[place + 1 :])
+def test_corrupt_record_error_names_its_key(store_folder: Path) -> None:
+    data = (store_folder / "data.mdb").read_bytes()
+    offset = data.rfind(b"t" * 80)
+    (store_folder / "data.mdb").write_bytes(data[:offset] + b"T" + data[offset + 1 :])
     with (
-        LmdbStore(full, KIT_SCHEMA) as store,
+        LmdbStore(store_folder, KIT_SCHEMA) as store,
         pytest.raises(StoreDamaged, match="record of small under"),
     ):
         store.load()
 
 
-def test_a_store_whose_term_cannot_be_read_is_refused_before_anything_is_read_from_it(
-    full: Path,
-) -> None:
-    with LmdbStore(full, KIT_SCHEMA) as store:
+def test_store_with_unreadable_term_is_refused_on_open(store_folder: Path) -> None:
+    with LmdbStore(store_folder, KIT_SCHEMA) as store:
         store._database.write({TERM_KEY: b"no term"})
     with pytest.raises(StoreDamaged, match="its term cannot be read"):
-        LmdbStore(full, KIT_SCHEMA)
+        LmdbStore(store_folder, KIT_SCHEMA)
 
 
-def test_a_damaged_record_is_not_backed_up(full: Path) -> None:
-    data = (full / "data.mdb").read_bytes()
-    place = data.rfind(b"t" * 80)
-    (full / "data.mdb").write_bytes(data[:place] + b"T" + data[place + 1 :])
-    with LmdbStore(full, KIT_SCHEMA) as store, pytest.raises(StoreDamaged):
-        store.backup(full.parent / "copy")
-    assert sorted(os.listdir(full.parent)) == ["s"]
+def test_backup_refuses_damaged_record(store_folder: Path) -> None:
+    data = (store_folder / "data.mdb").read_bytes()
+    offset = data.rfind(b"t" * 80)
+    (store_folder / "data.mdb").write_bytes(data[:offset] + b"T" + data[offset + 1 :])
+    with LmdbStore(store_folder, KIT_SCHEMA) as store, pytest.raises(StoreDamaged):
+        store.backup(store_folder.parent / "copy")
+    assert sorted(os.listdir(store_folder.parent)) == ["s"]

@@ -16,22 +16,23 @@ from pinfold.core.driver import Outcome
 SCHEMA = {"rows": tuple}
 
 
-def test_scans_backups_and_crash_images_have_every_commit(tmp_path, monkeypatch):
+def test_journaled_commits_reach_scans_and_backups(tmp_path, monkeypatch):
     """A copy of the open file, as a crash would leave it, must also have every commit."""
     monkeypatch.setattr(lmdb_journal, "WRITES_MAX", 60)
-    chance, expected, journaled = random.Random(1), {}, set()
+    rng, expected, journaled = random.Random(1), {}, set()
     with LmdbStore(tmp_path / "store", SCHEMA, journal=True) as store:
         for step in range(30):
             changes = {
-                chance.randrange(50): chance.choice([None, (step,)])
-                for _ in range(chance.choice([1, 3, 20]))
+                rng.randrange(50): rng.choice([None, (step,)])
+                for _ in range(rng.choice([1, 3, 20]))
             }
             assert (
-                store.commit([("rows", key, row) for key, row in changes.items()]) is Outcome.DONE
+                store.commit([("rows", key, record) for key, record in changes.items()])
+                is Outcome.DONE
             )
-            expected = {key: row for key, row in (expected | changes).items() if row}
+            expected = {key: record for key, record in (expected | changes).items() if record}
             journaled.add(store._database.get(lmdb_journal._entry_key(0)) is not None)
-            assert [row[1:] for row in store.scan()] == sorted(expected.items())
+            assert [record[1:] for record in store.scan()] == sorted(expected.items())
             image = tmp_path / str(step)
             store.backup(image) if step % 2 else shutil.copytree(tmp_path / "store", image)
             with LmdbStore(image, SCHEMA, copied=True, journal=step % 3 == 0) as recovered:
@@ -40,7 +41,7 @@ def test_scans_backups_and_crash_images_have_every_commit(tmp_path, monkeypatch)
     assert journaled == {False, True}
 
 
-def test_a_full_store_keeps_what_it_has_confirmed_and_opens_again(tmp_path):
+def test_full_journaled_store_keeps_confirmed_commits(tmp_path):
     limits, confirmed = {"map_bytes": 3 << 19, "map_bytes_max": 3 << 19, "journal": True}, 0
     with LmdbStore(tmp_path, SCHEMA, **limits) as store:
         while (
@@ -53,7 +54,7 @@ def test_a_full_store_keeps_what_it_has_confirmed_and_opens_again(tmp_path):
         assert len(store.load()["rows"]) == confirmed
 
 
-def test_a_damaged_journal_entry_is_named(tmp_path):
+def test_damaged_journal_entry_is_reported(tmp_path):
     with LmdbStore(tmp_path, SCHEMA, journal=True) as store:
         store.commit([("rows", key, (key,)) for key in range(20)])
         key = lmdb_journal._entry_key(0)

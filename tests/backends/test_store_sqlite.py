@@ -15,32 +15,32 @@ from pinfold.testing import StoreConformance
 
 class TestSqliteStore(StoreConformance):
     @pytest.fixture(autouse=True)
-    def _folder(self, tmp_path):
-        self.folder, self.opened, self.spoil = tmp_path, [], lambda store: None
+    def _use_temp_folder(self, tmp_path):
+        self.folder, self.opened, self.inject_defect = tmp_path, [], lambda store: None
         yield
         for store in self.opened:
             store.close()
 
-    def open(self, path, schema):
+    def open_store(self, path, schema):
         self.opened.append(SqliteStore(path, schema))
-        self.spoil(self.opened[-1])
+        self.inject_defect(self.opened[-1])
         return self.opened[-1]
 
     def make_store(self, schema):
-        return self.open(self.folder / f"{len(self.opened)}.db", schema)
+        return self.open_store(self.folder / f"{len(self.opened)}.db", schema)
 
     def reopen(self, store):
         store.close()
-        return self.open(store.path, store.schema)
+        return self.open_store(store.path, store.schema)
 
     crash = reopen
 
     def usurp(self, store, term):
-        self.open(store.path, store.schema).fence(term)
+        self.open_store(store.path, store.schema).fence(term)
 
     def inject(self, store, fault):
         @contextmanager
-        def failing():
+        def failing_transaction():
             del store.transaction
             if fault is not Fault.REFUSED:
                 with store.transaction():
@@ -49,15 +49,15 @@ class TestSqliteStore(StoreConformance):
                         store.db.rollback()
             raise sqlite3.OperationalError("disk I/O error")
 
-        store.transaction = failing
+        store.transaction = failing_transaction
 
     @pytest.mark.parametrize("level", ["OFF", "NORMAL"])
-    def test_the_suite_rejects_it_without_syncs(self, level):
-        self.spoil = lambda store: store.db.execute(f"PRAGMA synchronous = {level}")
+    def test_suite_rejects_sqlite_store_without_syncs(self, level):
+        self.inject_defect = lambda store: store.db.execute(f"PRAGMA synchronous = {level}")
         with pytest.raises(AssertionError, match="although no sync succeeded"):
             self.test_a_commit_is_not_done_without_a_sync()
 
-    def test_the_suite_rejects_it_without_transactions(self):
-        self.spoil = lambda store: setattr(store, "transaction", nullcontext)
+    def test_suite_rejects_sqlite_store_without_transactions(self):
+        self.inject_defect = lambda store: setattr(store, "transaction", nullcontext)
         with pytest.raises(AssertionError, match="was torn"):
             self.test_a_killed_writer_leaves_whole_commits()

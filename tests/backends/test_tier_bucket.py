@@ -29,8 +29,8 @@ from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import FolderTierConformance as Suite
 from pinfold.testing.tiers import expect_error
 from tests.backends.test_shared_stores import SharedStoreChecks
-from tests.support.processes import PINFOLD, in_process, until
-from tests.support.seaweed import BUCKET, fetch, seaweed
+from tests.support.processes import PINFOLD, make_cli_runner, wait_until
+from tests.support.seaweed import BUCKET, fetch, run_seaweed
 
 pytestmark = [
     pytest.mark.processes,
@@ -41,19 +41,19 @@ pytestmark = [
 
 
 @pytest.fixture(scope="module", autouse=True)
-def server(tmp_path_factory):
-    with seaweed(folder := tmp_path_factory.mktemp("seaweed")) as process:
+def s3_server(tmp_path_factory):
+    with run_seaweed(folder := tmp_path_factory.mktemp("seaweed")) as process:
         yield process
     shutil.rmtree(folder)
 
 
 @pytest.fixture
-def url():
+def bucket_url():
     return f"s3://{BUCKET}/{uuid.uuid4()}"
 
 
 @contextmanager
-def frozen(server):
+def pause_server(server):
     """Stop the server process for the duration of the `with` block."""
     server.send_signal(signal.SIGSTOP)
     os.waitpid(server.pid, os.WUNTRACED)
@@ -63,7 +63,7 @@ def frozen(server):
         server.send_signal(signal.SIGCONT)
 
 
-def key(number):
+def make_key(number):
     return pinfold.Key("team", "model", "rev", pinfold.Layout(), f"prefix-{number}", blocks=2)
 
 
@@ -99,10 +99,10 @@ class TestBucket(SharedStoreChecks, Suite):
             self.raw.put_object(name, content)
 
     def test_no_other_user_may_read_the_bytes(self):
-        self.put(self.fresh(), one := self.sample(1))
+        self.put(self.fresh(), sample := self.sample(1))
         with pytest.raises(HTTPError, match="403") as refused:
             fetch(
-                f"{os.environ['AWS_ENDPOINT_URL']}/{BUCKET}/{self.folder.name}/tier/{published_file_name(one.copy)}"
+                f"{os.environ['AWS_ENDPOINT_URL']}/{BUCKET}/{self.folder.name}/tier/{published_file_name(sample.copy)}"
             )
         refused.value.close()
 
@@ -111,42 +111,42 @@ class TestCompressedBucket(TestBucket):
     compress = True
 
 
-def test_a_large_object_is_staged_on_disk_and_read_in_parallel_ranges(url, monkeypatch):
+def test_large_object_is_disk_staged_and_read_in_parallel(bucket_url, monkeypatch):
     monkeypatch.setattr(objects, "STAGED_BYTES_MAX", 1 << 20)
-    store, one = BucketStore(url), make_sample(1, (2 << 20,) * 16)
-    Suite.write(store, one)
+    store, sample = BucketStore(bucket_url), make_sample(1, (2 << 20,) * 16)
+    Suite.write(store, sample)
     assert [file._rolled for file in store._objects.staged.values()] == [True]
-    store.verify(one.instance, one.spec, one.manifest)
+    store.verify(sample.instance, sample.spec, sample.manifest)
     assert not store._objects.staged
-    real, requests, together = store._objects._s3, [], threading.Barrier(4, timeout=30)
+    real, requests, barrier = store._objects._s3, [], threading.Barrier(4, timeout=30)
 
-    class Counted:
+    class CountingBucket:
         def __getattr__(self, name):
             requests.append(name)
             if len(requests) > 1:
-                together.wait()
+                barrier.wait()
             return getattr(real, name)
 
-    store._objects._s3, memory = Counted(), MemoryTier()
-    source = Instance(one.copy, pinfold.Tier.REMOTE_SSD, (), "cold")
-    TierSet({one.instance.tier: memory}, {"cold": store}).run(
-        CloneInstance(1, source, one.instance, one.spec, one.manifest)
+    store._objects._s3, memory = CountingBucket(), MemoryTier()
+    source = Instance(sample.copy, pinfold.Tier.REMOTE_SSD, (), "cold")
+    TierSet({sample.instance.tier: memory}, {"cold": store}).run(
+        CloneInstance(1, source, sample.instance, sample.spec, sample.manifest)
     )
-    Suite.assert_readable(memory, one)
+    Suite.assert_readable(memory, sample)
     assert requests == ["get"] * 5
 
 
-def test_an_object_truncated_after_its_header_was_read_is_corrupt(url):
-    Suite.put(store := BucketStore(url), one := make_sample(1))
-    Suite.assert_readable(store, one)
-    BucketFiles(url).put_object(published_file_name(one.copy), b"short")
-    expect_error(TierCorrupt, store.load, one.instance, one.spec, one.blocks)
+def test_object_truncated_after_header_read_is_corrupt(bucket_url):
+    Suite.put(store := BucketStore(bucket_url), sample := make_sample(1))
+    Suite.assert_readable(store, sample)
+    BucketFiles(bucket_url).put_object(published_file_name(sample.copy), b"short")
+    expect_error(TierCorrupt, store.load, sample.instance, sample.spec, sample.blocks)
 
 
-def test_a_bucket_that_hangs_at_startup_is_marked_later(url, server, monkeypatch):
+def test_bucket_hung_at_startup_is_marked_later(bucket_url, s3_server, monkeypatch):
     monkeypatch.setattr(bucket, "STARTUP_TIMEOUT_S", 0.1)
-    store = BucketStore(url)
-    with frozen(server), pytest.raises(TierIo, match="did not respond"):
+    store = BucketStore(bucket_url)
+    with pause_server(s3_server), pytest.raises(TierIo, match="did not respond"):
         store.claim("c1 cold", marked=False, used=False)
     Suite.put(store, make_sample(1))
     assert store.check(30) == "c1 cold"
@@ -161,18 +161,20 @@ def test_a_bucket_that_hangs_at_startup_is_marked_later(url, server, monkeypatch
         ({}, "missing", "the bucket does not exist"),
     ],
 )
-def test_misconfiguration_gives_a_clear_error(changed, name, message, monkeypatch, tmp_path, capfd):
+def test_bucket_misconfiguration_gives_clear_error(
+    changed, name, message, monkeypatch, tmp_path, capfd
+):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PINFOLD_NODE_DRAM", "1MiB")
-    nobody = f"ipc://{tmp_path}/d"
+    unused_endpoint = f"ipc://{tmp_path}/d"
     for variable, value in {
         **changed,
         "PINFOLD_STORES": f"cold=s3://{name}/kv",
-        "PINFOLD_NODE_DIRECTORIES": nobody,
+        "PINFOLD_NODE_DIRECTORIES": unused_endpoint,
     }.items():
         monkeypatch.setenv(variable, value)
-    cli = in_process(capfd)
-    assert message in cli("--endpoints", nobody, "doctor", "--timeout", "50ms", code=1).out
+    cli = make_cli_runner(capfd)
+    assert message in cli("--endpoints", unused_endpoint, "doctor", "--timeout", "50ms", code=1).out
     assert message in cli("restore", "--from-nodes", code=1).err
     node = subprocess.run(
         [PINFOLD, "node", "--name", "n1"], capture_output=True, text=True, timeout=60, check=False
@@ -180,13 +182,11 @@ def test_misconfiguration_gives_a_clear_error(changed, name, message, monkeypatc
     assert (node.returncode, message in node.stderr, "Traceback" in node.stderr) == (1, True, False)
 
 
-def test_a_cluster_survives_a_frozen_bucket_and_a_new_cluster_serves_its_groups(
-    url, server, tmp_path, capfd, monkeypatch
-):
+def test_cluster_survives_frozen_bucket(bucket_url, s3_server, tmp_path, capfd, monkeypatch):
     """A new cluster that is restored from the bucket alone then serves the same groups."""
     monkeypatch.chdir(tmp_path)
     values = {
-        "stores": f"cold={url},1TiB,zstd",
+        "stores": f"cold={bucket_url},1TiB,zstd",
         "node.dram": "8MiB",
         "node.ssd": "64MiB",
         "directory.scan": "300ms",
@@ -198,45 +198,47 @@ def test_a_cluster_survives_a_frozen_bucket_and_a_new_cluster_serves_its_groups(
     monkeypatch.setenv("PINFOLD_CONFIG", str(options.data / "pinfold.toml"))
     monkeypatch.setenv("PINFOLD_KEYS_FILE", str(key_file_path(options.data / "keys", "admin")))
 
-    def read(numbers):
+    def check_reads(numbers):
         for number in numbers:
-            assert [bytes(block) for block in cache.get_cache(key(number)).data] == data[number]
+            assert [bytes(block) for block in cache.get_cache(make_key(number)).data] == data[
+                number
+            ]
 
-    def is_stored(numbers):
+    def are_only_in_bucket(numbers):
         return all(
-            [copy.node for copy in cache.describe(key(number)).copies] == ["cold"]
+            [copy.node for copy in cache.describe(make_key(number)).copies] == ["cold"]
             for number in numbers
         )
 
-    def is_reported():
-        read(range(4, 12))  # twice the DRAM capacity, so most groups are read from the SSD
+    def is_hang_reported():
+        check_reads(range(4, 12))  # twice the DRAM capacity, so most groups are read from the SSD
         return "store cold is slow or hung" in str(cache.status())
 
     with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
         for number in range(12):
-            cache.put_cache(key(number), data[number], node="n1")
+            cache.put_cache(make_key(number), data[number], node="n1")
             if number < 4:
-                cache.move_cache(key(number), "cold")
-        until(lambda: is_stored(range(4)), "the groups are only in the bucket")
-        with frozen(server):
+                cache.move_cache(make_key(number), "cold")
+        wait_until(lambda: are_only_in_bucket(range(4)), "the groups are only in the bucket")
+        with pause_server(s3_server):
             for number in (4, 11):
-                cache.move_cache(key(number), "cold")
-            until(is_reported, "status names the bucket")
-            read(range(4, 12))
-        until(lambda: is_stored((0, 1, 2, 3, 4, 11)), "the moves complete")
-        with frozen(server), pytest.raises(pinfold.CallFailed, match="DeadlineReached"):
-            cache.get_cache(key(0), timeout_ms=700)
-        read(range(12))
-        findings = in_process(capfd)("doctor", "--json", code=None).out
-        assert f"{url} is readable and writable" in str(json.loads(findings))
+                cache.move_cache(make_key(number), "cold")
+            wait_until(is_hang_reported, "status names the bucket")
+            check_reads(range(4, 12))
+        wait_until(lambda: are_only_in_bucket((0, 1, 2, 3, 4, 11)), "the moves complete")
+        with pause_server(s3_server), pytest.raises(pinfold.CallFailed, match="DeadlineReached"):
+            cache.get_cache(make_key(0), timeout_ms=700)
+        check_reads(range(12))
+        findings = make_cli_runner(capfd)("doctor", "--json", code=None).out
+        assert f"{bucket_url} is readable and writable" in str(json.loads(findings))
         metadata = cluster.store_folder
     shutil.rmtree(options.data)
     with monkeypatch.context() as patch:
         patch.delenv("PINFOLD_CONFIG")
         patch.setenv("PINFOLD_STORES", values["stores"])
-        in_process(capfd)("restore", "--from-nodes", "--data", str(metadata))
+        make_cli_runner(capfd)("restore", "--from-nodes", "--data", str(metadata))
     with LocalCluster(options) as cluster, pinfold.connect(cluster.endpoint) as cache:
-        until(lambda: cache.status().groups, "the objects are adopted")
-        read((0, 1, 2, 3, 4, 11))
-        in_process(capfd)("evict", "--tenant", "team")
-        assert BucketStore(url).copies() == ()
+        wait_until(lambda: cache.status().groups, "the objects are adopted")
+        check_reads((0, 1, 2, 3, 4, 11))
+        make_cli_runner(capfd)("evict", "--tenant", "team")
+        assert BucketStore(bucket_url).copies() == ()

@@ -25,8 +25,8 @@ from pinfold.core.events import BlocksStored, InstanceReleased, WorkFailed
 from pinfold.core.ids import Tier
 from pinfold.testing.samples import Sample, make_sample
 from pinfold.testing.tiers import TierConformance, expect_error
-from tests.support.executor_harness import settle
-from tests.support.processes import until
+from tests.support.executor_harness import wait_for_completions
+from tests.support.processes import wait_until
 
 DEVICE = os.environ.get("PINFOLD_DEVICE", "cpu")
 
@@ -43,7 +43,7 @@ class TestHbmTier(TierConformance):
         tier._slab[tier._block_pieces[sample.copy, sample.instance.slots][block][0][0]] ^= 1
 
 
-class Late(CpuCopyEngine):
+class DelayedCopyEngine(CpuCopyEngine):
     """A copy engine that defers its copies until `held` is cleared."""
 
     def __init__(self) -> None:
@@ -60,105 +60,108 @@ class Late(CpuCopyEngine):
         return not self.waiting
 
 
-def sample(number: int) -> Sample:
+def make_hbm_sample(number: int) -> Sample:
     return make_sample(number, (100, 60), slots=(2 * number, 2 * number + 1), tier=Tier.HBM)
 
 
-def test_blocks_larger_than_pinned_memory_go_through_in_parts(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_blocks_larger_than_staging_are_copied_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hbm, "STAGING_BYTES", 5_000)
-    tier, one = (
+    tier, sample = (
         HbmTier(16, DEVICE),
         make_sample(1, (20_000, 7, 9_000), slots=(9, 1, 2, 3, 4, 0, 12, 11, 10), tier=Tier.HBM),
     )
-    TierConformance.put(tier, one)
-    TierConformance.assert_readable(tier, one)
+    TierConformance.put(tier, sample)
+    TierConformance.assert_readable(tier, sample)
 
 
-def test_a_copy_that_has_begun_holds_its_slots_whoever_gives_it_up() -> None:
+def test_release_waits_for_in_flight_device_copy() -> None:
     """The release is queued behind the copy, so that its slots are not reused while it runs."""
-    engine = Late()
-    tier, one = HbmTier(8, engine=lambda: engine, device="cpu"), sample(1)
-    work = ThreadedExecutor({Tier.HBM: tier})
-    work.submit(StoreBlocks(1, one.instance, one.spec, (0,), one.checksums[:1], one.data[:1]))
-    work.submit(ReleaseInstance(2, one.instance))
-    until(lambda: engine.waiting, "the copy has begun")
-    assert work.poll() == []
-    assert tier.copies() == (one.copy,)
+    engine = DelayedCopyEngine()
+    tier, sample = HbmTier(8, engine=lambda: engine, device="cpu"), make_hbm_sample(1)
+    executor = ThreadedExecutor({Tier.HBM: tier})
+    executor.submit(
+        StoreBlocks(1, sample.instance, sample.spec, (0,), sample.checksums[:1], sample.data[:1])
+    )
+    executor.submit(ReleaseInstance(2, sample.instance))
+    wait_until(lambda: engine.waiting, "the copy has begun")
+    assert executor.poll() == []
+    assert tier.copies() == (sample.copy,)
     engine.held = False
-    assert settle(work, 2) == [BlocksStored(1, one.copy), InstanceReleased(2, one.copy)]
+    assert wait_for_completions(executor, 2) == [
+        BlocksStored(1, sample.copy),
+        InstanceReleased(2, sample.copy),
+    ]
     assert tier.copies() == ()
-    work.close()
+    executor.close()
 
 
-def test_a_device_that_never_signals_is_lost_with_all_that_it_had() -> None:
-    engine = Late()
+def test_hung_device_is_lost_with_all_its_copies() -> None:
+    engine = DelayedCopyEngine()
     engine.held = False
-    told: list[str] = []
+    loss_reasons: list[str] = []
     tier = HbmTier(
-        8, engine=lambda: engine, device="cpu", timeout_s=0.05, on_device_lost=told.append
+        8, engine=lambda: engine, device="cpu", timeout_s=0.05, on_device_lost=loss_reasons.append
     )
-    one, two = sample(1), sample(2)
-    TierConformance.put(tier, one)
+    first, second = make_hbm_sample(1), make_hbm_sample(2)
+    TierConformance.put(tier, first)
     engine.held = True
-    work = ThreadedExecutor({Tier.HBM: tier})
-    work.submit(StoreBlocks(1, two.instance, two.spec, (0,), two.checksums[:1], two.data[:1]))
-    (failed,) = settle(work, 1)
-    assert isinstance(failed, WorkFailed)
-    work.close()
-    assert "copy timed out after 0.05 s" in str(
-        expect_error(TierLost, tier.load, one.instance, one.spec, (0,))
+    executor = ThreadedExecutor({Tier.HBM: tier})
+    executor.submit(
+        StoreBlocks(1, second.instance, second.spec, (0,), second.checksums[:1], second.data[:1])
     )
-    assert told == ["a device copy timed out after 0.05 s"], "the loss is reported once"
+    (failed,) = wait_for_completions(executor, 1)
+    assert isinstance(failed, WorkFailed)
+    executor.close()
+    assert "copy timed out after 0.05 s" in str(
+        expect_error(TierLost, tier.load, first.instance, first.spec, (0,))
+    )
+    assert loss_reasons == ["a device copy timed out after 0.05 s"], "the loss is reported once"
     tier.close()
     engine.held = False
     assert engine.query(), "the delayed copy's buffers must still be allocated"
 
 
-def test_a_tier_that_does_not_wait_for_its_device_is_found_out(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_skipping_device_wait_is_detected_as_corruption(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(HbmTier, "_wait_for_event", lambda *_: None)
     with pytest.raises(TierCorrupt):
-        test_a_device_that_never_signals_is_lost_with_all_that_it_had()
+        test_hung_device_is_lost_with_all_its_copies()
 
 
-def test_no_room_and_no_device_are_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_or_full_gpu_gives_clear_error(monkeypatch: pytest.MonkeyPatch) -> None:
     if not torch.cuda.is_available():
         assert "cuda can't be used" in str(expect_error(TierIo, HbmTier, 1))
 
-    def full(*_: Any, **__: Any) -> Any:
+    def raise_out_of_memory(*_: Any, **__: Any) -> Any:
         raise torch.OutOfMemoryError("CUDA out of memory.\nMore lines")
 
-    monkeypatch.setattr(hbm.torch, "zeros", full)
+    monkeypatch.setattr(hbm.torch, "zeros", raise_out_of_memory)
     assert (
         str(expect_error(TierFull, HbmTier, 1, "cpu"))
         == "cannot allocate 4096 bytes on cpu: CUDA out of memory."
     )
 
 
-def test_both_directions_and_many_threads_at_once() -> None:
+def test_hbm_tier_supports_concurrent_reads_and_writes() -> None:
     tier = HbmTier(64, DEVICE)
     samples = [
         make_sample(first, (3_000, 5_000), slots=(first, first + 2, first + 1), tier=Tier.HBM)
         for first in range(0, 48, 3)
     ]
-    wrong: list[BaseException] = []
+    errors: list[BaseException] = []
 
-    def go(one: Sample) -> None:
+    def write_read_and_release(sample: Sample) -> None:
         try:
             for _ in range(5):
-                TierConformance.put(tier, one)
-                TierConformance.assert_readable(tier, one)
-                tier.release(one.instance)
+                TierConformance.put(tier, sample)
+                TierConformance.assert_readable(tier, sample)
+                tier.release(sample.instance)
         # The main thread asserts that there were no errors.
         except BaseException as error:  # noqa: BLE001
-            wrong.append(error)
+            errors.append(error)
 
-    threads = [Thread(target=go, args=(one,)) for one in samples]
+    threads = [Thread(target=write_read_and_release, args=(sample,)) for sample in samples]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert wrong == []
+    assert errors == []

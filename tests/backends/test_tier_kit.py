@@ -16,7 +16,7 @@ class TestMemoryTier(MemoryTierKit):
     """The conformance suite on the tier that the faulty in-memory tiers derive from."""
 
 
-class TestATierWithALayoutOfItsOwn(FolderTierConformance):
+class TestTierWithCustomLayout(FolderTierConformance):
     """The folder conformance suite makes no assumption about the files inside the folder."""
 
     exclusive = True
@@ -27,17 +27,19 @@ class TestATierWithALayoutOfItsOwn(FolderTierConformance):
 
 
 @pytest.mark.parametrize("bad", BAD_TIERS, ids=lambda bad: bad.tier.__name__)
-def test_a_bad_tier_fails_its_own_test_and_no_other(bad: BadTier) -> None:
+def test_faulty_tier_fails_exactly_its_expected_test(bad: BadTier) -> None:
     failed = run_kit(bad.conformance())
     assert set(failed) == {bad.test}, failed
 
 
-@pytest.mark.parametrize("kit", [MemoryTierKit, SsdTierKit])
-def test_every_test_of_the_kit_has_a_bad_tier(kit: type[MemoryTierKit] | type[SsdTierKit]) -> None:
-    assert set(list_suite_tests(kit)) <= {bad.test for bad in BAD_TIERS}
+@pytest.mark.parametrize("suite", [MemoryTierKit, SsdTierKit])
+def test_every_tier_suite_test_catches_a_faulty_tier(
+    suite: type[MemoryTierKit] | type[SsdTierKit],
+) -> None:
+    assert set(list_suite_tests(suite)) <= {bad.test for bad in BAD_TIERS}
 
 
-def test_under_pytest_a_failure_of_the_kit_shows_what_it_has_seen(tmp_path: Path) -> None:
+def test_suite_failure_under_pytest_shows_the_values(tmp_path: Path) -> None:
     (tmp_path / "test_mine.py").write_text(
         "from pinfold.testing import MemoryTierKit\n"
         "from pinfold.backends.tiers.memory_tier import MemoryTier\n"
@@ -55,7 +57,7 @@ def test_under_pytest_a_failure_of_the_kit_shows_what_it_has_seen(tmp_path: Path
         "test_copies_names_all",
         str(tmp_path),
     ]
-    ran = subprocess.run(
+    result = subprocess.run(
         command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=False
     )
-    assert "assert [] == [1, 2, 3]" in ran.stdout, ran.stdout + ran.stderr
+    assert "assert [] == [1, 2, 3]" in result.stdout, result.stdout + result.stderr

@@ -37,100 +37,105 @@ class TestRemoteDirectoryStore(FileTierConformance):
         return RemoteDirectoryStore(self.folder / "small", capacity_bytes=6000)
 
 
-def test_what_one_node_publishes_another_reads_and_a_third_deletes(tmp_path: Path) -> None:
+def test_nodes_can_read_and_delete_each_others_objects(tmp_path: Path) -> None:
     writer, reader, steward = (RemoteDirectoryStore(tmp_path / "store") for _ in range(3))
-    one = make_sample(1)
-    write(writer, one)
-    expect_error(TierLost, reader.load, one.instance, one.spec, (0,))
+    sample = make_sample(1)
+    write(writer, sample)
+    expect_error(TierLost, reader.load, sample.instance, sample.spec, (0,))
     assert reader.scan().found == ()
-    writer.verify(one.instance, one.spec, one.manifest)
-    assert_readable(reader, one)
-    assert reader.scan().found[0].manifest == one.manifest
-    steward.release(one.instance)
-    steward.release(one.instance)
-    expect_error(TierLost, reader.load, one.instance, one.spec, (0,))
-    expect_error(TierLost, writer.load, one.instance, one.spec, (0,))
+    writer.verify(sample.instance, sample.spec, sample.manifest)
+    assert_readable(reader, sample)
+    assert reader.scan().found[0].manifest == sample.manifest
+    steward.release(sample.instance)
+    steward.release(sample.instance)
+    expect_error(TierLost, reader.load, sample.instance, sample.spec, (0,))
+    expect_error(TierLost, writer.load, sample.instance, sample.spec, (0,))
 
 
-def test_what_a_dead_writer_left_is_named_and_can_be_released(tmp_path: Path) -> None:
+def test_dead_writers_partial_object_can_be_released(tmp_path: Path) -> None:
     writer, steward = (
         RemoteDirectoryStore(tmp_path / "store"),
         RemoteDirectoryStore(tmp_path / "store"),
     )
-    one = make_sample(1)
-    write(writer, one, (0,))
+    sample = make_sample(1)
+    write(writer, sample, (0,))
     writer.close()
     # Opening the store deletes nothing.
-    assert RemoteDirectoryStore(tmp_path / "store").copies() == (one.copy,)
+    assert RemoteDirectoryStore(tmp_path / "store").copies() == (sample.copy,)
     assert steward.scan().found == ()
-    steward.release(one.instance)
+    steward.release(sample.instance)
     assert steward.copies() == ()
 
 
-@pytest.mark.parametrize(("mine", "other"), [(2, 3), (3, 2)])
-def test_a_steward_neither_names_nor_releases_what_another_version_has_published(
-    mine: int, other: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("own_version", "other_version"), [(2, 3), (3, 2)])
+def test_steward_ignores_objects_of_other_format_version(
+    own_version: int, other_version: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The steward neither lists nor deletes such objects."""
 
-    def use(version: int) -> None:
+    def use_format_version(version: int) -> None:
         for module in (blockfile, filetier):
             monkeypatch.setattr(module, "VERSION", version)
 
-    store, one = RemoteDirectoryStore(tmp_path / "store"), make_sample(1)
-    use(other)
-    put(store, one)
-    use(mine)
+    store, sample = RemoteDirectoryStore(tmp_path / "store"), make_sample(1)
+    use_format_version(other_version)
+    put(store, sample)
+    use_format_version(own_version)
     assert (store.copies(), len(store.scan().foreign)) == ((), 1)
-    store.release(one.instance)
-    use(other)
-    assert_readable(store, one)
+    store.release(sample.instance)
+    use_format_version(other_version)
+    assert_readable(store, sample)
 
 
-def test_a_writer_whose_object_was_deleted_cannot_publish_it(tmp_path: Path) -> None:
+def test_writer_cannot_publish_deleted_object(tmp_path: Path) -> None:
     writer, steward = (
         RemoteDirectoryStore(tmp_path / "store"),
         RemoteDirectoryStore(tmp_path / "store"),
     )
-    one = make_sample(1)
-    write(writer, one)
-    steward.release(one.instance)
-    expect_error(TierLost, writer.verify, one.instance, one.spec, one.manifest)
-    assert steward.copies() == ()
-    writer.release(one.instance)
-
-
-def test_a_second_writer_of_one_object_is_refused(tmp_path: Path) -> None:
-    one, two = RemoteDirectoryStore(tmp_path / "store"), RemoteDirectoryStore(tmp_path / "store")
     sample = make_sample(1)
-    write(one, sample, (0,))
-    expect_error(TierRefused, write, two, sample)
-    put(one, sample)
-    expect_error(TierRefused, write, two, sample)
-    assert_readable(two, sample)
+    write(writer, sample)
+    steward.release(sample.instance)
+    expect_error(TierLost, writer.verify, sample.instance, sample.spec, sample.manifest)
+    assert steward.copies() == ()
+    writer.release(sample.instance)
 
 
-def test_the_limit_counts_what_all_nodes_wrote(tmp_path: Path) -> None:
-    one, two = (RemoteDirectoryStore(tmp_path / "store", capacity_bytes=10_000) for _ in range(2))
-    put(one, make_sample(1))
-    put(two, make_sample(2))
-    assert one.used_bytes == two.used_bytes > 8192
-    expect_error(TierFull, put, one, make_sample(3))
-    two.release(make_sample(1).instance)
-    put(one, make_sample(3))
+def test_second_writer_of_an_object_is_refused(tmp_path: Path) -> None:
+    first, second = (
+        RemoteDirectoryStore(tmp_path / "store"),
+        RemoteDirectoryStore(tmp_path / "store"),
+    )
+    sample = make_sample(1)
+    write(first, sample, (0,))
+    expect_error(TierRefused, write, second, sample)
+    put(first, sample)
+    expect_error(TierRefused, write, second, sample)
+    assert_readable(second, sample)
 
 
-def test_a_store_and_an_ssd_tier_have_the_same_files(tmp_path: Path) -> None:
-    one = make_sample(1)
+def test_store_capacity_counts_writes_of_all_nodes(tmp_path: Path) -> None:
+    first, second = (
+        RemoteDirectoryStore(tmp_path / "store", capacity_bytes=10_000) for _ in range(2)
+    )
+    put(first, make_sample(1))
+    put(second, make_sample(2))
+    assert first.used_bytes == second.used_bytes > 8192
+    expect_error(TierFull, put, first, make_sample(3))
+    second.release(make_sample(1).instance)
+    put(first, make_sample(3))
+
+
+def test_shared_store_reads_ssd_tier_files(tmp_path: Path) -> None:
+    sample = make_sample(1)
     tier = SsdTier(tmp_path / "ssd")
-    put(tier, one)
+    put(tier, sample)
     tier.close()
     store = RemoteDirectoryStore(tmp_path / "ssd")
-    assert_readable(store, one)
+    assert_readable(store, sample)
     assert store.scan().foreign == ("lock",)
 
 
-CHILD = """
+CHILD_SCRIPT = """
 import sys
 from pathlib import Path
 from pinfold.backends.tiers.remote import RemoteDirectoryStore
@@ -157,11 +162,11 @@ print(read)
 
 
 @pytest.mark.processes
-def test_several_processes_write_read_list_and_delete_at_once(tmp_path: Path) -> None:
+def test_processes_use_shared_store_concurrently(tmp_path: Path) -> None:
     RemoteDirectoryStore(tmp_path / "store").close()
     children = [
         subprocess.Popen(
-            [sys.executable, "-c", CHILD, str(tmp_path / "store"), str(first)],
+            [sys.executable, "-c", CHILD_SCRIPT, str(tmp_path / "store"), str(first)],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,

@@ -36,13 +36,13 @@ class TestSsdTierWithXxh3(SsdTierKit):
     checksum = "xxh3"
 
 
-def test_the_format_is_the_one_that_version_2_names() -> None:
+def test_block_file_format_version_2_is_unchanged() -> None:
     """A failure means that existing files have become unreadable.
 
     If the change is intended, raise `VERSION` and document what happens to old files.
     """
-    one = make_sample(7)
-    header = blockfile.encode_header(one.copy, one.spec, one.checksums, one.manifest)
+    sample = make_sample(7)
+    header = blockfile.encode_header(sample.copy, sample.spec, sample.checksums, sample.manifest)
     assert len(header) == 4096
     assert header.startswith(b"pinfold\n\x02\x00")
     assert (
@@ -51,27 +51,27 @@ def test_the_format_is_the_one_that_version_2_names() -> None:
     )
 
 
-def test_a_header_comes_back_as_it_was(tmp_path: Path) -> None:
-    one = make_sample(7, (5,) * 3000)
+def test_block_file_header_round_trips(tmp_path: Path) -> None:
+    sample = make_sample(7, (5,) * 3000)
     tier = SsdTier(tmp_path / "t")
-    put(tier, one)
-    where = blockfile.compute_file_layout(one.copy, one.spec)
-    assert where.data_offset > 4096
-    assert where.data_offset % 4096 == 0
-    raw = (tmp_path / "t" / published_file_name(one.copy)).read_bytes()
-    assert len(raw) == where.file_bytes == tier.used_bytes
-    assert raw[where.data_offset :] == b"".join(one.data)
-    header = blockfile.decode_header("f", raw[: where.data_offset], len(raw))
+    put(tier, sample)
+    layout = blockfile.compute_file_layout(sample.copy, sample.spec)
+    assert layout.data_offset > 4096
+    assert layout.data_offset % 4096 == 0
+    raw = (tmp_path / "t" / published_file_name(sample.copy)).read_bytes()
+    assert len(raw) == layout.file_bytes == tier.used_bytes
+    assert raw[layout.data_offset :] == b"".join(sample.data)
+    header = blockfile.decode_header("f", raw[: layout.data_offset], len(raw))
     assert header == blockfile.BlockFileHeader(
-        one.copy, one.spec, one.checksums, one.manifest, where
+        sample.copy, sample.spec, sample.checksums, sample.manifest, layout
     )
     tier.close()
 
 
-def test_names_are_copy_ids_and_nothing_else() -> None:
+def test_only_copy_ids_parse_as_file_names() -> None:
     assert parse_file_name("c0.12.3.blocks") == (CopyId(0, 12, 3), True)
     assert parse_file_name("c0.12.3.part") == (CopyId(0, 12, 3), False)
-    for stranger in (
+    for foreign_name in (
         "c0.12.3",
         "c0.12.blocks",
         "c00.12.3.blocks",
@@ -79,53 +79,56 @@ def test_names_are_copy_ids_and_nothing_else() -> None:
         "xc0.1.1.part",
         "c-1.-1.-1.part",
     ):
-        assert parse_file_name(stranger) is None
+        assert parse_file_name(foreign_name) is None
 
 
-def test_every_turned_bit_of_a_file_is_found(tmp_path: Path) -> None:
-    one = make_sample(1)
+def test_ssd_scan_detects_every_bit_flip(tmp_path: Path) -> None:
+    sample = make_sample(1)
     tier = SsdTier(tmp_path / "t")
-    put(tier, one)
-    path = tmp_path / "t" / published_file_name(one.copy)
-    whole = path.read_bytes()
+    put(tier, sample)
+    path = tmp_path / "t" / published_file_name(sample.copy)
+    original = path.read_bytes()
     padding = range(
-        whole.rindex(b"}") + 1, blockfile.compute_file_layout(one.copy, one.spec).data_offset
+        original.rindex(b"}") + 1,
+        blockfile.compute_file_layout(sample.copy, sample.spec).data_offset,
     )
-    for at in [at for at in range(len(whole)) if at not in padding or at % 16 == 0]:
-        broken = bytearray(whole)
-        broken[at] ^= 1 << at % 8
+    for offset in [
+        offset for offset in range(len(original)) if offset not in padding or offset % 16 == 0
+    ]:
+        broken = bytearray(original)
+        broken[offset] ^= 1 << offset % 8
         path.write_bytes(broken)
         report = tier.scan()
-        assert report.found == (), f"byte {at}"
+        assert report.found == (), f"byte {offset}"
         assert len(report.damaged) + len(report.refused) == 1
         # Bytes 8 and 9 hold the version.
-        assert bool(report.refused) == (at in (8, 9)), f"byte {at}"
-    path.write_bytes(whole)
+        assert bool(report.refused) == (offset in (8, 9)), f"byte {offset}"
+    path.write_bytes(original)
     assert len(tier.scan().found) == 1
     tier.close()
 
 
-def test_every_length_but_the_right_one_is_found(tmp_path: Path) -> None:
-    one = make_sample(1)
+def test_ssd_scan_detects_wrong_file_length(tmp_path: Path) -> None:
+    sample = make_sample(1)
     tier = SsdTier(tmp_path / "t")
-    put(tier, one)
-    path = tmp_path / "t" / published_file_name(one.copy)
-    whole = path.read_bytes()
-    for length in (0, 1, 31, 32, 33, 4095, 4096, 4097, len(whole) - 1, len(whole) + 1):
-        path.write_bytes(whole.ljust(length, b"\0")[:length])
+    put(tier, sample)
+    path = tmp_path / "t" / published_file_name(sample.copy)
+    original = path.read_bytes()
+    for length in (0, 1, 31, 32, 33, 4095, 4096, 4097, len(original) - 1, len(original) + 1):
+        path.write_bytes(original.ljust(length, b"\0")[:length])
         report = tier.scan()
         assert (report.found, len(report.damaged)) == ((), 1), length
     tier.close()
     # A damaged file does not prevent opening.
-    assert SsdTier(tmp_path / "t").copies() == (one.copy,)
+    assert SsdTier(tmp_path / "t").copies() == (sample.copy,)
 
 
-def test_another_format_version_is_refused_with_a_sentence_and_kept(tmp_path: Path) -> None:
-    one = make_sample(1)
+def test_file_of_other_format_version_is_refused_and_kept(tmp_path: Path) -> None:
+    sample = make_sample(1)
     tier = SsdTier(tmp_path / "t")
-    put(tier, one)
+    put(tier, sample)
     tier.close()
-    path = tmp_path / "t" / published_file_name(one.copy)
+    path = tmp_path / "t" / published_file_name(sample.copy)
     raw = bytearray(path.read_bytes())
     raw[8] = 9
     path.write_bytes(raw)
@@ -135,47 +138,47 @@ def test_another_format_version_is_refused_with_a_sentence_and_kept(tmp_path: Pa
         "c0.1.0.blocks has format version 9; this pinfold reads version 2"
     ]
     assert (report.found, report.damaged) == ((), ())
-    expect_error(TierRefused, tier.load, one.instance, one.spec, (0,))
+    expect_error(TierRefused, tier.load, sample.instance, sample.spec, (0,))
     assert path.read_bytes() == raw
     assert tier.used_bytes == len(raw)
     tier.close()
 
 
-def test_another_copys_file_under_this_name_is_not_read(tmp_path: Path) -> None:
-    one, two = make_sample(1, (50, 50)), make_sample(2, (50, 50))
+def test_file_renamed_to_another_copy_is_corrupt(tmp_path: Path) -> None:
+    first, second = make_sample(1, (50, 50)), make_sample(2, (50, 50))
     tier = SsdTier(tmp_path / "t")
-    put(tier, one)
+    put(tier, first)
     tier.close()
-    (tmp_path / "t" / published_file_name(one.copy)).rename(
-        tmp_path / "t" / published_file_name(two.copy)
+    (tmp_path / "t" / published_file_name(first.copy)).rename(
+        tmp_path / "t" / published_file_name(second.copy)
     )
     tier = SsdTier(tmp_path / "t")
-    expect_error(TierCorrupt, tier.load, two.instance, two.spec, (0,))
+    expect_error(TierCorrupt, tier.load, second.instance, second.spec, (0,))
     assert "contains a different copy, c0.1.0" in tier.scan().damaged[0].sentence
     tier.close()
 
 
-def test_room_is_counted_over_the_life_of_the_directory(tmp_path: Path) -> None:
-    one, two = make_sample(1), make_sample(2)
-    each = blockfile.compute_file_layout(one.copy, one.spec).file_bytes
-    tier = SsdTier(tmp_path / "t", capacity_bytes=each + 100)
-    write(tier, one, (0,))
-    assert tier.used_bytes == each
-    expect_error(TierFull, write, tier, two)
-    put(tier, one)
+def test_ssd_space_accounting_survives_restart(tmp_path: Path) -> None:
+    first, second = make_sample(1), make_sample(2)
+    file_bytes = blockfile.compute_file_layout(first.copy, first.spec).file_bytes
+    tier = SsdTier(tmp_path / "t", capacity_bytes=file_bytes + 100)
+    write(tier, first, (0,))
+    assert tier.used_bytes == file_bytes
+    expect_error(TierFull, write, tier, second)
+    put(tier, first)
     tier.close()
-    tier = SsdTier(tmp_path / "t", capacity_bytes=each + 100)
-    assert tier.used_bytes == each
-    expect_error(TierFull, write, tier, two)
-    tier.release(one.instance)
-    tier.release(one.instance)
+    tier = SsdTier(tmp_path / "t", capacity_bytes=file_bytes + 100)
+    assert tier.used_bytes == file_bytes
+    expect_error(TierFull, write, tier, second)
+    tier.release(first.instance)
+    tier.release(first.instance)
     assert tier.used_bytes == 0
-    put(tier, two)
+    put(tier, second)
     tier.close()
 
 
 @pytest.mark.parametrize(
-    ("call", "number", "error"),
+    ("call", "error_number", "error"),
     [
         ("posix_fallocate", errno.ENOSPC, TierFull),
         ("posix_fallocate", errno.EDQUOT, TierFull),
@@ -188,155 +191,159 @@ def test_room_is_counted_over_the_life_of_the_directory(tmp_path: Path) -> None:
         ("pread", errno.EIO, TierIo),
     ],
 )
-def test_a_failing_call_is_a_typed_error_and_nothing_is_published(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, number: int, error: type[TierIo]
+def test_failed_syscall_raises_tier_error_without_publishing(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    call: str,
+    error_number: int,
+    error: type[TierIo],
 ) -> None:
-    tier, one, two = SsdTier(tmp_path / "t"), make_sample(1), make_sample(2)
+    tier, first, second = SsdTier(tmp_path / "t"), make_sample(1), make_sample(2)
 
-    def failing(*_: object) -> None:
-        raise OSError(number, os.strerror(number))
+    def raise_os_error(*_: object) -> None:
+        raise OSError(error_number, os.strerror(error_number))
 
     with monkeypatch.context() as patch:
-        patch.setattr(os, call, failing)
-        raised = expect_error(error, put, tier, one)
-    assert os.strerror(number) in str(raised)
+        patch.setattr(os, call, raise_os_error)
+        raised = expect_error(error, put, tier, first)
+    assert os.strerror(error_number) in str(raised)
     assert tier.scan().found == ()
-    expect_error(TierLost, tier.load, one.instance, one.spec, (0,))
-    tier.release(one.instance)
+    expect_error(TierLost, tier.load, first.instance, first.spec, (0,))
+    tier.release(first.instance)
     assert (tier.copies(), tier.used_bytes) == ((), 0)
-    put(tier, two)
-    assert_readable(tier, two)
+    put(tier, second)
+    assert_readable(tier, second)
     tier.close()
 
 
-def open_files(folder: Path) -> list[str]:
+def list_open_files(folder: Path) -> list[str]:
     """Return the paths in `folder` that this process has open."""
-    open_ = [os.readlink(fd.path) for fd in os.scandir("/proc/self/fd") if os.path.lexists(fd.path)]
-    return [name for name in open_ if name.startswith(f"{folder}{os.sep}")]
+    paths = [os.readlink(fd.path) for fd in os.scandir("/proc/self/fd") if os.path.lexists(fd.path)]
+    return [name for name in paths if name.startswith(f"{folder}{os.sep}")]
 
 
-def test_what_was_given_up_or_refused_leaves_neither_a_file_nor_a_descriptor(
+def test_aborted_write_leaks_no_file_or_descriptor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tier, one, two = SsdTier(tmp_path / "t"), make_sample(1), make_sample(2)
-    write(tier, one)
-    assert len(open_files(tmp_path / "t")) == 2
-    tier.release(one.instance)
+    tier, first, second = SsdTier(tmp_path / "t"), make_sample(1), make_sample(2)
+    write(tier, first)
+    assert len(list_open_files(tmp_path / "t")) == 2
+    tier.release(first.instance)
 
-    def full(*_: object) -> None:
+    def raise_enospc(*_: object) -> None:
         raise OSError(errno.ENOSPC, "full")
 
-    monkeypatch.setattr(os, "posix_fallocate", full)
-    expect_error(TierFull, write, tier, two)
-    assert open_files(tmp_path / "t") == [str(tmp_path / "t" / "lock")]
+    monkeypatch.setattr(os, "posix_fallocate", raise_enospc)
+    expect_error(TierFull, write, tier, second)
+    assert list_open_files(tmp_path / "t") == [str(tmp_path / "t" / "lock")]
     assert os.listdir(tmp_path / "t") == ["lock"]
     tier.close()
 
 
-def test_after_a_failed_fsync_a_second_one_is_not_believed(
+def test_fsync_is_not_retried_after_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tier, one = SsdTier(tmp_path / "t"), make_sample(1)
-    write(tier, one)
+    tier, sample = SsdTier(tmp_path / "t"), make_sample(1)
+    write(tier, sample)
     fsync, calls = os.fsync, []
 
-    def failing(fd: int) -> None:
+    def fail_first_fsync(fd: int) -> None:
         calls.append(fd)
         if len(calls) == 1:
             raise OSError(errno.EIO, "lost")
         fsync(fd)
 
-    monkeypatch.setattr(os, "fsync", failing)
-    assert not expect_error(TierIo, tier.verify, one.instance, one.spec, one.manifest).definite
+    monkeypatch.setattr(os, "fsync", fail_first_fsync)
+    assert not expect_error(
+        TierIo, tier.verify, sample.instance, sample.spec, sample.manifest
+    ).definite
     assert "can no longer be published" in str(
-        expect_error(TierIo, tier.verify, one.instance, one.spec, one.manifest)
+        expect_error(TierIo, tier.verify, sample.instance, sample.spec, sample.manifest)
     )
     assert len(calls) == 1
     tier.close()
 
 
-def test_a_name_that_may_not_be_durable_is_taken_back(
+def test_failed_directory_sync_unpublishes_the_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tier, one = SsdTier(tmp_path / "t"), make_sample(1)
-    write(tier, one)
+    tier, sample = SsdTier(tmp_path / "t"), make_sample(1)
+    write(tier, sample)
 
-    def failing(_: Files) -> None:
+    def fail_directory_sync(_: Files) -> None:
         raise TierIo("the directory can't be synced", definite=False)
 
-    monkeypatch.setattr(Files, "sync_directory", failing)
-    expect_error(TierIo, tier.verify, one.instance, one.spec, one.manifest)
-    expect_error(TierLost, tier.load, one.instance, one.spec, (0,))
+    monkeypatch.setattr(Files, "sync_directory", fail_directory_sync)
+    expect_error(TierIo, tier.verify, sample.instance, sample.spec, sample.manifest)
+    expect_error(TierLost, tier.load, sample.instance, sample.spec, (0,))
     assert os.listdir(tmp_path / "t") == ["lock"]
     tier.close()
 
 
-def test_short_reads_and_writes_are_carried_on(
+def test_short_reads_and_writes_are_continued(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pread, pwritev = os.pread, os.pwritev
     monkeypatch.setattr(os, "pread", lambda fd, count, at: pread(fd, min(count, 37), at))
     monkeypatch.setattr(os, "pwritev", lambda fd, views, at: pwritev(fd, [views[0][:53]], at))
-    tier, one = SsdTier(tmp_path / "t"), make_sample(1)
-    put(tier, one)
-    assert_readable(tier, one)
+    tier, sample = SsdTier(tmp_path / "t"), make_sample(1)
+    put(tier, sample)
+    assert_readable(tier, sample)
     tier.close()
 
 
-def test_a_file_system_without_allocation_is_served_too(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def unsupported(*_: object) -> None:
+def test_ssd_tier_works_without_fallocate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def raise_unsupported(*_: object) -> None:
         raise OSError(errno.EOPNOTSUPP, "no")
 
-    monkeypatch.setattr(os, "posix_fallocate", unsupported)
-    tier, one = SsdTier(tmp_path / "t"), make_sample(1)
-    put(tier, one)
-    assert_readable(tier, one)
+    monkeypatch.setattr(os, "posix_fallocate", raise_unsupported)
+    tier, sample = SsdTier(tmp_path / "t"), make_sample(1)
+    put(tier, sample)
+    assert_readable(tier, sample)
     tier.close()
 
 
-def test_a_directory_that_cannot_be_is_one_sentence(tmp_path: Path) -> None:
+def test_invalid_ssd_folder_raises_tier_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     expect_error(TierRefused, SsdTier, tmp_path / "file")
     expect_error(TierLost, SsdTier, tmp_path / "no" / "parent")
 
 
-def test_the_lock_names_its_holder_and_ends_with_it(tmp_path: Path) -> None:
+def test_ssd_lock_names_holder_and_is_freed_on_close(tmp_path: Path) -> None:
     tier = SsdTier(tmp_path / "t")
     assert str(os.getpid()) in str(expect_error(TierRefused, SsdTier, tmp_path / "t"))
     tier.close()
     SsdTier(tmp_path / "t").close()
 
 
-def test_a_quick_scan_reads_headers_only_and_loads_verify(tmp_path: Path) -> None:
-    tier, one = SsdTier(tmp_path / "t"), make_sample(1)
-    put(tier, one)
+def test_quick_scan_skips_data_but_load_verifies_it(tmp_path: Path) -> None:
+    tier, sample = SsdTier(tmp_path / "t"), make_sample(1)
+    put(tier, sample)
     tier.close()
-    path = tmp_path / "t" / published_file_name(one.copy)
+    path = tmp_path / "t" / published_file_name(sample.copy)
     raw = bytearray(path.read_bytes())
     raw[-1] ^= 1
     path.write_bytes(raw)
     tier = SsdTier(tmp_path / "t")
     assert len(tier.scan(verify_bytes=False).found) == 1
     assert tier.scan().found == ()
-    expect_error(TierCorrupt, tier.load, one.instance, one.spec, (3,))
-    assert tier.load(one.instance, one.spec, (0,))[0] == one.checksums[:1]
+    expect_error(TierCorrupt, tier.load, sample.instance, sample.spec, (3,))
+    assert tier.load(sample.instance, sample.spec, (0,))[0] == sample.checksums[:1]
     tier.close()
 
 
-def test_a_group_of_no_blocks_is_kept_too(tmp_path: Path) -> None:
-    one = make_sample(1)
-    empty = evolve(one.spec, sizes=())
+def test_ssd_tier_stores_group_without_blocks(tmp_path: Path) -> None:
+    sample = make_sample(1)
+    empty = evolve(sample.spec, sizes=())
     manifest = manifest_hash(empty.checksum, (), ())
     tier = SsdTier(tmp_path / "t")
-    tier.write(one.instance, empty, (), (), ())
-    assert tier.verify(one.instance, empty, manifest) == manifest
-    assert tier.load(one.instance, empty, ()) == ((), ())
+    tier.write(sample.instance, empty, (), (), ())
+    assert tier.verify(sample.instance, empty, manifest) == manifest
+    assert tier.load(sample.instance, empty, ()) == ((), ())
     tier.close()
 
 
-CHILD = """
+KILLED_WRITER_SCRIPT = """
 import os, signal, sys
 from pathlib import Path
 from pinfold.backends.tiers.files import Files
@@ -368,22 +375,22 @@ print("sealed", flush=True)
 
 
 @pytest.mark.processes
-def test_a_process_killed_at_any_step_leaves_whole_copies_or_none(tmp_path: Path) -> None:
-    earlier, one = make_sample(1), make_sample(2)
+def test_kill_at_any_step_leaves_whole_copy_or_none(tmp_path: Path) -> None:
+    earlier, new_sample = make_sample(1), make_sample(2)
     outcomes: list[tuple[int, tuple[str, ...]]] = []
     while True:
         directory = tmp_path / f"t{len(outcomes)}"
         tier = SsdTier(directory)
         put(tier, earlier)
         tier.close()
-        command = [sys.executable, "-c", CHILD, str(directory), str(len(outcomes))]
+        command = [sys.executable, "-c", KILLED_WRITER_SCRIPT, str(directory), str(len(outcomes))]
         child = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
         assert child.returncode in (0, -signal.SIGKILL), child.stderr
         tier = SsdTier(directory)  # the lock was released when its holder exited
         report = tier.scan()
         assert report.damaged == ()
         assert [each.copy for each in report.found] == list(tier.copies())
-        for sample in (earlier, one)[: len(report.found)]:
+        for sample in (earlier, new_sample)[: len(report.found)]:
             assert_readable(tier, sample)
         if child.stdout == "sealed\n":
             assert len(report.found) == 2

@@ -8,7 +8,7 @@ import pytest
 
 from pinfold.core import commands, events, node, orders
 from pinfold.core.answers import Created
-from pinfold.core.client import call_lifecycle as client_steps
+from pinfold.core.client import call_lifecycle as call_lifecycle
 from pinfold.core.directory import machine as directory
 from pinfold.core.directory import timers
 from pinfold.core.directory.handlers import queries
@@ -17,27 +17,27 @@ from pinfold.core.directory.records.table import READABLE
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, State
 from pinfold.core.node import freeing
-from pinfold.core.node import registration as node_links
-from tests.cases.switches import declare_case_mutant, everywhere, wrapped
+from pinfold.core.node import registration as registration
+from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_function
 
 
-def wrapped_create(patch: pytest.MonkeyPatch, around: Any) -> None:
-    whole = directory._COMMAND_HANDLERS[commands.Create]
+def wrap_create_handler(patch: pytest.MonkeyPatch, wrapper: Any) -> None:
+    original = directory._COMMAND_HANDLERS[commands.Create]
     patch.setitem(
-        directory._COMMAND_HANDLERS, commands.Create, lambda *given: around(whole, *given)
+        directory._COMMAND_HANDLERS, commands.Create, lambda *args: wrapper(original, *args)
     )
 
 
 @declare_case_mutant(
     "C62", "capacity", "Capacity; Aborted move; CAP-1", "only eviction releases capacity"
 )
-def counted_down_by_eviction_only(patch: pytest.MonkeyPatch) -> None:
-    def left(whole: Any, turn: Any, copy: Any) -> None:
-        whole(turn, copy)
+def only_eviction_releases_capacity(patch: pytest.MonkeyPatch) -> None:
+    def remove_without_releasing(original: Any, ctx: Any, copy: Any) -> None:
+        original(ctx, copy)
         if copy.role is not ledger.FREEING:
-            turn.state.used[copy.node] = turn.state.used.get(copy.node, 0) + copy.slots
+            ctx.state.used[copy.node] = ctx.state.used.get(copy.node, 0) + copy.slots
 
-    wrapped(patch, ledger._on_copy_removed, left)
+    wrap_function(patch, ledger._on_copy_removed, remove_without_releasing)
 
 
 @declare_case_mutant(
@@ -46,15 +46,15 @@ def counted_down_by_eviction_only(patch: pytest.MonkeyPatch) -> None:
     "Capacity; CAP-1",
     "a Create reserves capacity even if the group already exists",
 )
-def reserve_before_looking(patch: pytest.MonkeyPatch) -> None:
-    def create(whole: Any, turn: Any, session: Any, hold: Any, body: Any) -> Any:
-        group = turn.state.groups.get(body.spec.group)
+def existing_group_reserves_capacity(patch: pytest.MonkeyPatch) -> None:
+    def reserve_then_create(original: Any, ctx: Any, session: Any, hold: Any, body: Any) -> Any:
+        group = ctx.state.groups.get(body.spec.group)
         if group is not None and group.state in READABLE:
-            copy = turn.state.copies[group.id][0]
-            turn.state.used[copy.node] += copy.slots
-        return whole(turn, session, hold, body)
+            copy = ctx.state.copies[group.id][0]
+            ctx.state.used[copy.node] += copy.slots
+        return original(ctx, session, hold, body)
 
-    wrapped_create(patch, create)
+    wrap_create_handler(patch, reserve_then_create)
 
 
 @declare_case_mutant(
@@ -63,14 +63,14 @@ def reserve_before_looking(patch: pytest.MonkeyPatch) -> None:
     "Migration; CAP-1",
     "an abort does not cancel a copy job that is storing blocks",
 )
-def one_stage_is_forgotten(patch: pytest.MonkeyPatch) -> None:
+def abort_skips_storing_job(patch: pytest.MonkeyPatch) -> None:
 
-    def end_job(whole: Any, turn: Any, copy: Any) -> None:
-        job = turn.state.jobs.get(copy)
+    def cancel_unless_storing(original: Any, ctx: Any, copy: Any) -> None:
+        job = ctx.state.jobs.get(copy)
         if job is None or not job.storing_mask:
-            whole(turn, copy)
+            original(ctx, copy)
 
-    wrapped(patch, freeing.cancel_copy_job, end_job)
+    wrap_function(patch, freeing.cancel_copy_job, cancel_unless_storing)
 
 
 @declare_case_mutant(
@@ -79,12 +79,12 @@ def one_stage_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     "Capacity; CAP-1",
     "an inventory entry reports its number of blocks instead of its slots",
 )
-def sizes_are_summed(patch: pytest.MonkeyPatch) -> None:
+def inventory_counts_blocks_as_slots(patch: pytest.MonkeyPatch) -> None:
 
-    def entry(whole: Any, config: Any, copy: Any) -> Any:
-        return evolve(whole(config, copy), slots=len(copy.spec.sizes))
+    def make_entry_with_block_count(original: Any, config: Any, copy: Any) -> Any:
+        return evolve(original(config, copy), slots=len(copy.spec.sizes))
 
-    wrapped(patch, node_links._make_inventory_entry, entry)
+    wrap_function(patch, registration._make_inventory_entry, make_entry_with_block_count)
 
 
 @declare_case_mutant(
@@ -93,22 +93,22 @@ def sizes_are_summed(patch: pytest.MonkeyPatch) -> None:
     "Tiering within a node; Bounded work; LIVE-1",
     "a node processes completed copies between tiers only when a Reserve order arrives",
 )
-def acknowledged_when_admitting(patch: pytest.MonkeyPatch) -> None:
-    waiting_ends: list[Any] = []
-    kind, whole = node.COMPLETION_HANDLERS[events.InstanceCloned]
+def tier_copy_waits_for_reserve(patch: pytest.MonkeyPatch) -> None:
+    pending_completions: list[Any] = []
+    kind, original = node.COMPLETION_HANDLERS[events.InstanceCloned]
     reserve = node.ORDER_HANDLERS[orders.Reserve]
 
-    def take_reserve(turn: Any, order: Any, body: Any) -> None:
-        while waiting_ends:
-            whole(turn, *waiting_ends.pop())
-        reserve(turn, order, body)
+    def complete_then_reserve(ctx: Any, order: Any, body: Any) -> None:
+        while pending_completions:
+            original(ctx, *pending_completions.pop())
+        reserve(ctx, order, body)
 
     patch.setitem(
         node.COMPLETION_HANDLERS,
         events.InstanceCloned,
-        (kind, lambda turn, work, event: waiting_ends.append((work, event))),
+        (kind, lambda ctx, operation, event: pending_completions.append((operation, event))),
     )
-    patch.setitem(node.ORDER_HANDLERS, orders.Reserve, take_reserve)
+    patch.setitem(node.ORDER_HANDLERS, orders.Reserve, complete_then_reserve)
 
 
 @declare_case_mutant(
@@ -117,27 +117,27 @@ def acknowledged_when_admitting(patch: pytest.MonkeyPatch) -> None:
     "Writes; Crashed writer; LIVE-1",
     "timed-out copies are cleaned up only when a Create arrives",
 )
-def swept_when_creating(patch: pytest.MonkeyPatch) -> None:
+def only_create_expires_copies(patch: pytest.MonkeyPatch) -> None:
     sweep = timers._expire_due_copies
-    patch.setattr(timers, "_expire_due_copies", lambda turn: None)
+    patch.setattr(timers, "_expire_due_copies", lambda ctx: None)
 
-    def create(whole: Any, turn: Any, session: Any, hold: Any, body: Any) -> Any:
-        sweep(turn)
-        return whole(turn, session, hold, body)
+    def expire_then_create(original: Any, ctx: Any, session: Any, hold: Any, body: Any) -> Any:
+        sweep(ctx)
+        return original(ctx, session, hold, body)
 
-    wrapped_create(patch, create)
+    wrap_create_handler(patch, expire_then_create)
 
 
 @declare_case_mutant(
     "C69", "client", "Limits; Livelock", "a client retries a refused call without a pause"
 )
-def asks_again_at_once(patch: pytest.MonkeyPatch) -> None:
+def client_retries_without_backoff(patch: pytest.MonkeyPatch) -> None:
 
-    def sleep(turn: Any, record: Any, *_: Any) -> None:
-        turn.update_call(record, step="pause", waits=record.waits + 1, sleep_until=turn.now)
-        turn.wake_at(turn.now)
+    def wake_immediately(ctx: Any, record: Any, *_: Any) -> None:
+        ctx.update_call(record, step="pause", waits=record.waits + 1, sleep_until=ctx.now)
+        ctx.wake_at(ctx.now)
 
-    everywhere(patch, client_steps.pause_call, sleep)
+    replace_everywhere(patch, call_lifecycle.pause_call, wake_immediately)
 
 
 @declare_case_mutant(
@@ -146,13 +146,13 @@ def asks_again_at_once(patch: pytest.MonkeyPatch) -> None:
     "Capacity; Aborted move; CAP-1",
     "a node drops a copy's record when freeing starts, before it completes",
 )
-def dropped_at_the_end(patch: pytest.MonkeyPatch) -> None:
+def copy_forgotten_before_free(patch: pytest.MonkeyPatch) -> None:
 
-    def let_go(whole: Any, turn: Any, copy: Any, *, free_ordered: bool) -> None:
-        whole(turn, copy, free_ordered=free_ordered)
-        turn.state.copies.pop(copy.id, None)
+    def free_and_forget(original: Any, ctx: Any, copy: Any, *, free_ordered: bool) -> None:
+        original(ctx, copy, free_ordered=free_ordered)
+        ctx.state.copies.pop(copy.id, None)
 
-    wrapped(patch, freeing.start_freeing, let_go)
+    wrap_function(patch, freeing.start_freeing, free_and_forget)
 
 
 @declare_case_mutant(
@@ -163,43 +163,43 @@ def dropped_at_the_end(patch: pytest.MonkeyPatch) -> None:
 )
 def second_writer_is_accepted(patch: pytest.MonkeyPatch) -> None:
 
-    def found(whole: Any, turn: Any, session: Any, hold: Any, body: Any) -> Any:
-        group = turn.state.groups.get(body.spec.group)
+    def accept_second_writer(original: Any, ctx: Any, session: Any, hold: Any, body: Any) -> Any:
+        group = ctx.state.groups.get(body.spec.group)
         if group is not None and group.state is State.WRITING:
-            copy = turn.state.copies[group.id][0]
-            address = turn.state.nodes[copy.node].address
+            copy = ctx.state.copies[group.id][0]
+            address = ctx.state.nodes[copy.node].address
             return Created(
-                group.id, group.target, copy.node, address, hold, group.epoch, turn.revision
+                group.id, group.target, copy.node, address, hold, group.epoch, ctx.revision
             )
-        return whole(turn, session, hold, body)
+        return original(ctx, session, hold, body)
 
-    wrapped_create(patch, found)
+    wrap_create_handler(patch, accept_second_writer)
 
 
 @declare_case_mutant(
     "C83", "writing", "Bounded work; ANSWER-1", "any write in progress blocks all waiters"
 )
-def all_wait_for_all(patch: pytest.MonkeyPatch) -> None:
+def any_write_blocks_waiters(patch: pytest.MonkeyPatch) -> None:
 
-    def outcome(whole: Any, turn: Any, waiter: Any) -> str:
-        if any(group.state is State.WRITING for group in turn.state.groups.values()):
+    def wait_for_all_writes(original: Any, ctx: Any, waiter: Any) -> str:
+        if any(group.state is State.WRITING for group in ctx.state.groups.values()):
             return ""
-        told: str = whole(turn, waiter)
-        return told
+        outcome: str = original(ctx, waiter)
+        return outcome
 
-    wrapped(patch, queries._wait_outcome, outcome)
+    wrap_function(patch, queries._wait_outcome, wait_for_all_writes)
 
 
 @declare_case_mutant(
     "C86", "holds", "Limits; Livelock", "the directory busy-polls while a hold blocks eviction"
 )
-def tries_in_a_tight_loop(patch: pytest.MonkeyPatch) -> None:
+def blocked_eviction_busy_polls(patch: pytest.MonkeyPatch) -> None:
 
-    def next_due(whole: Any, turn: Any) -> int:
-        due: int = whole(turn)
-        return turn.now if turn.state.eviction_blocked else due
+    def tick_now_if_blocked(original: Any, ctx: Any) -> int:
+        due: int = original(ctx)
+        return ctx.now if ctx.state.eviction_blocked else due
 
-    wrapped(patch, timers.next_tick_time, next_due)
+    wrap_function(patch, timers.next_tick_time, tick_now_if_blocked)
 
 
 @declare_case_mutant(
@@ -208,11 +208,13 @@ def tries_in_a_tight_loop(patch: pytest.MonkeyPatch) -> None:
     "Migration; Lost source; MOVE-1",
     "a second move is checked against the state from before the first",
 )
-def accepted_between_guard_and_write(patch: pytest.MonkeyPatch) -> None:
+def move_checks_stale_state(patch: pytest.MonkeyPatch) -> None:
 
-    def happen(whole: Any, turn: Any, g: Any, on: Any, c: Any, k: Any) -> Any:
-        if on is ledger.On.MOVE and g.state in (State.MIGRATING_OUT, State.MIGRATING_IN):
-            g = evolve(g, state=State.LOCAL, target=NO_COPY, source=NO_COPY)
-        return whole(turn, g, on, c, k)
+    def transition_from_stale_state(
+        original: Any, ctx: Any, group: Any, event: Any, copy: Any, facts: Any
+    ) -> Any:
+        if event is ledger.On.MOVE and group.state in (State.MIGRATING_OUT, State.MIGRATING_IN):
+            group = evolve(group, state=State.LOCAL, target=NO_COPY, source=NO_COPY)
+        return original(ctx, group, event, copy, facts)
 
-    wrapped(patch, ledger.try_transition, happen)
+    wrap_function(patch, ledger.try_transition, transition_from_stale_state)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from pinfold.core.answers import EvictAccepted, Released, RequestReleased
-from pinfold.core.client import call_lifecycle as client_steps
+from pinfold.core.client import call_lifecycle as call_lifecycle
 from pinfold.core.commands import Batch, Evict
 from pinfold.core.directory import machine as directory
 from pinfold.core.directory.handlers import creation
@@ -18,9 +18,9 @@ from pinfold.core.directory.records.transitions import NULL_COPY
 from pinfold.core.directory.state import Copy
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import GroupId
-from tests.cases.switches import declare_case_mutant, wrapped
+from tests.cases.switches import declare_case_mutant, wrap_function
 
-READ_AFTER_THE_PIN = 3
+USES_AFTER_READ = 3
 """The use count of a group that was put, pinned and then read."""
 
 
@@ -30,33 +30,35 @@ READ_AFTER_THE_PIN = 3
     "Holds; Overtaking release; HOLD-1",
     "ReleaseRequest releases only the groups that were read",
 )
-def only_what_was_read(patch: pytest.MonkeyPatch) -> None:
-    def release_request(turn: Any, session: Any, request: str) -> RequestReleased:
-        state, owner = turn.state, holds.owner_of(turn.state, session)
+def unread_groups_stay_pinned(patch: pytest.MonkeyPatch) -> None:
+    def release_only_read_groups(ctx: Any, session: Any, request: str) -> RequestReleased:
+        state, owner = ctx.state, holds.owner_of(ctx.state, session)
         found = [
             hold
             for hold in holds.iter_holds(state)
             if (hold.owner, hold.request) == (owner, request)
         ]
-        read = [hold for hold in found if state.access[hold.group][2] >= READ_AFTER_THE_PIN]
+        read = [hold for hold in found if state.access[hold.group][2] >= USES_AFTER_READ]
         for hold in read:
-            holds.release_hold(turn, session, hold.id, hold.kind)
-        return RequestReleased(request, len(read), turn.revision)
+            holds.release_hold(ctx, session, hold.id, hold.kind)
+        return RequestReleased(request, len(read), ctx.revision)
 
-    patch.setattr(holds, "handle_release_request", release_request)
+    patch.setattr(holds, "handle_release_request", release_only_read_groups)
 
 
 @declare_case_mutant(
     "C03", "holds", "Holds; Double release; HOLD-1", "releasing an unknown hold succeeds silently"
 )
-def unknown_release_is_silent(patch: pytest.MonkeyPatch) -> None:
-    def quiet(release: Any, turn: Any, session: Any, hold_id: Any, *given: Any) -> Any:
-        answer = release(turn, session, hold_id, *given)
-        if isinstance(answer, Refusal) and answer.reason == "UnknownHold":
-            return Released(GroupId(b""), hold_id, turn.revision)
-        return answer
+def unknown_hold_release_succeeds(patch: pytest.MonkeyPatch) -> None:
+    def release_ignoring_unknown(
+        release: Any, ctx: Any, session: Any, hold_id: Any, *args: Any
+    ) -> Any:
+        response = release(ctx, session, hold_id, *args)
+        if isinstance(response, Refusal) and response.reason == "UnknownHold":
+            return Released(GroupId(b""), hold_id, ctx.revision)
+        return response
 
-    wrapped(patch, holds.release_hold, quiet)
+    wrap_function(patch, holds.release_hold, release_ignoring_unknown)
 
 
 @declare_case_mutant(
@@ -67,40 +69,42 @@ def unknown_release_is_silent(patch: pytest.MonkeyPatch) -> None:
 )
 def double_release_steals_pin(patch: pytest.MonkeyPatch) -> None:
 
-    def clamped(release: Any, turn: Any, session: Any, hold_id: Any, *given: Any) -> Any:
-        if hold_id not in turn.state.holds and turn.state.pinned:
-            copy = next(iter(turn.state.pinned))
-            ended = turn.state.pinned.pop(copy) - 1
-            if ended > 0:
-                turn.state.pinned[copy] = ended
-            return Released(turn.state.group_of[copy], hold_id, turn.revision)
-        return release(turn, session, hold_id, *given)
+    def release_any_pin(release: Any, ctx: Any, session: Any, hold_id: Any, *args: Any) -> Any:
+        if hold_id not in ctx.state.holds and ctx.state.pinned:
+            copy = next(iter(ctx.state.pinned))
+            remaining = ctx.state.pinned.pop(copy) - 1
+            if remaining > 0:
+                ctx.state.pinned[copy] = remaining
+            return Released(ctx.state.group_of[copy], hold_id, ctx.revision)
+        return release(ctx, session, hold_id, *args)
 
-    wrapped(patch, holds.release_hold, clamped)
+    wrap_function(patch, holds.release_hold, release_any_pin)
 
 
 @declare_case_mutant(
     "C09", "move", "Migration; MOVE-1", "a move whose target is gone keeps its source and its state"
 )
-def record_before_hold(patch: pytest.MonkeyPatch) -> None:
-    for (state, on, role), row in list(table.TABLE.items()):
-        if on is On.ENDED and state in table.MOVING and role == 0:
+def lost_target_leaves_move_open(patch: pytest.MonkeyPatch) -> None:
+    for (state, event, role), transition in list(table.TABLE.items()):
+        if event is On.ENDED and state in table.MOVING and role == 0:
 
-            def body(g: Any, c: Any, k: Any, whole: Any = row.body) -> Any:
-                return (g, None) if k.gone else whole(g, c, k)
+            def drop_target_only(
+                group: Any, copy: Any, facts: Any, original: Any = transition.body
+            ) -> Any:
+                return (group, None) if facts.gone else original(group, copy, facts)
 
             patch.setitem(
                 table.TABLE,
-                (state, on, role),
+                (state, event, role),
                 table.Transition(
-                    row.state,
-                    on,
-                    row.role,
-                    (*row.next_states, state),
-                    row.checks,
-                    body,
-                    row.others,
-                    row.effects,
+                    transition.state,
+                    event,
+                    transition.role,
+                    (*transition.next_states, state),
+                    transition.checks,
+                    drop_target_only,
+                    transition.others,
+                    transition.effects,
                 ),
             )
 
@@ -111,14 +115,14 @@ def record_before_hold(patch: pytest.MonkeyPatch) -> None:
     "Migration; Fencing",
     "Free is sent at every change to a FREEING copy, not only when it becomes FREEING",
 )
-def free_whenever_freeing(patch: pytest.MonkeyPatch) -> None:
+def free_order_is_duplicated(patch: pytest.MonkeyPatch) -> None:
 
-    def again(changed: Any, turn: Any, was: Copy, copy: Copy) -> None:
-        changed(turn, was, copy)
-        if copy.role is was.role is ledger.FREEING:
-            ledger.order_copy_deletion(turn, copy)
+    def resend_free_on_change(changed: Any, ctx: Any, previous: Copy, copy: Copy) -> None:
+        changed(ctx, previous, copy)
+        if copy.role is previous.role is ledger.FREEING:
+            ledger.order_copy_deletion(ctx, copy)
 
-    wrapped(patch, ledger._on_copy_changed, again)
+    wrap_function(patch, ledger._on_copy_changed, resend_free_on_change)
 
 
 @declare_case_mutant(
@@ -126,39 +130,39 @@ def free_whenever_freeing(patch: pytest.MonkeyPatch) -> None:
     "holds",
     "Holds; Pinned drain; HOLD-1",
     "an eviction in a batch skips its preconditions",
-    tests=("test_an_eviction_in_a_batch_meets_the_checks_that_it_meets_alone",),
+    tests=("test_batched_eviction_cannot_bypass_holds",),
 )
-def batch_past_the_checks(patch: pytest.MonkeyPatch) -> None:
-    def apply(turn: Any, session: Any, hold: Any, body: Any) -> Any:
-        group = turn.state.groups.get(body.group) if isinstance(body, Evict) else None
-        row = None if group is None else table.find_transition(group, On.EVICT, NULL_COPY)
-        if group is None or row is None:
-            return real(turn, session, hold, body)
-        known = gather_facts(turn, group, NULL_COPY, others=1)
-        turn.next_revision()
-        apply_transition(turn, group, row, NULL_COPY, known)
-        return EvictAccepted(group.id, False, turn.revision, turn.revision)
+def batch_evict_skips_preconditions(patch: pytest.MonkeyPatch) -> None:
+    def evict_unchecked(ctx: Any, session: Any, hold: Any, body: Any) -> Any:
+        group = ctx.state.groups.get(body.group) if isinstance(body, Evict) else None
+        transition = None if group is None else table.find_transition(group, On.EVICT, NULL_COPY)
+        if group is None or transition is None:
+            return original(ctx, session, hold, body)
+        facts = gather_facts(ctx, group, NULL_COPY, others=1)
+        ctx.next_revision()
+        apply_transition(ctx, group, transition, NULL_COPY, facts)
+        return EvictAccepted(group.id, False, ctx.revision, ctx.revision)
 
-    def apply_batch(batch: Any, turn: Any, session: Any, first: Any, body: Batch) -> Any:
+    def apply_batch_unchecked(batch: Any, ctx: Any, session: Any, first: Any, body: Batch) -> Any:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(directory, "apply_command", apply)
-            return batch(turn, session, first, body)
+            inner.setattr(directory, "apply_command", evict_unchecked)
+            return batch(ctx, session, first, body)
 
-    real = directory.apply_command
-    wrapped(patch, directory.apply_batch, apply_batch)
+    original = directory.apply_command
+    wrap_function(patch, directory.apply_batch, apply_batch_unchecked)
 
 
 @declare_case_mutant(
     "C19", "writing", "Holds; Crashed writer; HOLD-1", "a Create does not pin the new group"
 )
-def put_without_a_hold(patch: pytest.MonkeyPatch) -> None:
-    def reserve(whole: Any, turn: Any, session: Any, hold: Any, *given: Any) -> Any:
-        answer = whole(turn, session, hold, *given)
-        if hold in turn.state.holds:
-            holds.delete_hold(turn, turn.state.holds[hold])
-        return answer
+def create_takes_no_pin(patch: pytest.MonkeyPatch) -> None:
+    def reserve_and_drop_hold(original: Any, ctx: Any, session: Any, hold: Any, *args: Any) -> Any:
+        response = original(ctx, session, hold, *args)
+        if hold in ctx.state.holds:
+            holds.delete_hold(ctx, ctx.state.holds[hold])
+        return response
 
-    wrapped(patch, creation._reserve_copy, reserve)
+    wrap_function(patch, creation._reserve_copy, reserve_and_drop_hold)
 
 
 @declare_case_mutant(
@@ -167,11 +171,11 @@ def put_without_a_hold(patch: pytest.MonkeyPatch) -> None:
     "Holds; Overtaking release; HOLD-2",
     "a call releases its hold only if it ends while reading",
 )
-def release_from_reading_only(patch: pytest.MonkeyPatch) -> None:
+def only_reading_calls_release_holds(patch: pytest.MonkeyPatch) -> None:
 
-    def let_go(whole: Any, turn: Any, record: Any) -> Any:
+    def release_only_if_reading(original: Any, ctx: Any, record: Any) -> Any:
         if record.hold is not None and record.step != "read":
-            record = turn.update_call(record, hold=None)
-        return whole(turn, record)
+            record = ctx.update_call(record, hold=None)
+        return original(ctx, record)
 
-    wrapped(patch, client_steps.release_call_resources, let_go)
+    wrap_function(patch, call_lifecycle.release_call_resources, release_only_if_reading)

@@ -30,7 +30,7 @@ from pinfold.core.node import tiering as tiers
 from pinfold.transport import codec, sockets
 from pinfold.transport.base import WireClosed
 from pinfold.transport.polled import PolledBase
-from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapped_method
+from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_function, wrap_method
 
 
 @declare_case_mutant(
@@ -39,22 +39,22 @@ from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapp
     "Guards; BYTES-1",
     "a tier trusts a file's name and ignores the copy ID in its header",
 )
-def whose_it_is_is_not_checked(patch: pytest.MonkeyPatch) -> None:
+def file_header_id_is_ignored(patch: pytest.MonkeyPatch) -> None:
 
-    def read_header(whole: Any, tier: Any, copy: Any) -> Any:
+    def read_header_trusting_name(original: Any, tier: Any, copy: Any) -> Any:
         name = filetier.published_file_name(copy)
         length = tier._files.size(name)
-        wanted = (
+        header_length = (
             filetier.parse_header_length(name, tier._files.read(name, 0, filetier.PREAMBLE_BYTES))
             if length >= 32
             else 0
         )
-        if not wanted or length < wanted:
-            return whole(tier, copy)
-        header = filetier.decode_header(name, tier._files.read(name, 0, wanted), length)
+        if not header_length or length < header_length:
+            return original(tier, copy)
+        header = filetier.decode_header(name, tier._files.read(name, 0, header_length), length)
         return attrs.evolve(header, copy=copy)
 
-    wrapped_method(patch, filetier.FileTier, "_read_header", read_header)
+    wrap_method(patch, filetier.FileTier, "_read_header", read_header_trusting_name)
 
 
 @declare_case_mutant(
@@ -62,14 +62,14 @@ def whose_it_is_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     "tier",
     "Bounded work",
     "a tier error crashes the node instead of failing one operation with WorkFailed",
-    tests=("test_a_tier_that_fails_ends_its_work_and_the_next_work_is_done",),
+    tests=("test_executor_continues_after_tier_failure",),
 )
-def errors_go_up(patch: pytest.MonkeyPatch) -> None:
+def tier_error_crashes_node(patch: pytest.MonkeyPatch) -> None:
 
-    def run(whole: Any, tiers: Any, work: Any) -> Any:
-        return tiers._dispatch_transfer(work)
+    def run_without_catching(original: Any, tiers: Any, operation: Any) -> Any:
+        return tiers._dispatch_transfer(operation)
 
-    wrapped_method(patch, executor.TierSet, "run", run)
+    wrap_method(patch, executor.TierSet, "run", run_without_catching)
 
 
 @declare_case_mutant(
@@ -79,7 +79,9 @@ def errors_go_up(patch: pytest.MonkeyPatch) -> None:
     "the circuit breaker never opens for an unresponsive peer",
 )
 def circuit_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
-    everywhere(patch, pacing.breaker_after_failure, lambda found, now, limits: pacing.CLOSED)
+    replace_everywhere(
+        patch, pacing.breaker_after_failure, lambda breaker, now, limits: pacing.CLOSED
+    )
 
 
 @declare_case_mutant(
@@ -87,19 +89,19 @@ def circuit_breaker_never_opens(patch: pytest.MonkeyPatch) -> None:
     "tier",
     "Migration; COPY-1",
     "a write to a full device is reported as successful",
-    tests=("test_a_write_that_the_medium_has_no_room_for_is_never_told_as_done",),
+    tests=("test_write_to_full_tier_fails_with_no_space",),
 )
-def full_is_a_success(patch: pytest.MonkeyPatch) -> None:
+def full_device_write_succeeds(patch: pytest.MonkeyPatch) -> None:
 
-    def do(whole: Any, tiers: Any, work: Any) -> Any:
+    def dispatch_ignoring_full_tier(original: Any, tiers: Any, operation: Any) -> Any:
         try:
-            return whole(tiers, work)
+            return original(tiers, operation)
         except TierFull:
-            if isinstance(work, StoreBlocks):
-                return events.BlocksStored(work.job, work.instance.copy)
+            if isinstance(operation, StoreBlocks):
+                return events.BlocksStored(operation.job, operation.instance.copy)
             raise
 
-    wrapped_method(patch, executor.TierSet, "_dispatch_transfer", do)
+    wrap_method(patch, executor.TierSet, "_dispatch_transfer", dispatch_ignoring_full_tier)
 
 
 @declare_case_mutant(
@@ -107,14 +109,14 @@ def full_is_a_success(patch: pytest.MonkeyPatch) -> None:
     "tier",
     "Capacity; CAP-1",
     "a node does not reduce its advertised capacity when a device is full",
-    tests=("test_a_write_without_room_tells_at_once_how_much_is_short",),
+    tests=("test_full_disk_reports_shortfall_immediately",),
 )
-def shortfalls_are_not_told(patch: pytest.MonkeyPatch) -> None:
+def full_device_is_not_reported(patch: pytest.MonkeyPatch) -> None:
 
-    def nothing(turn: Any, work: Any) -> None:
+    def keep_capacity(ctx: Any, operation: Any) -> None:
         return None
 
-    everywhere(patch, tiers.reduce_capacity, nothing)
+    replace_everywhere(patch, tiers.reduce_capacity, keep_capacity)
 
 
 @declare_case_mutant(
@@ -122,21 +124,21 @@ def shortfalls_are_not_told(patch: pytest.MonkeyPatch) -> None:
     "capacity",
     "Capacity; BYTES-1",
     "a block takes one slot, regardless of its size",
-    tests=("test_a_block_takes_as_many_slots_as_it_needs",),
+    tests=("test_block_sizes_round_up_to_whole_slots",),
 )
-def any_slot_will_do(patch: pytest.MonkeyPatch) -> None:
-    everywhere(patch, ids.slots_of, len)
+def block_takes_one_slot(patch: pytest.MonkeyPatch) -> None:
+    replace_everywhere(patch, ids.slots_of, len)
 
 
 @declare_case_mutant("C87", "move", "Limits", "a fetch requests all missing blocks at once")
 def fetch_is_not_chunked(patch: pytest.MonkeyPatch) -> None:
 
-    def ask(whole: Any, turn: Any, job: Any) -> None:
-        config, turn.config = turn.config, attrs.evolve(turn.config, fetch_chunk=1_000_000)
-        whole(turn, job)
-        turn.config = config
+    def request_all_blocks(original: Any, ctx: Any, job: Any) -> None:
+        config, ctx.config = ctx.config, attrs.evolve(ctx.config, fetch_chunk=1_000_000)
+        original(ctx, job)
+        ctx.config = config
 
-    wrapped(patch, copy_jobs.request_missing_blocks, ask)
+    wrap_function(patch, copy_jobs.request_missing_blocks, request_all_blocks)
 
 
 @declare_case_mutant(
@@ -147,13 +149,13 @@ def fetch_is_not_chunked(patch: pytest.MonkeyPatch) -> None:
     "heartbeats report",
     slow=True,
 )
-def snapshot_at_once(patch: pytest.MonkeyPatch) -> None:
+def missed_orders_go_unnoticed(patch: pytest.MonkeyPatch) -> None:
 
-    def heartbeat(turn: Any, event: Any) -> None:
-        heard = turn.state.numbers.get(event.node, 0)
-        membership.apply_heartbeat(turn, attrs.evolve(event, number=heard))
+    def assume_all_orders_received(ctx: Any, event: Any) -> None:
+        last_order_number = ctx.state.numbers.get(event.node, 0)
+        membership.apply_heartbeat(ctx, attrs.evolve(event, number=last_order_number))
 
-    patch.setitem(directory._EVENT_HANDLERS, reports.Heartbeat, heartbeat)
+    patch.setitem(directory._EVENT_HANDLERS, reports.Heartbeat, assume_all_orders_received)
 
 
 @declare_case_mutant(
@@ -164,9 +166,9 @@ def snapshot_at_once(patch: pytest.MonkeyPatch) -> None:
     "directory",
     slow=True,
 )
-def numbers_are_not_compared(patch: pytest.MonkeyPatch) -> None:
+def heartbeats_skip_resync(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(directory._EVENT_HANDLERS, reports.Heartbeat, membership.apply_heartbeat)
-    patch.setitem(node.HANDLERS, orders.HeartbeatSeen, lambda turn, event: turn.ignore_event())
+    patch.setitem(node.HANDLERS, orders.HeartbeatSeen, lambda ctx, event: ctx.ignore_event())
 
 
 @declare_case_mutant(
@@ -176,26 +178,26 @@ def numbers_are_not_compared(patch: pytest.MonkeyPatch) -> None:
     "a ROUTER socket silently drops messages when its pipe is full",
     slow=True,
 )
-def router_by_default(patch: pytest.MonkeyPatch) -> None:
+def router_drops_when_full(patch: pytest.MonkeyPatch) -> None:
 
-    def init(whole: Any, router: Any, *given: Any) -> None:
-        whole(router, *given)
+    def init_lossy_router(original: Any, router: Any, *args: Any) -> None:
+        original(router, *args)
         router.socket.setsockopt(zmq.ROUTER_MANDATORY, 0)
 
-    wrapped_method(patch, sockets.Router, "__init__", init)
+    wrap_method(patch, sockets.Router, "__init__", init_lossy_router)
 
 
 @declare_case_mutant("C96", "transport", "Bounded work", "a send to a full pipe blocks", slow=True)
 def send_blocks_when_full(patch: pytest.MonkeyPatch) -> None:
 
-    def send(whole: Any, ends: Any, *shot: Any) -> bool:
-        if whole(ends, *shot):
+    def send_after_sleeping(original: Any, socket: Any, *frame_args: Any) -> bool:
+        if original(socket, *frame_args):
             return True
         time.sleep(1.2)
-        again: bool = whole(ends, *shot)
-        return again
+        sent: bool = original(socket, *frame_args)
+        return sent
 
-    wrapped_method(patch, sockets._ZmqSocket, "_send_frame", send)
+    wrap_method(patch, sockets._ZmqSocket, "_send_frame", send_after_sleeping)
 
 
 @declare_case_mutant(
@@ -204,34 +206,34 @@ def send_blocks_when_full(patch: pytest.MonkeyPatch) -> None:
     "Reads; BYTES-1",
     "a client matches each response to its oldest pending request instead of by token",
 )
-def answers_in_order(patch: pytest.MonkeyPatch) -> None:
+def responses_matched_by_order(patch: pytest.MonkeyPatch) -> None:
 
-    def node_answered(whole: Any, turn: Any, event: Any) -> None:
-        waiting = [token for token, exchange in turn.state.exchanges.items() if exchange.target]
-        whole(turn, attrs.evolve(event, token=waiting[0]) if waiting else event)
+    def match_oldest_request(original: Any, ctx: Any, event: Any) -> None:
+        waiting = [token for token, exchange in ctx.state.exchanges.items() if exchange.target]
+        original(ctx, attrs.evolve(event, token=waiting[0]) if waiting else event)
 
-    wrapped(patch, client.on_node_answer, node_answered)
+    wrap_function(patch, client.on_node_answer, match_oldest_request)
 
 
 @declare_case_mutant(
     "C98", "transport", "Bounded work", "closing a socket waits for its unsent messages"
 )
-def linger_by_default(patch: pytest.MonkeyPatch) -> None:
-    def configure(whole: Any, socket: Any, limits: Any) -> None:
-        whole(socket, limits)
+def sockets_linger_on_close(patch: pytest.MonkeyPatch) -> None:
+    def configure_long_linger(original: Any, socket: Any, limits: Any) -> None:
+        original(socket, limits)
         socket.setsockopt(zmq.LINGER, 30_000)
 
-    wrapped(patch, sockets._configure_socket, configure)
+    wrap_function(patch, sockets._configure_socket, configure_long_linger)
 
 
 @declare_case_mutant("C99", "transport", "Limits", "any thread can use a socket")
-def anybody_s_socket(patch: pytest.MonkeyPatch) -> None:
+def socket_owner_is_not_checked(patch: pytest.MonkeyPatch) -> None:
 
-    def check(self: Any) -> None:
+    def check_only_closed(self: Any) -> None:
         if self._closed:
             raise WireClosed("the wire is closed")
 
-    patch.setattr(PolledBase, "_check_owner", check)
+    patch.setattr(PolledBase, "_check_owner", check_only_closed)
 
 
 @declare_case_mutant(
@@ -241,9 +243,9 @@ def anybody_s_socket(patch: pytest.MonkeyPatch) -> None:
     "the loop waits on edge-triggered descriptors without first checking for queued messages",
     slow=True,
 )
-def woken_by_edges(patch: pytest.MonkeyPatch) -> None:
+def polling_is_edge_triggered(patch: pytest.MonkeyPatch) -> None:
 
-    def turn(whole: Any, selector: Any, wait_ms: int) -> list[int]:
+    def select_on_edges(original: Any, selector: Any, wait_ms: int) -> list[int]:
         descriptors: dict[int, Any] = {}
         for key in selector._handlers:
             if isinstance(key, zmq.Socket) and key.getsockopt(zmq.TYPE) == zmq.PAIR:
@@ -259,7 +261,7 @@ def woken_by_edges(patch: pytest.MonkeyPatch) -> None:
                 handler()
         return []
 
-    wrapped_method(patch, sockets.Selector, "run_once", turn)
+    wrap_method(patch, sockets.Selector, "run_once", select_on_edges)
 
 
 @declare_case_mutant(
@@ -267,16 +269,16 @@ def woken_by_edges(patch: pytest.MonkeyPatch) -> None:
 )
 def network_input_is_unpickled(patch: pytest.MonkeyPatch) -> None:
 
-    def open_parcel(whole: Any, frame: Any, **named: Any) -> Any:
+    def unpickle_then_split(original: Any, frame: Any, **kwargs: Any) -> Any:
         data = bytes(frame)
         if b"\x80" in data[:5]:
             try:
                 pickle.loads(data[data.index(b"\x80") :])  # noqa: S301  the fault itself
             except (ValueError, pickle.UnpicklingError, EOFError, IndexError):
-                return whole(frame, **named)
-        return whole(frame, **named)
+                return original(frame, **kwargs)
+        return original(frame, **kwargs)
 
-    wrapped(patch, codec.split_batch, open_parcel)
+    wrap_function(patch, codec.split_batch, unpickle_then_split)
 
 
 @declare_case_mutant(
@@ -285,12 +287,12 @@ def network_input_is_unpickled(patch: pytest.MonkeyPatch) -> None:
     "BYTES-1",
     "a group ID omits the model revision, layers, heads, shape and order",
 )
-def model_and_dtype_only(patch: pytest.MonkeyPatch) -> None:
-    def group_id(key: Any) -> Any:
+def group_id_ignores_layout(patch: pytest.MonkeyPatch) -> None:
+    def hash_partial_key(key: Any) -> Any:
         text = ascii((key.tenant, key.model, key.layout.dtype, key.prefix, key.blocks))
         return blake2b(text.encode(), digest_size=16).digest()
 
-    everywhere(patch, ids.group_id, group_id)
+    replace_everywhere(patch, ids.group_id, hash_partial_key)
 
 
 @declare_case_mutant(
@@ -299,11 +301,11 @@ def model_and_dtype_only(patch: pytest.MonkeyPatch) -> None:
     "DET-1",
     "a group ID comes from Python's hash(), which differs between processes",
 )
-def python_s_own_hash(patch: pytest.MonkeyPatch) -> None:
-    def group_id(key: Any) -> Any:
+def group_id_uses_builtin_hash(patch: pytest.MonkeyPatch) -> None:
+    def hash_with_builtin(key: Any) -> Any:
         return (hash(ascii(key)) & (1 << 64) - 1).to_bytes(16, "big")
 
-    everywhere(patch, ids.group_id, group_id)
+    replace_everywhere(patch, ids.group_id, hash_with_builtin)
 
 
 @declare_case_mutant(
@@ -312,9 +314,11 @@ def python_s_own_hash(patch: pytest.MonkeyPatch) -> None:
     "Directory restart and restore; Lost acknowledgment; DUR-1",
     "the LMDB map is resized while a transaction is open",
 )
-def grows_under_a_transaction(patch: pytest.MonkeyPatch) -> None:
+def map_grows_during_transaction(patch: pytest.MonkeyPatch) -> None:
 
-    def write(whole: Any, database: Any, batch: Any, only_if: Any) -> Any:
+    def write_and_grow_in_transaction(
+        original: Any, database: Any, batch: Any, only_if: Any
+    ) -> Any:
         transaction = database._env.begin(write=True)
         try:
             for key, value in batch.items():
@@ -327,11 +331,11 @@ def grows_under_a_transaction(patch: pytest.MonkeyPatch) -> None:
             transaction.abort()
             if not grown:
                 return Outcome.NOT_DONE, StoreFull(str(error))
-            return write(whole, database, batch, only_if)
+            return write_and_grow_in_transaction(original, database, batch, only_if)
         transaction.commit()
         return Outcome.DONE, None
 
-    wrapped_method(patch, lmdb_database.Database, "_write_transaction", write)
+    wrap_method(patch, lmdb_database.Database, "_write_transaction", write_and_grow_in_transaction)
 
 
 @declare_case_mutant(
@@ -339,17 +343,17 @@ def grows_under_a_transaction(patch: pytest.MonkeyPatch) -> None:
     "store",
     "Directory restart and restore; DUR-1",
     "a forked child can use its parent's LMDB handle",
-    tests=("test_a_handle_is_of_no_use_in_a_forked_child_and_the_child_s_close_does_not_close_it",),
+    tests=("test_store_handle_is_unusable_in_forked_child",),
     slow=True,
 )
 def handles_survive_a_fork(patch: pytest.MonkeyPatch) -> None:
 
-    def as_ours(whole: Any, database: Any, *given: Any, **named: Any) -> Any:
+    def call_as_owning_process(original: Any, database: Any, *args: Any, **kwargs: Any) -> Any:
         database._pid = os.getpid()
-        return whole(database, *given, **named)
+        return original(database, *args, **kwargs)
 
     for name in ("check", "close"):
-        wrapped_method(patch, lmdb_database.Database, name, as_ours)
+        wrap_method(patch, lmdb_database.Database, name, call_as_owning_process)
 
 
 @declare_case_mutant(
@@ -359,7 +363,7 @@ def handles_survive_a_fork(patch: pytest.MonkeyPatch) -> None:
     "a second handle can open an LMDB path that is already open",
     slow=True,
 )
-def no_registry_of_paths(patch: pytest.MonkeyPatch) -> None:
+def path_can_be_opened_twice(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(locks, "_try_flock", lambda descriptor, kind: True)
 
 
@@ -371,11 +375,11 @@ def no_registry_of_paths(patch: pytest.MonkeyPatch) -> None:
     slow=True,
 )
 def lmdb_map_is_writable(patch: pytest.MonkeyPatch) -> None:
-    whole = lmdb.open
+    original = lmdb.open
     patch.setattr(
         lmdb,
         "open",
-        lambda *given, **named: whole(
-            *given, **{**named, "writemap": not named.get("readonly", False)}
+        lambda *args, **kwargs: original(
+            *args, **{**kwargs, "writemap": not kwargs.get("readonly", False)}
         ),
     )

@@ -16,7 +16,7 @@ from pinfold.core.directory.records import leases, ledger
 from pinfold.core.evolve import evolve
 from pinfold.core.node import guards
 from pinfold.core.node import io as node_io
-from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapped_method
+from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_function, wrap_method
 
 
 @declare_case_mutant(
@@ -25,14 +25,14 @@ from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapp
     "Directory restart and restore; Paused directory; HOLD-2",
     "session leases from before a directory restart never expire",
 )
-def leases_end_with_the_term(patch: pytest.MonkeyPatch) -> None:
+def restart_forgets_session_leases(patch: pytest.MonkeyPatch) -> None:
 
-    def start(whole: Any, *given: Any, **more: Any) -> Any:
-        ready = whole(*given, **more)
-        given[0].state.session_due.clear()
+    def start_without_session_leases(original: Any, *args: Any, **kwargs: Any) -> Any:
+        ready = original(*args, **kwargs)
+        args[0].state.session_due.clear()
         return ready
 
-    wrapped_method(patch, Directory, "start", start)
+    wrap_method(patch, Directory, "start", start_without_session_leases)
 
 
 @declare_case_mutant(
@@ -41,14 +41,14 @@ def leases_end_with_the_term(patch: pytest.MonkeyPatch) -> None:
     "Directory restart and restore; Paused directory; DUR-1",
     "every directory restart resets each lease to its full length",
 )
-def starts_forget_what_starts_have_given(patch: pytest.MonkeyPatch) -> None:
+def every_restart_renews_leases(patch: pytest.MonkeyPatch) -> None:
 
-    def fix(whole: Any, state: Any, config: Any) -> Any:
+    def reset_lease_expiries(original: Any, state: Any, config: Any) -> Any:
         state.session_leases.clear()
         state.node_leases.clear()
-        return whole(state, config)
+        return original(state, config)
 
-    wrapped(patch, leases.persist_lease_expiries, fix)
+    wrap_function(patch, leases.persist_lease_expiries, reset_lease_expiries)
 
 
 @declare_case_mutant(
@@ -57,8 +57,8 @@ def starts_forget_what_starts_have_given(patch: pytest.MonkeyPatch) -> None:
     "Directory restart and restore; Paused directory; DUR-1",
     "the clock is not saved while a persisted lease runs, so a restart loses the elapsed time",
 )
-def time_of_waits_is_not_kept(patch: pytest.MonkeyPatch) -> None:
-    everywhere(patch, leases.needs_clock_save, lambda turn: False)
+def lease_clock_is_not_saved(patch: pytest.MonkeyPatch) -> None:
+    replace_everywhere(patch, leases.needs_clock_save, lambda ctx: False)
 
 
 @declare_case_mutant(
@@ -67,20 +67,22 @@ def time_of_waits_is_not_kept(patch: pytest.MonkeyPatch) -> None:
     "Migration; BYTES-1",
     "a node serves loaded blocks without comparing their checksums",
 )
-def checked_before_the_copy_only(patch: pytest.MonkeyPatch) -> None:
+def loaded_blocks_skip_checksums(patch: pytest.MonkeyPatch) -> None:
 
-    def blocks_loaded(whole: Any, turn: Any, work: Any, event: Any) -> None:
-        known = turn.state.copies[work.copy].checksums
-        believed = tuple(known[block] for block in work.loaded) if known else event.checksums
-        whole(turn, work, evolve(event, checksums=believed))
+    def trust_loaded_blocks(original: Any, ctx: Any, operation: Any, event: Any) -> None:
+        expected = ctx.state.copies[operation.copy].checksums
+        checksums = (
+            tuple(expected[block] for block in operation.loaded) if expected else event.checksums
+        )
+        original(ctx, operation, evolve(event, checksums=checksums))
 
-    kind, whole = node.COMPLETION_HANDLERS[events.BlocksLoaded]
+    kind, original = node.COMPLETION_HANDLERS[events.BlocksLoaded]
     patch.setitem(
         node.COMPLETION_HANDLERS,
         events.BlocksLoaded,
-        (kind, lambda turn, work, event: blocks_loaded(whole, turn, work, event)),
+        (kind, lambda ctx, operation, event: trust_loaded_blocks(original, ctx, operation, event)),
     )
-    assert whole is node_io.on_blocks_loaded
+    assert original is node_io.on_blocks_loaded
 
 
 @declare_case_mutant(
@@ -89,7 +91,7 @@ def checked_before_the_copy_only(patch: pytest.MonkeyPatch) -> None:
     "Guards; Paused reader; COPY-1",
     "a node grants reads and guards on any known copy, even an unverified or freeing one",
 )
-def one_way_is_not_checked(patch: pytest.MonkeyPatch) -> None:
+def unreadable_copies_are_served(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
         guards,
         "read_refusal",
@@ -103,14 +105,14 @@ def one_way_is_not_checked(patch: pytest.MonkeyPatch) -> None:
     "Reads; ROUTE-1",
     "a get reports success although the node refused its stale route",
 )
-def stale_is_a_success(patch: pytest.MonkeyPatch) -> None:
+def refused_read_reports_success(patch: pytest.MonkeyPatch) -> None:
 
-    def stale(turn: Any, record: Any, refusal: Any) -> None:
+    def finish_as_success(ctx: Any, record: Any, refusal: Any) -> None:
         route = record.route
         got = GotGroup(route.group, route, (), "", (), route.tier, None)
-        client_get.finish_call(turn, record, Done(got))
+        client_get.finish_call(ctx, record, Done(got))
 
-    everywhere(patch, client_get.on_stale_route, stale)
+    replace_everywhere(patch, client_get.on_stale_route, finish_as_success)
 
 
 @declare_case_mutant(
@@ -118,20 +120,20 @@ def stale_is_a_success(patch: pytest.MonkeyPatch) -> None:
     "move",
     "Fencing; Paused directory",
     "a deadline is sent as a time on the directory's clock instead of a duration",
-    tests=("test_a_deadline_travels_as_the_time_that_is_left",),
+    tests=("test_fetch_order_carries_remaining_time",),
 )
 def deadline_is_absolute_time(patch: pytest.MonkeyPatch) -> None:
 
-    def order_making(whole: Any, turn: Any, g: Any, copy: Any) -> None:
-        before = len(turn.send)
-        whole(turn, g, copy)
-        for number in range(before, len(turn.send)):
-            send = turn.send[number]
+    def order_with_absolute_deadline(original: Any, ctx: Any, group: Any, copy: Any) -> None:
+        before = len(ctx.send)
+        original(ctx, group, copy)
+        for number in range(before, len(ctx.send)):
+            send = ctx.send[number]
             if isinstance(send.message.body, orders.Fetch):
                 body = evolve(send.message.body, deadline_ms=1_000_000 + copy.due)
-                turn.send[number] = effects.Send(send.target, evolve(send.message, body=body))
+                ctx.send[number] = effects.Send(send.target, evolve(send.message, body=body))
 
-    wrapped(patch, ledger.order_copy_creation, order_making)
+    wrap_function(patch, ledger.order_copy_creation, order_with_absolute_deadline)
 
 
 @declare_case_mutant(
@@ -142,15 +144,15 @@ def deadline_is_absolute_time(patch: pytest.MonkeyPatch) -> None:
 )
 def restart_drops_unheld_groups(patch: pytest.MonkeyPatch) -> None:
 
-    def load(tables: Any) -> Any:
+    def load_only_held_groups(tables: Any) -> Any:
         held = {hold.group for hold in tables.get(effects.HOLDS, {}).values()}
         groups = {
             key: record for key, record in tables.get(effects.GROUPS, {}).items() if key in held
         }
-        return whole({**tables, effects.GROUPS: groups})
+        return original({**tables, effects.GROUPS: groups})
 
-    whole = Directory.load
-    patch.setattr(Directory, "load", staticmethod(load))
+    original = Directory.load
+    patch.setattr(Directory, "load", staticmethod(load_only_held_groups))
 
 
 @declare_case_mutant(
@@ -159,14 +161,14 @@ def restart_drops_unheld_groups(patch: pytest.MonkeyPatch) -> None:
     "Node leases and rejoining; Brief outage; FENCE-1",
     "any registration takes over a node's name, even from a live node",
 )
-def the_last_word_has_the_name(patch: pytest.MonkeyPatch) -> None:
+def any_boot_takes_node_name(patch: pytest.MonkeyPatch) -> None:
 
-    def register(turn: Any, event: Any) -> None:
-        known = turn.state.nodes.get(event.node)
-        if known is not None and known.boot != event.boot:
-            event = evolve(event, over=known.incarnation)
-            if known.alive:
-                membership.expire_node_lease(turn, known)
-        membership.on_register(turn, event)
+    def register_over_live_node(ctx: Any, event: Any) -> None:
+        current = ctx.state.nodes.get(event.node)
+        if current is not None and current.boot != event.boot:
+            event = evolve(event, over=current.incarnation)
+            if current.alive:
+                membership.expire_node_lease(ctx, current)
+        membership.on_register(ctx, event)
 
-    patch.setitem(directory._EVENT_HANDLERS, reports.Register, register)
+    patch.setitem(directory._EVENT_HANDLERS, reports.Register, register_over_live_node)

@@ -12,7 +12,7 @@ from pinfold.core.directory.handlers import pinning
 from pinfold.core.directory.records import ledger, migration
 from pinfold.core.directory.records.ledger import NO_COPIES, find_copy
 from pinfold.core.ids import NO_COPY, Role
-from tests.cases.switches import declare_case_mutant, everywhere, wrapped
+from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_function
 
 
 @declare_case_mutant(
@@ -21,17 +21,19 @@ from tests.cases.switches import declare_case_mutant, everywhere, wrapped
     "Reads; COPY-1",
     "Locate returns any copy in the record, even an unreadable one",
 )
-def exists_by_the_record(patch: pytest.MonkeyPatch) -> None:
+def locate_returns_unreadable_copies(patch: pytest.MonkeyPatch) -> None:
 
-    def locate(turn: Any, event: Any) -> Any:
-        def any_copy(turn: Any, group: Any, near: Any) -> Any:
-            return next(iter(turn.state.copies.get(group, NO_COPIES)), None)
+    def locate_any_copy(ctx: Any, event: Any) -> Any:
+        def choose_first_copy(ctx: Any, group: Any, near: Any) -> Any:
+            return next(iter(ctx.state.copies.get(group, NO_COPIES)), None)
 
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(pinning, "choose_readable_copy", any_copy)
-            return directory.queries.handle_locate(turn, event)
+            inner.setattr(pinning, "choose_readable_copy", choose_first_copy)
+            return directory.queries.handle_locate(ctx, event)
 
-    patch.setitem(directory._EVENT_HANDLERS, commands.Locate, directory._make_query_handler(locate))
+    patch.setitem(
+        directory._EVENT_HANDLERS, commands.Locate, directory._make_query_handler(locate_any_copy)
+    )
 
 
 @declare_case_mutant(
@@ -40,12 +42,12 @@ def exists_by_the_record(patch: pytest.MonkeyPatch) -> None:
     "Migration; LIVE-1",
     "an earlier target that is still being freed blocks the next move",
 )
-def no_second_pull(patch: pytest.MonkeyPatch) -> None:
+def freeing_target_blocks_move(patch: pytest.MonkeyPatch) -> None:
 
-    def already_there(turn: Any, group: Any, target: Any) -> Any:
-        return [copy for copy in turn.state.copies.get(group.id, NO_COPIES) if copy.node == target]
+    def list_all_copies_at(ctx: Any, group: Any, target: Any) -> Any:
+        return [copy for copy in ctx.state.copies.get(group.id, NO_COPIES) if copy.node == target]
 
-    everywhere(patch, migration.current_copies_at, already_there)
+    replace_everywhere(patch, migration.current_copies_at, list_all_copies_at)
 
 
 @declare_case_mutant(
@@ -54,16 +56,18 @@ def no_second_pull(patch: pytest.MonkeyPatch) -> None:
     "Node leases and rejoining; MOVE-1; COPY-2",
     "a move's retiring source is not promoted when the new owner is lost",
 )
-def retired_for_good(patch: pytest.MonkeyPatch) -> None:
+def old_source_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
 
-    def read_off(whole: Any, turn: Any, group: Any, *rest: Any, **known: Any) -> Any:
-        found = whole(turn, group, *rest, **known)
-        named = find_copy(turn.state.copies.get(group.id, NO_COPIES), found.promote)
-        if named is not None and named.role is Role.RETIRING:
-            found.promote = NO_COPY
-        return found
+    def gather_without_retiring_candidate(
+        original: Any, ctx: Any, group: Any, *args: Any, **overrides: Any
+    ) -> Any:
+        facts = original(ctx, group, *args, **overrides)
+        candidate = find_copy(ctx.state.copies.get(group.id, NO_COPIES), facts.promote)
+        if candidate is not None and candidate.role is Role.RETIRING:
+            facts.promote = NO_COPY
+        return facts
 
-    wrapped(patch, ledger.gather_facts, read_off)
+    wrap_function(patch, ledger.gather_facts, gather_without_retiring_candidate)
 
 
 @declare_case_mutant(
@@ -72,11 +76,11 @@ def retired_for_good(patch: pytest.MonkeyPatch) -> None:
     "Directory restart and restore; DUR-1",
     "the directory commits a move in memory but does not persist it",
 )
-def commit_at_the_target_only(patch: pytest.MonkeyPatch) -> None:
+def move_commit_is_not_persisted(patch: pytest.MonkeyPatch) -> None:
 
-    def done(whole: Any, turn: Any, *rest: Any) -> Any:
-        answer = whole(turn, *rest)
-        turn.persist[:] = [write for write in turn.persist if write[0] != effects.GROUPS]
-        return answer
+    def commit_without_persisting(original: Any, ctx: Any, *args: Any) -> Any:
+        result = original(ctx, *args)
+        ctx.persist[:] = [write for write in ctx.persist if write[0] != effects.GROUPS]
+        return result
 
-    wrapped(patch, migration.on_copy_done, done)
+    wrap_function(patch, migration.on_copy_done, commit_without_persisting)

@@ -15,16 +15,18 @@ from pinfold.core.node import io as node_io
 from pinfold.core.node.allocator import count_slots, release_slots
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.state import Stage, find_place_in_tier
-from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapped_method
+from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_function, wrap_method
 
 
-def wrapped_entry(
-    patch: pytest.MonkeyPatch, kinds: dict[type, Any], kind: type, around: Any
+def wrap_completion_handler(
+    patch: pytest.MonkeyPatch, handlers: dict[type, Any], kind: type, wrapper: Any
 ) -> None:
     """Replace the handler of the completion `kind` with a call of `wrapper(handler, ...)`."""
-    work_kind, whole = kinds[kind]
+    op_kind, original = handlers[kind]
     patch.setitem(
-        kinds, kind, (work_kind, lambda turn, work, event: around(whole, turn, work, event))
+        handlers,
+        kind,
+        (op_kind, lambda ctx, operation, event: wrapper(original, ctx, operation, event)),
     )
 
 
@@ -34,21 +36,21 @@ def wrapped_entry(
     "Tiering within a node; USE-1",
     "a move between tiers takes an extra guard and never releases it",
 )
-def reference_in_the_codec(patch: pytest.MonkeyPatch) -> None:
-    def start(whole: Any, turn: Any, copy: Any, source: Any, tier: Any) -> bool:
-        begun: bool = whole(turn, copy, source, tier)
-        if begun:
-            turn.adjust_guard_count(copy.id, source.instance.tier, 1)
-        return begun
+def tier_move_leaks_guard(patch: pytest.MonkeyPatch) -> None:
+    def start_with_extra_guard(original: Any, ctx: Any, copy: Any, source: Any, tier: Any) -> bool:
+        started: bool = original(ctx, copy, source, tier)
+        if started:
+            ctx.adjust_guard_count(copy.id, source.instance.tier, 1)
+        return started
 
-    wrapped(patch, tiering._start_local_move, start)
+    wrap_function(patch, tiering._start_local_move, start_with_extra_guard)
 
 
 @declare_case_mutant(
     "C08", "capacity", "Tiering within a node; CAP-1", "a failed demotion is not cleaned up"
 )
-def no_cleanup_on_failure(patch: pytest.MonkeyPatch) -> None:
-    everywhere(patch, tiering._abort_local_move, lambda turn, copy, target: None)
+def failed_demotion_skips_cleanup(patch: pytest.MonkeyPatch) -> None:
+    replace_everywhere(patch, tiering._abort_local_move, lambda ctx, copy, target: None)
 
 
 @declare_case_mutant(
@@ -58,23 +60,25 @@ def no_cleanup_on_failure(patch: pytest.MonkeyPatch) -> None:
     "a repeated Free returns a freed copy's slots a second time",
 )
 def double_free_returns_slots(patch: pytest.MonkeyPatch) -> None:
-    gone: dict[Any, Any] = {}
+    freed: dict[Any, Any] = {}
 
-    def released(whole: Any, turn: Any, work: Any, event: Any) -> None:
-        place = find_place_in_tier(turn.state.copies[work.copy], work.tier)
-        gone[work.copy] = (work.tier, place.slots if place is not None else ())
-        whole(turn, work, event)
+    def remember_released_slots(original: Any, ctx: Any, operation: Any, event: Any) -> None:
+        place = find_place_in_tier(ctx.state.copies[operation.copy], operation.tier)
+        freed[operation.copy] = (operation.tier, place.slots if place is not None else ())
+        original(ctx, operation, event)
 
-    def take_free(turn: Any, order: Any, body: Any) -> None:
-        if body.copy in gone and body.copy not in turn.state.copies:
-            tier, slots = gone[body.copy]
-            turn.state.slots[tier] = evolve(
-                turn.state.slots[tier], used=turn.state.slots[tier].used - count_slots(slots)
+    def free_slots_again(ctx: Any, order: Any, body: Any) -> None:
+        if body.copy in freed and body.copy not in ctx.state.copies:
+            tier, slots = freed[body.copy]
+            ctx.state.slots[tier] = evolve(
+                ctx.state.slots[tier], used=ctx.state.slots[tier].used - count_slots(slots)
             )
-        freeing.on_free(turn, order, body)
+        freeing.on_free(ctx, order, body)
 
-    wrapped_entry(patch, node.COMPLETION_HANDLERS, events.InstanceReleased, released)
-    patch.setitem(node.ORDER_HANDLERS, orders.Free, take_free)
+    wrap_completion_handler(
+        patch, node.COMPLETION_HANDLERS, events.InstanceReleased, remember_released_slots
+    )
+    patch.setitem(node.ORDER_HANDLERS, orders.Free, free_slots_again)
 
 
 @declare_case_mutant(
@@ -83,38 +87,42 @@ def double_free_returns_slots(patch: pytest.MonkeyPatch) -> None:
     "Guards; Tiering within a node; USE-1",
     "a move between tiers releases the guard on its source as soon as it is queued",
 )
-def source_let_go_at_once(patch: pytest.MonkeyPatch) -> None:
+def tier_move_source_is_unguarded(patch: pytest.MonkeyPatch) -> None:
 
-    def start(whole: Any, turn: Any, copy: Any, source: Any, tier: Any) -> bool:
-        begun: bool = whole(turn, copy, source, tier)
-        if begun:
-            job = max(turn.state.ops)
-            work = turn.state.ops[job]
-            turn.state.ops[job] = evolve(work, guarded=(*work.guarded[1:], *work.guarded[1:]))
-            turn.adjust_guard_count(copy.id, source.instance.tier, -1)
-            turn.adjust_guard_count(copy.id, tier, 1)
-        return begun
+    def start_without_source_guard(
+        original: Any, ctx: Any, copy: Any, source: Any, tier: Any
+    ) -> bool:
+        started: bool = original(ctx, copy, source, tier)
+        if started:
+            job = max(ctx.state.ops)
+            operation = ctx.state.ops[job]
+            ctx.state.ops[job] = evolve(
+                operation, guarded=(*operation.guarded[1:], *operation.guarded[1:])
+            )
+            ctx.adjust_guard_count(copy.id, source.instance.tier, -1)
+            ctx.adjust_guard_count(copy.id, tier, 1)
+        return started
 
-    wrapped(patch, tiering._start_local_move, start)
+    wrap_function(patch, tiering._start_local_move, start_without_source_guard)
 
 
 @declare_case_mutant(
     "C24", "guards", "Guards; Paused reader; USE-1", "a copy is freed while one guard remains"
 )
-def freed_under_the_last_guard(patch: pytest.MonkeyPatch) -> None:
+def last_guard_is_ignored(patch: pytest.MonkeyPatch) -> None:
 
-    def settle(whole: Any, turn: Any, copy_id: Any) -> None:
-        copy = turn.state.copies.get(copy_id)
+    def reclaim_with_one_guard_left(original: Any, ctx: Any, copy_id: Any) -> None:
+        copy = ctx.state.copies.get(copy_id)
         for place in copy.places if copy is not None else ():
             if (
                 place.stage is Stage.RETIRING
-                and turn.state.guard_counts.get((copy_id, place.instance.tier)) == 1
+                and ctx.state.guard_counts.get((copy_id, place.instance.tier)) == 1
             ):
-                turn.update_place(copy, evolve(place, stage=Stage.RELEASING))
-                freeing.submit_release(turn, copy_id, place.instance)
-        whole(turn, copy_id)
+                ctx.update_place(copy, evolve(place, stage=Stage.RELEASING))
+                freeing.submit_release(ctx, copy_id, place.instance)
+        original(ctx, copy_id)
 
-    wrapped(patch, freeing.reclaim_unguarded, settle)
+    wrap_function(patch, freeing.reclaim_unguarded, reclaim_with_one_guard_left)
 
 
 @declare_case_mutant(
@@ -123,14 +131,14 @@ def freed_under_the_last_guard(patch: pytest.MonkeyPatch) -> None:
     "Guards; Paused reader; LIVE-1",
     "freeing a copy waits for an I/O completion even if none is pending",
 )
-def one_more_completion(patch: pytest.MonkeyPatch) -> None:
+def free_waits_for_missing_completion(patch: pytest.MonkeyPatch) -> None:
 
-    def let_go(whole: Any, turn: Any, copy: Any, *, free_ordered: bool) -> None:
+    def free_without_reclaiming(original: Any, ctx: Any, copy: Any, *, free_ordered: bool) -> None:
         with pytest.MonkeyPatch.context() as inner:
-            inner.setattr(freeing, "reclaim_unguarded", lambda turn, copy_id: None)
-            whole(turn, copy, free_ordered=free_ordered)
+            inner.setattr(freeing, "reclaim_unguarded", lambda ctx, copy_id: None)
+            original(ctx, copy, free_ordered=free_ordered)
 
-    wrapped(patch, freeing.start_freeing, let_go)
+    wrap_function(patch, freeing.start_freeing, free_without_reclaiming)
 
 
 @declare_case_mutant(
@@ -139,14 +147,14 @@ def one_more_completion(patch: pytest.MonkeyPatch) -> None:
     "Migration; Livelock; ANSWER-1",
     "a copy job that reaches its deadline is dropped without a failure report",
 )
-def deadline_forgets_only(patch: pytest.MonkeyPatch) -> None:
-    def drive_jobs(whole: Any, turn: Any) -> None:
-        for job in list(turn.state.jobs.values()):
-            if job.deadline <= turn.now:
-                freeing.cancel_copy_job(turn, job.copy)
-        whole(turn)
+def expired_job_is_not_reported(patch: pytest.MonkeyPatch) -> None:
+    def drop_expired_jobs(original: Any, ctx: Any) -> None:
+        for job in list(ctx.state.jobs.values()):
+            if job.deadline <= ctx.now:
+                freeing.cancel_copy_job(ctx, job.copy)
+        original(ctx)
 
-    wrapped(patch, copy_jobs.run_copy_job_timers, drive_jobs)
+    wrap_function(patch, copy_jobs.run_copy_job_timers, drop_expired_jobs)
 
 
 @declare_case_mutant(
@@ -155,14 +163,14 @@ def deadline_forgets_only(patch: pytest.MonkeyPatch) -> None:
     "Migration; Delayed failure; COPY-1",
     "a fetch that its source refused is reported as successful",
 )
-def every_end_is_done(patch: pytest.MonkeyPatch) -> None:
+def refused_fetch_reports_success(patch: pytest.MonkeyPatch) -> None:
 
-    def peer_refused(turn: Any, event: Any) -> None:
-        job = copy_jobs._find_fetch_job(turn, event.token, event.copy)
+    def complete_on_refusal(ctx: Any, event: Any) -> None:
+        job = copy_jobs._find_fetch_job(ctx, event.token, event.copy)
         if job is not None:
-            copy_jobs._complete_copy_job(turn, job)
+            copy_jobs._complete_copy_job(ctx, job)
 
-    patch.setitem(node.HANDLERS, requests.NodeRefused, peer_refused)
+    patch.setitem(node.HANDLERS, requests.NodeRefused, complete_on_refusal)
 
 
 @declare_case_mutant(
@@ -171,19 +179,21 @@ def every_end_is_done(patch: pytest.MonkeyPatch) -> None:
     "Capacity; Aborted move; CAP-1",
     "aborting a write returns its slots to the pool immediately",
 )
-def slots_back_at_abort(patch: pytest.MonkeyPatch) -> None:
-    def abort(whole: Any, turn: Any, request: Any) -> None:
-        whole(turn, request)
-        copy = turn.state.copies.get(request.copy)
+def aborted_write_frees_slots_early(patch: pytest.MonkeyPatch) -> None:
+    def abort_and_release_slots(original: Any, ctx: Any, request: Any) -> None:
+        original(ctx, request)
+        copy = ctx.state.copies.get(request.copy)
         if copy is not None and copy.failed:
             place = copy.places[0]
-            turn.state.slots[place.instance.tier] = release_slots(
-                turn.state.slots[place.instance.tier], place.slots
+            ctx.state.slots[place.instance.tier] = release_slots(
+                ctx.state.slots[place.instance.tier], place.slots
             )
 
-    whole = node.HANDLERS[requests.AbortWrite]
+    original = node.HANDLERS[requests.AbortWrite]
     patch.setitem(
-        node.HANDLERS, requests.AbortWrite, lambda turn, request: abort(whole, turn, request)
+        node.HANDLERS,
+        requests.AbortWrite,
+        lambda ctx, request: abort_and_release_slots(original, ctx, request),
     )
 
 
@@ -193,16 +203,16 @@ def slots_back_at_abort(patch: pytest.MonkeyPatch) -> None:
     "Guards; Freed source; USE-1",
     "PeerGone releases the guards of every incarnation of a node name",
 )
-def peers_by_name(patch: pytest.MonkeyPatch) -> None:
+def peer_gone_ignores_incarnation(patch: pytest.MonkeyPatch) -> None:
 
-    def peer_gone(turn: Any, event: Any) -> None:
+    def release_guards_by_name(ctx: Any, event: Any) -> None:
         owner = f"peer:{event.node}/"
         for guard in [
-            guard for guard in turn.state.guards.values() if guard.owner.startswith(owner)
+            guard for guard in ctx.state.guards.values() if guard.owner.startswith(owner)
         ]:
-            guards.release_guard(turn, guard)
+            guards.release_guard(ctx, guard)
 
-    patch.setitem(node.HANDLERS, orders.PeerGone, peer_gone)
+    patch.setitem(node.HANDLERS, orders.PeerGone, release_guards_by_name)
 
 
 @declare_case_mutant(
@@ -210,15 +220,15 @@ def peers_by_name(patch: pytest.MonkeyPatch) -> None:
     "tier",
     "Guards; USE-1; BYTES-1",
     "a staging buffer is reused as soon as its write is queued",
-    tests=("test_bytes_that_were_given_to_be_stored_are_only_read",),
+    tests=("test_storing_blocks_does_not_modify_input_buffers",),
 )
-def buffers_back_when_queued(patch: pytest.MonkeyPatch) -> None:
-    def submit(whole: Any, work: Any, effect: Any) -> None:
-        whole(work, effect)
+def staging_buffer_reused_early(patch: pytest.MonkeyPatch) -> None:
+    def submit_and_clear_buffers(original: Any, operation: Any, effect: Any) -> None:
+        original(operation, effect)
         for buffer in getattr(effect, "data", ()):
             buffer[:] = bytes(len(buffer))
 
-    wrapped_method(patch, ThreadedExecutor, "submit", submit)
+    wrap_method(patch, ThreadedExecutor, "submit", submit_and_clear_buffers)
 
 
 @declare_case_mutant(
@@ -227,12 +237,12 @@ def buffers_back_when_queued(patch: pytest.MonkeyPatch) -> None:
     "Guards; Tiering within a node; USE-1",
     "all guards of a copy are counted on its first instance, whichever tier they access",
 )
-def guards_by_name(patch: pytest.MonkeyPatch) -> None:
+def guards_count_on_first_tier(patch: pytest.MonkeyPatch) -> None:
 
-    def count_guard(whole: Any, turn: Any, copy_id: Any, tier: Any, change: int) -> None:
-        whole(turn, copy_id, turn.state.copies[copy_id].places[0].instance.tier, change)
+    def count_on_first_tier(original: Any, ctx: Any, copy_id: Any, tier: Any, change: int) -> None:
+        original(ctx, copy_id, ctx.state.copies[copy_id].places[0].instance.tier, change)
 
-    wrapped_method(patch, StepContext, "adjust_guard_count", count_guard)
+    wrap_method(patch, StepContext, "adjust_guard_count", count_on_first_tier)
 
 
 @declare_case_mutant(
@@ -241,15 +251,15 @@ def guards_by_name(patch: pytest.MonkeyPatch) -> None:
     "Capacity; CAP-1",
     "disk space is counted when a file is published, not when it is created",
 )
-def counted_when_published(patch: pytest.MonkeyPatch) -> None:
+def disk_space_counted_late(patch: pytest.MonkeyPatch) -> None:
 
-    def published(whole: Any, tier: Any, header: Any) -> None:
-        whole(tier, header)
+    def count_on_publish(original: Any, tier: Any, header: Any) -> None:
+        original(tier, header)
         tier._sizes[header.copy] = header.layout.file_bytes
         tier.used_bytes += header.layout.file_bytes
 
     patch.setattr(SsdTier, "_reserve_space", lambda tier, copy, file_bytes: None)
-    wrapped_method(patch, SsdTier, "_on_published", published)
+    wrap_method(patch, SsdTier, "_on_published", count_on_publish)
 
 
 @declare_case_mutant(
@@ -258,12 +268,12 @@ def counted_when_published(patch: pytest.MonkeyPatch) -> None:
     "Migration; COPY-1",
     "a partial fetch that ran out of space is served as complete",
 )
-def room_without_bytes(patch: pytest.MonkeyPatch) -> None:
+def failed_fetch_is_served(patch: pytest.MonkeyPatch) -> None:
 
-    def fetch_failed(turn: Any, work: Any, event: Any) -> None:
-        job = turn.state.jobs.get(work.copy)
+    def complete_failed_fetch(ctx: Any, operation: Any, event: Any) -> None:
+        job = ctx.state.jobs.get(operation.copy)
         if job is not None:
-            node_io.mark_verified(turn, turn.state.copies[work.copy], job.manifest)
-            copy_jobs._complete_copy_job(turn, job)
+            node_io.mark_verified(ctx, ctx.state.copies[operation.copy], job.manifest)
+            copy_jobs._complete_copy_job(ctx, job)
 
-    everywhere(patch, copy_jobs.on_fetch_failed, fetch_failed)
+    replace_everywhere(patch, copy_jobs.on_fetch_failed, complete_failed_fetch)

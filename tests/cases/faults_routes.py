@@ -14,9 +14,9 @@ from pinfold.core.directory.recovery import reconcile
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import HoldId
 from pinfold.core.node import copy_jobs, guards
-from pinfold.core.node import registration as node_links
+from pinfold.core.node import registration as registration
 from pinfold.core.node.context import StepContext
-from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapped_method
+from tests.cases.switches import declare_case_mutant, replace_everywhere, wrap_function, wrap_method
 
 
 @declare_case_mutant(
@@ -25,8 +25,8 @@ from tests.cases.switches import declare_case_mutant, everywhere, wrapped, wrapp
     "Migration; Delayed failure",
     "a repeated order restarts its copy job and overwrites the data",
 )
-def overwrite_on_retry(patch: pytest.MonkeyPatch) -> None:
-    everywhere(patch, copy_jobs.report_if_duplicate, lambda turn, copy_id: False)
+def repeated_order_restarts_job(patch: pytest.MonkeyPatch) -> None:
+    replace_everywhere(patch, copy_jobs.report_if_duplicate, lambda ctx, copy_id: False)
 
 
 @declare_case_mutant(
@@ -35,23 +35,25 @@ def overwrite_on_retry(patch: pytest.MonkeyPatch) -> None:
     "Migration; Lost source",
     "a CopyDone for a group that is not moving fails an assertion",
 )
-def asserts_at_completion(patch: pytest.MonkeyPatch) -> None:
-    def done(whole: Any, turn: Any, group: Any, copy: Any, manifest: bytes) -> Any:
+def duplicate_completion_crashes(patch: pytest.MonkeyPatch) -> None:
+    def assert_group_is_moving(
+        original: Any, ctx: Any, group: Any, copy: Any, manifest: bytes
+    ) -> Any:
         assert group.state in table.MOVING, f"completion of {copy.id} in {group.state.name}"
-        return whole(turn, group, copy, manifest)
+        return original(ctx, group, copy, manifest)
 
-    wrapped(patch, migration.on_copy_done, done)
+    wrap_function(patch, migration.on_copy_done, assert_group_is_moving)
 
 
 @declare_case_mutant(
     "C43", "inventory", "Reconciliation; COPY-2", "a node does not report a lost copy"
 )
-def loss_is_not_told(patch: pytest.MonkeyPatch) -> None:
-    def tell(whole: Any, turn: Any, fact: Any, shard: int) -> None:
+def lost_copy_is_not_reported(patch: pytest.MonkeyPatch) -> None:
+    def report_all_but_losses(original: Any, ctx: Any, fact: Any, shard: int) -> None:
         if not isinstance(fact, reports.CopyLost):
-            whole(turn, fact, shard)
+            original(ctx, fact, shard)
 
-    wrapped_method(patch, StepContext, "report_fact", tell)
+    wrap_method(patch, StepContext, "report_fact", report_all_but_losses)
 
 
 @declare_case_mutant(
@@ -60,14 +62,14 @@ def loss_is_not_told(patch: pytest.MonkeyPatch) -> None:
     "Reconciliation; Delayed inventory; INV-1",
     "an inventory's order number is derived from its count of entries",
 )
-def place_from_the_dump(patch: pytest.MonkeyPatch) -> None:
+def inventory_number_from_entries(patch: pytest.MonkeyPatch) -> None:
 
-    def compare_some(whole: Any, turn: Any, name: Any) -> None:
-        work = turn.state.comparing[name]
-        turn.state.comparing[name] = evolve(work, number=sum(map(len, work.parts)))
-        whole(turn, name)
+    def compare_with_derived_number(original: Any, ctx: Any, name: Any) -> None:
+        comparison = ctx.state.comparing[name]
+        ctx.state.comparing[name] = evolve(comparison, number=sum(map(len, comparison.parts)))
+        original(ctx, name)
 
-    wrapped(patch, reconcile.compare_inventory_batch, compare_some)
+    wrap_function(patch, reconcile.compare_inventory_batch, compare_with_derived_number)
 
 
 @declare_case_mutant(
@@ -76,21 +78,21 @@ def place_from_the_dump(patch: pytest.MonkeyPatch) -> None:
     "Exactly-once, ordered commands; ANSWER-1",
     "a batch stops at its first refused item",
 )
-def batch_stops_at_the_first_no(patch: pytest.MonkeyPatch) -> None:
-    def apply_batch(turn: Any, session: Any, first: Any, batch: Any) -> Any:
-        answers: list[Any] = []
+def batch_stops_at_first_refusal(patch: pytest.MonkeyPatch) -> None:
+    def apply_until_refusal(ctx: Any, session: Any, first: Any, batch: Any) -> Any:
+        responses: list[Any] = []
         for ordinal, body in enumerate(batch.items):
-            if answers and isinstance(answers[-1], Refused):
-                answers.append(answers[-1])
+            if responses and isinstance(responses[-1], Refused):
+                responses.append(responses[-1])
             else:
-                answers.append(
+                responses.append(
                     directory.apply_command(
-                        turn, session, HoldId(first.session, first.sequence, ordinal), body
+                        ctx, session, HoldId(first.session, first.sequence, ordinal), body
                     )
                 )
-        return BatchAnswer(tuple(answers), turn.revision)
+        return BatchAnswer(tuple(responses), ctx.revision)
 
-    everywhere(patch, directory.apply_batch, apply_batch)
+    replace_everywhere(patch, directory.apply_batch, apply_until_refusal)
 
 
 @declare_case_mutant(
@@ -99,16 +101,16 @@ def batch_stops_at_the_first_no(patch: pytest.MonkeyPatch) -> None:
     "Directory restart and restore; Paused directory; HOLD-2",
     "a session whose lease expires while an Await is pending never ends",
 )
-def leases_of_waiters_are_not_checked(patch: pytest.MonkeyPatch) -> None:
+def waiter_sessions_never_expire(patch: pytest.MonkeyPatch) -> None:
 
-    def end_session(whole: Any, turn: Any, number: Any) -> int:
-        if turn.state.waiters:
-            turn.state.session_due.pop(number, None)
+    def end_unless_waiters(original: Any, ctx: Any, number: Any) -> int:
+        if ctx.state.waiters:
+            ctx.state.session_due.pop(number, None)
             return 0
-        ended: int = whole(turn, number)
-        return ended
+        released: int = original(ctx, number)
+        return released
 
-    wrapped(patch, sessions.end_session, end_session)
+    wrap_function(patch, sessions.end_session, end_unless_waiters)
 
 
 @declare_case_mutant(
@@ -116,15 +118,15 @@ def leases_of_waiters_are_not_checked(patch: pytest.MonkeyPatch) -> None:
     "fencing",
     "Fencing; Superseded directory; FENCE-1",
     "a node accepts orders only from the first term that it saw",
-    tests=("test_a_new_term_restarts_the_numbers_and_is_told_everything",),
+    tests=("test_new_term_resets_order_numbers_and_gets_inventory",),
 )
-def the_first_owner_is_remembered(patch: pytest.MonkeyPatch) -> None:
+def node_rejects_newer_terms(patch: pytest.MonkeyPatch) -> None:
 
-    def passes(whole: Any, turn: Any, order: Any) -> bool:
-        link = turn.state.links[order.shard]
-        return (link.number == 0 or order.term == link.term) and whole(turn, order)
+    def accept_first_term_only(original: Any, ctx: Any, order: Any) -> bool:
+        link = ctx.state.links[order.shard]
+        return (link.number == 0 or order.term == link.term) and original(ctx, order)
 
-    wrapped(patch, node_links.try_accept_order, passes)
+    wrap_function(patch, registration.try_accept_order, accept_first_term_only)
 
 
 @declare_case_mutant(
@@ -133,15 +135,15 @@ def the_first_owner_is_remembered(patch: pytest.MonkeyPatch) -> None:
     "Guards; Reused mapping; Freed source; USE-1",
     "a possibly live writer's slots are reused",
 )
-def takeover_frees_the_room(patch: pytest.MonkeyPatch) -> None:
-    patch.setitem(node.HANDLERS, events.WriterUncertain, lambda turn, event: turn.ignore_event())
+def uncertain_writer_slots_reused(patch: pytest.MonkeyPatch) -> None:
+    patch.setitem(node.HANDLERS, events.WriterUncertain, lambda ctx, event: ctx.ignore_event())
 
 
 @declare_case_mutant(
     "C60", "writing", "Writes; Crashed writer", "any client can end another client's write"
 )
-def anybody_may_end(patch: pytest.MonkeyPatch) -> None:
-    def why_unwritable(whole: Any, copy: Any, client: str) -> Any:
-        return whole(copy, client if copy is None else copy.writer)
+def any_client_can_end_write(patch: pytest.MonkeyPatch) -> None:
+    def treat_client_as_writer(original: Any, copy: Any, client: str) -> Any:
+        return original(copy, client if copy is None else copy.writer)
 
-    wrapped(patch, guards.write_refusal, why_unwritable)
+    wrap_function(patch, guards.write_refusal, treat_client_as_writer)

@@ -35,7 +35,7 @@ MUTANTS: list[Mutant] = sorted(
 
 
 @contextmanager
-def inherit(name: str) -> Iterator[None]:
+def inject_inherited_mutant(name: str) -> Iterator[None]:
     """Inject the named mutant in a child process, for the duration of a `with` block."""
     with next(mutant for mutant in MUTANTS if mutant.name == name).inject():
         yield

@@ -19,87 +19,98 @@ from pinfold.testing.records import KIT_SCHEMA, Small
 BATCH = 8
 
 
-def say(*words: object) -> None:
-    print(*words, flush=True)
+def print_result(*values: object) -> None:
+    print(*values, flush=True)
 
 
-def rows(number: int) -> list[tuple[str, Any, Any]]:
+def make_records(number: int) -> list[tuple[str, Any, Any]]:
     """Return the records of one commit, which must become visible atomically."""
     return [("small", (number, part), Small(number, "x" * 2_000)) for part in range(BATCH)]
 
 
-def grow(folder: str, commits: int) -> None:
+def grow_map(folder: str, commits: int) -> None:
     """Commit into an LMDB map that is far too small, and print each commit's outcome."""
     with LmdbStore(folder, KIT_SCHEMA, map_bytes=65_536) as store:
         for number in range(commits):
-            say(number, store.commit(rows(number)).name)
-        say("map", store._database.map_bytes)
+            print_result(number, store.commit(make_records(number)).name)
+        print_result("map", store._database.map_bytes)
 
 
-def fork(folder: str) -> None:
+def use_after_fork(folder: str) -> None:
     """Fork with an open store: the child's calls must fail, and must not affect the parent."""
     store = LmdbStore(folder, KIT_SCHEMA)
-    store.commit(rows(1))
+    store.commit(make_records(1))
     idle = os.fork()
     if idle == 0:
         os._exit(0)
     os.waitpid(idle, 0)
-    say("parent", len(store.load()["small"]))
+    print_result("parent", len(store.load()["small"]))
     child = os.fork()
     if child == 0:
-        for call in (store.load, lambda: store.commit(rows(2)), lambda: store.fence(9)):
+        for call in (store.load, lambda: store.commit(make_records(2)), lambda: store.fence(9)):
             try:
-                say("child", call())
+                print_result("child", call())
             except StoreError as error:
-                say("child", type(error).__name__)
+                print_result("child", type(error).__name__)
         store.close()
         os._exit(0)
     os.waitpid(child, 0)
-    say("parent", store.commit(rows(3)).name, len(store.load()["small"]), store.term)
+    print_result(
+        "parent", store.commit(make_records(3)).name, len(store.load()["small"]), store.term
+    )
     store.close()
 
 
-def hold(folder: str) -> None:
+def open_second_writer(folder: str) -> None:
     """Try to open a store for writing while another process has the store open."""
     try:
         LmdbStore(folder, KIT_SCHEMA).close()
-        say("opened")
+        print_result("opened")
     except StoreError as error:
-        say(type(error).__name__)
+        print_result(type(error).__name__)
 
 
-def fill(folder: str, limit: int) -> None:
+def fill_disk(folder: str, limit: int) -> None:
     """Commit until the disk is full, then again with free space, and print each result.
 
     A file size limit simulates the full disk. The limit does not change the free space that the
     file system reports, so `free_bytes` is patched too.
     """
     store = LmdbStore(folder, KIT_SCHEMA)
-    room, lmdb_database.free_bytes = lmdb_database.free_bytes, lambda folder: 0
+    real_free_bytes, lmdb_database.free_bytes = lmdb_database.free_bytes, lambda folder: 0
     resource.setrlimit(resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY))
     done = 0
-    while (outcome := store.commit(rows(done))) is Outcome.DONE:
+    while (outcome := store.commit(make_records(done))) is Outcome.DONE:
         done += 1
         if done > 100:
             break
-    say(outcome.name, type(store.failure).__name__, len(store.load()["small"]) == BATCH * done)
-    say(store.commit(rows(done)).name, len(store.load()["small"]) == BATCH * done)
+    print_result(
+        outcome.name, type(store.failure).__name__, len(store.load()["small"]) == BATCH * done
+    )
+    print_result(store.commit(make_records(done)).name, len(store.load()["small"]) == BATCH * done)
     resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
-    lmdb_database.free_bytes = room
-    say(store.commit(rows(done)).name, len(store.load()["small"]) == BATCH * (done + 1))
+    lmdb_database.free_bytes = real_free_bytes
+    print_result(
+        store.commit(make_records(done)).name, len(store.load()["small"]) == BATCH * (done + 1)
+    )
     store.close()
-    with LmdbStore(folder, KIT_SCHEMA) as again:
-        say(len(again.load()["small"]) == BATCH * (done + 1))
+    with LmdbStore(folder, KIT_SCHEMA) as reopened:
+        print_result(len(reopened.load()["small"]) == BATCH * (done + 1))
 
 
-COMMANDS: dict[str, Callable[..., None]] = {"grow": grow, "fork": fork, "hold": hold, "fill": fill}
+COMMANDS: dict[str, Callable[..., None]] = {
+    "grow": grow_map,
+    "fork": use_after_fork,
+    "hold": open_second_writer,
+    "fill": fill_disk,
+}
 
 if __name__ == "__main__":
     command, *args = sys.argv[1:]
     with ExitStack() as stack:
         mutant = os.environ.get("PINFOLD_CASE_MUTANT", "")
         if mutant:
-            from tests.cases.mutants import inherit
+            from tests.cases.mutants import inject_inherited_mutant
 
-            stack.enter_context(inherit(mutant))
+            stack.enter_context(inject_inherited_mutant(mutant))
         COMMANDS[command](*args[:1], *map(int, args[1:]))

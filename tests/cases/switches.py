@@ -15,7 +15,7 @@ import pytest
 from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants.record import declare_test_mutant
 
-VARIABLE = "PINFOLD_CASE_MUTANT"
+MUTANT_ENV_VAR = "PINFOLD_CASE_MUTANT"
 """The environment variable that names the mutant that child processes must inject too."""
 
 
@@ -27,7 +27,7 @@ def declare_case_mutant(
     def declare(apply: Callable[[pytest.MonkeyPatch], None]) -> Mutant:
         @wraps(apply)
         def apply_and_export(patch: pytest.MonkeyPatch) -> None:
-            patch.setenv(VARIABLE, apply.__name__)
+            patch.setenv(MUTANT_ENV_VAR, apply.__name__)
             apply(patch)
 
         return declare_test_mutant(family, breaks, what, case=case, **options)(apply_and_export)
@@ -35,38 +35,38 @@ def declare_case_mutant(
     return declare
 
 
-def everywhere(
-    patch: pytest.MonkeyPatch, function: Callable[..., Any], other: Callable[..., Any]
+def replace_everywhere(
+    patch: pytest.MonkeyPatch, function: Callable[..., Any], replacement: Callable[..., Any]
 ) -> None:
     """Replace `function` in every loaded module of pinfold and the tests that refers to it."""
-    found = 0
+    count = 0
     for module_name, module in list(sys.modules.items()):
         if module_name.partition(".")[0] in ("pinfold", "tests"):
             for name, value in list(vars(module).items()):
                 if value is function:
-                    patch.setattr(module, name, other)
-                    found += 1
-    assert found, f"no loaded module refers to {function}"
+                    patch.setattr(module, name, replacement)
+                    count += 1
+    assert count, f"no loaded module refers to {function}"
 
 
-def wrapped(
-    patch: pytest.MonkeyPatch, function: Callable[..., Any], around: Callable[..., Any]
+def wrap_function(
+    patch: pytest.MonkeyPatch, function: Callable[..., Any], wrapper: Callable[..., Any]
 ) -> None:
     """Replace `function` everywhere with a call of `wrapper(function, *args, **kwargs)`."""
 
-    def instead(*args: Any, **named: Any) -> Any:
-        return around(function, *args, **named)
+    def call_wrapper(*args: Any, **kwargs: Any) -> Any:
+        return wrapper(function, *args, **kwargs)
 
-    everywhere(patch, function, instead)
+    replace_everywhere(patch, function, call_wrapper)
 
 
-def wrapped_method(
-    patch: pytest.MonkeyPatch, owner: type, name: str, around: Callable[..., Any]
+def wrap_method(
+    patch: pytest.MonkeyPatch, owner: type, name: str, wrapper: Callable[..., Any]
 ) -> None:
     """Replace a method with a call of `wrapper(method, self, *args, **kwargs)`."""
     method = getattr(owner, name)
 
-    def instead(*args: Any, **named: Any) -> Any:
-        return around(method, *args, **named)
+    def call_wrapper(*args: Any, **kwargs: Any) -> Any:
+        return wrapper(method, *args, **kwargs)
 
-    patch.setattr(owner, name, instead)
+    patch.setattr(owner, name, call_wrapper)

@@ -2,7 +2,7 @@
 
 import random
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import reports
 from pinfold.core.answers import (
     CommandCancelled,
@@ -12,55 +12,61 @@ from pinfold.core.answers import (
     Refused,
 )
 from pinfold.core.ids import NO_COPY, Reason, State
-from tests.cases.helpers import free_all
-from tests.support.directory_harness import MANIFEST, N1, N2, N3, World, id_of
+from tests.cases.helpers import complete_frees
+from tests.support.directory_harness import MANIFEST, N1, N2, N3, DirectoryHarness, group_id_of
 
 
-def epoch(world: World) -> int:
-    group = world.state.groups.get(id_of("G"))
+def current_epoch(world: DirectoryHarness) -> int:
+    group = world.state.groups.get(group_id_of("G"))
     return 0 if group is None else group.epoch
 
 
-def decided(world: World, seed: int) -> tuple[int, int]:
+def run_random_decisions(world: DirectoryHarness, seed: int) -> tuple[int, int]:
     """Apply 100 random moves, move results and cancellations to one group.
 
     Return the number of accepted decisions and the number of epoch changes.
     """
-    chance = random.Random(seed)
-    sessions = [world.open() for _ in range(4)]
+    rng = random.Random(seed)
+    sessions = [world.open_session() for _ in range(4)]
     accepted = changed = 0
     for _ in range(100):
-        session = chance.choice(sessions)
+        session = rng.choice(sessions)
         target = (
-            world.state.groups[id_of("G")].target if id_of("G") in world.state.groups else NO_COPY
+            world.state.groups[group_id_of("G")].target
+            if group_id_of("G") in world.state.groups
+            else NO_COPY
         )
-        before, was = epoch(world), world.state.groups.get(id_of("G"))
-        word = chance.choice(("move", "move", "cancel", "done", "failed", "cancel stale"))
-        if word == "move":
-            answer = world.do(c.Move(id_of("G"), chance.choice((N1, N2, N3))), session)
-            accepted += isinstance(answer, MoveAccepted)
-        elif word in ("cancel", "cancel stale"):
-            move = target if word == "cancel" else world.state.copies[id_of("G")][0].id
-            accepted += isinstance(world.do(c.CancelMove(id_of("G"), move), session), MoveCancelled)
+        before, group_before = current_epoch(world), world.state.groups.get(group_id_of("G"))
+        action = rng.choice(("move", "move", "cancel", "done", "failed", "cancel stale"))
+        if action == "move":
+            response = world.execute(
+                commands.Move(group_id_of("G"), rng.choice((N1, N2, N3))), session
+            )
+            accepted += isinstance(response, MoveAccepted)
+        elif action in ("cancel", "cancel stale"):
+            move = target if action == "cancel" else world.state.copies[group_id_of("G")][0].id
+            accepted += isinstance(
+                world.execute(commands.CancelMove(group_id_of("G"), move), session), MoveCancelled
+            )
         elif target != NO_COPY:
             fact = (
                 reports.CopyDone(target, MANIFEST)
-                if word == "done"
+                if action == "done"
                 else reports.CopyFailed(target, Reason.FAILED)
             )
             for _ in range(2):  # each report is delivered twice
-                world.report(
-                    world.copy(target).node if target in world.state.group_of else N1, fact
+                world.send_report(
+                    world.get_copy(target).node if target in world.state.group_of else N1, fact
                 )
             accepted += 1
-        changed += epoch(world) != before
-        assert was is not None
-        world.advance(chance.choice((0, 0, 500)))
-        free_all(world)
+        changed += current_epoch(world) != before
+        assert group_before is not None
+        world.advance(rng.choice((0, 0, 500)))
+        complete_frees(world)
     return accepted, changed
 
 
-def test_c105_atomicity_of_two_decisions_at_once_one_is_taken_and_none_is_half_taken() -> None:
+def test_c105_concurrent_decisions_are_atomic() -> None:
     """transitions #640, #639.
 
     Several tasks could take one transition together, because callbacks were awaited between the
@@ -71,40 +77,46 @@ def test_c105_atomicity_of_two_decisions_at_once_one_is_taken_and_none_is_half_t
     accepted, whether they come in one batch or from two sessions. A cancellation takes effect
     entirely before or after its command. Each accepted decision changes the epoch exactly once.
     """
-    world = World(N1, N2, N3, backoff_ms=0)
+    world = DirectoryHarness(N1, N2, N3, backoff_ms=0)
     world.put("G")
-    other = world.open()
-    first = world.do(c.Move(id_of("G"), N2))
-    second = world.do(c.Move(id_of("G"), N3), other)
+    other = world.open_session()
+    first = world.execute(commands.Move(group_id_of("G"), N2))
+    second = world.execute(commands.Move(group_id_of("G"), N3), other)
     assert isinstance(first, MoveAccepted)
     assert isinstance(second, Refused)
     assert second.refusal.reason == "MoveInProgress"
-    world.done(first.move)
-    free_all(world)
-    batch = world.do(
-        c.Batch((c.Move(id_of("G"), N3), c.Move(id_of("G"), N1), c.Evict(id_of("none"))))
+    world.report_copy_done(first.move)
+    complete_frees(world)
+    batch = world.execute(
+        commands.Batch(
+            (
+                commands.Move(group_id_of("G"), N3),
+                commands.Move(group_id_of("G"), N1),
+                commands.Evict(group_id_of("none")),
+            )
+        )
     )
     kinds = [type(item) for item in batch.items]
     assert kinds == [MoveAccepted, Refused, Refused]
 
     # A `Cancel` uses its command's sequence number. If the `Cancel` arrives first, the command has
     # no effect. Otherwise the `Cancel` gets the command's response.
-    before = epoch(world)
-    early = world.command(c.Cancel(), other)
-    assert isinstance(world.send(early).answer, CommandCancelled)
-    late = world.command(c.Evict(id_of("G")), other, sequence=early.sequence)
-    assert isinstance(world.send(late).answer, CommandCancelled)
-    assert epoch(world) == before
+    before = current_epoch(world)
+    early = world.next_command(commands.Cancel(), other)
+    assert isinstance(world.send_command(early).answer, CommandCancelled)
+    late = world.next_command(commands.Evict(group_id_of("G")), other, sequence=early.sequence)
+    assert isinstance(world.send_command(late).answer, CommandCancelled)
+    assert current_epoch(world) == before
     world.sequences[other] = early.sequence
-    evict = world.command(c.Evict(id_of("G")), other)
-    answered = world.send(evict)
+    evict = world.next_command(commands.Evict(group_id_of("G")), other)
+    answered = world.send_command(evict)
     assert isinstance(answered.answer, EvictAccepted)
-    cancel = world.command(c.Cancel(), other, sequence=evict.sequence)
-    assert world.send(cancel) == answered
-    assert not world.is_in("G", State.LOCAL)
+    cancel = world.next_command(commands.Cancel(), other, sequence=evict.sequence)
+    assert world.send_command(cancel) == answered
+    assert not world.is_in_state("G", State.LOCAL)
 
     for seed in range(6):
-        world = World(N1, N2, N3, backoff_ms=0)
+        world = DirectoryHarness(N1, N2, N3, backoff_ms=0)
         world.put("G")
-        accepted, changed = decided(world, seed)
+        accepted, changed = run_random_decisions(world, seed)
         assert accepted == changed > 10

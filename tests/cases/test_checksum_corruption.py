@@ -9,68 +9,68 @@ from pinfold.core import events, orders, reports
 from pinfold.core.effects import Instance, LoadBlocks
 from pinfold.core.ids import CopyId, Reason, Tier, manifest_hash
 from pinfold.testing import Sample, make_sample
-from tests.cases.helpers import fetched, small_node
-from tests.support.node_harness import NodeWorld, copy_id, fetch_of, manifest_of, read_of
+from tests.cases.helpers import make_fetch_response, make_small_node
+from tests.support.node_harness import NodeHarness, make_copy_id, make_fetch, make_read, manifest_of
 
-C1, C2 = copy_id(1), copy_id(2)
-
-
-def kept(tier: SsdTier, one: Sample) -> None:
-    tier.write(one.instance, one.spec, one.blocks, one.checksums, one.data)
-    tier.verify(one.instance, one.spec, one.manifest)
+C1, C2 = make_copy_id(1), make_copy_id(2)
 
 
-def same_group_other_bytes(one: Sample, number: int) -> Sample:
+def write_and_verify(tier: SsdTier, sample: Sample) -> None:
+    tier.write(sample.instance, sample.spec, sample.blocks, sample.checksums, sample.data)
+    tier.verify(sample.instance, sample.spec, sample.manifest)
+
+
+def make_conflicting_copy(sample: Sample, number: int) -> Sample:
     """Return a later copy of the same group, with different data."""
     import zlib
 
-    data = tuple(bytes(len(block)) for block in one.data)
-    sums = tuple(zlib.crc32(block) for block in data)
+    data = tuple(bytes(len(block)) for block in sample.data)
+    checksums = tuple(zlib.crc32(block) for block in data)
     copy = CopyId(0, number, 0)
     return Sample(
         Instance(copy, Tier.SSD),
-        one.spec,
+        sample.spec,
         data,
-        sums,
-        manifest_hash(one.spec.checksum, one.spec.sizes, sums),
+        checksums,
+        manifest_hash(sample.spec.checksum, sample.spec.sizes, checksums),
     )
 
 
-def flipped(path: Path, _: Path) -> None:
+def flip_last_bit(path: Path, _: Path) -> None:
     data = bytearray(path.read_bytes())
     data[-1] ^= 1
     path.write_bytes(data)
 
 
-def cut_short(path: Path, _: Path) -> None:
+def truncate_file(path: Path, _: Path) -> None:
     path.write_bytes(path.read_bytes()[:-10])
 
 
-def zeroed(path: Path, _: Path) -> None:
+def zero_file(path: Path, _: Path) -> None:
     path.write_bytes(bytes(path.stat().st_size))
 
 
-def emptied(path: Path, _: Path) -> None:
+def empty_file(path: Path, _: Path) -> None:
     path.write_bytes(b"")
 
 
-def of_another_version(path: Path, _: Path) -> None:
+def change_format_version(path: Path, _: Path) -> None:
     data = bytearray(path.read_bytes())
     data[8] += 1
     path.write_bytes(data)
 
 
-def swapped(path: Path, other: Path) -> None:
-    spare = path.with_name("spare")
-    path.rename(spare)
+def swap_files(path: Path, other: Path) -> None:
+    temporary = path.with_name("spare")
+    path.rename(temporary)
     other.rename(path)
-    spare.rename(other)
+    temporary.rename(other)
 
 
-FAULTS = (flipped, cut_short, zeroed, emptied, of_another_version, swapped)
+FAULTS = (flip_last_bit, truncate_file, zero_file, empty_file, change_format_version, swap_files)
 
 
-def test_c74_corruption_what_is_on_disk_is_read_as_what_it_is_or_not_at_all(tmp_path: Path) -> None:
+def test_c74_damaged_file_is_never_served(tmp_path: Path) -> None:
     """LMCache #4558.
 
     The change added a checksum per chunk, a key fingerprint and a format version to stored data,
@@ -83,59 +83,62 @@ def test_c74_corruption_what_is_on_disk_is_read_as_what_it_is_or_not_at_all(tmp_
     """
     for number, fault in enumerate(FAULTS):
         folder = tmp_path / f"{number}"
-        one = make_sample(5)
-        other = same_group_other_bytes(one, 6)
+        damaged = make_sample(5)
+        other = make_conflicting_copy(damaged, 6)
         good = make_sample(7)
         tier = SsdTier(folder)
-        for sample in (one, other, good):
-            kept(tier, sample)
-        room = tier.used_bytes
-        work = InlineExecutor({Tier.SSD: tier})
-        fault(folder / published_file_name(one.copy), folder / published_file_name(other.copy))
+        for sample in (damaged, other, good):
+            write_and_verify(tier, sample)
+        used_before = tier.used_bytes
+        executor = InlineExecutor({Tier.SSD: tier})
+        fault(folder / published_file_name(damaged.copy), folder / published_file_name(other.copy))
         for restarted in (False, True):
             if restarted:
                 tier.close()
                 tier = SsdTier(folder)
-                work = InlineExecutor({Tier.SSD: tier})
+                executor = InlineExecutor({Tier.SSD: tier})
                 report = tier.scan()
-                assert one.copy not in [found.copy for found in report.found]
+                assert damaged.copy not in [found.copy for found in report.found]
                 assert good.copy in [found.copy for found in report.found]
-            if restarted or (fault is not of_another_version and fault is not swapped):
-                work.submit(LoadBlocks(1, one.instance, one.spec, one.blocks))
-                (ended,) = work.poll()
-                assert isinstance(ended, events.WorkFailed), fault
-            work.submit(LoadBlocks(2, good.instance, good.spec, good.blocks))
-            (loaded,) = work.poll()
+            if restarted or (fault is not change_format_version and fault is not swap_files):
+                executor.submit(LoadBlocks(1, damaged.instance, damaged.spec, damaged.blocks))
+                (completion,) = executor.poll()
+                assert isinstance(completion, events.WorkFailed), fault
+            executor.submit(LoadBlocks(2, good.instance, good.spec, good.blocks))
+            (loaded,) = executor.poll()
             assert isinstance(loaded, events.BlocksLoaded)
-        for sample in (one, other, good):
+        for sample in (damaged, other, good):
             tier.release(sample.instance)
-        assert tier.used_bytes == 0 < room
-        kept(tier, one)
+        assert tier.used_bytes == 0 < used_before
+        write_and_verify(tier, damaged)
         assert (
-            tuple(bytes(block) for block in tier.load(one.instance, one.spec, one.blocks)[1])
-            == one.data
+            tuple(
+                bytes(block)
+                for block in tier.load(damaged.instance, damaged.spec, damaged.blocks)[1]
+            )
+            == damaged.data
         )
         tier.close()
 
-    node = NodeWorld()
+    node = NodeHarness()
     node.register()
     node.put(C1, "G", tier=Tier.SSD)
-    node.scribble(node.node.state.copies[C1].places[0].instance)
-    node.do(read_of(C1))
-    assert node.facts()[-1] == reports.CopyLost(C1, Reason.CORRUPT)
+    node.corrupt_blocks(node.node.state.copies[C1].places[0].instance)
+    node.step_and_complete(make_read(C1))
+    assert node.reported_facts()[-1] == reports.CopyLost(C1, Reason.CORRUPT)
     node.complete_all()
-    assert node.used(Tier.SSD) == 0
+    assert node.used_slots(Tier.SSD) == 0
     node.put(C2, "G", tier=Tier.SSD)
     assert node.read(C2).tier is Tier.SSD
 
-    target = small_node(4)
-    target.order(fetch_of("G", C1))
-    target.step(fetched(target, "other"))
+    target = make_small_node(4)
+    target.send_order(make_fetch("G", C1))
+    target.step(make_fetch_response(target, "other"))
     target.complete_all()
-    assert target.facts() == [reports.CopyFailed(C1, Reason.CORRUPT)]
-    target.order(orders.Free(C1))
+    assert target.reported_facts() == [reports.CopyFailed(C1, Reason.CORRUPT)]
+    target.send_order(orders.Free(C1))
     target.complete_all()
-    target.order(fetch_of("G", C2))
-    target.step(fetched(target, "G"))
+    target.send_order(make_fetch("G", C2))
+    target.step(make_fetch_response(target, "G"))
     target.complete_all()
-    assert target.facts()[-1] == reports.CopyDone(C2, manifest_of("G"))
+    assert target.reported_facts()[-1] == reports.CopyDone(C2, manifest_of("G"))

@@ -10,21 +10,28 @@ import pytest
 
 from pinfold.backends.tier import TierRefused
 from pinfold.backends.tiers.dram import DramTier
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import reports, requests
 from pinfold.core.answers import Exists
 from pinfold.core.errors import PeerError
 from pinfold.core.ids import CopyId, Key, Layout, Role, State, Tier, group_id, manifest_hash
 from pinfold.testing import make_sample
 from pinfold.transport.codec import decode_message, encode_message
-from tests.cases.helpers import fetched, small_node
-from tests.support.directory_harness import MANIFEST, N2, OTHER_MANIFEST, World, id_of, spec_of
-from tests.support.node_harness import copy_id, fetch_of
+from tests.cases.helpers import make_fetch_response, make_small_node
+from tests.support.directory_harness import (
+    MANIFEST,
+    N2,
+    OTHER_MANIFEST,
+    DirectoryHarness,
+    group_id_of,
+    make_spec,
+)
+from tests.support.node_harness import make_copy_id, make_fetch
 
-C1 = copy_id(1)
+C1 = make_copy_id(1)
 ROOT = Path(__file__).resolve().parent.parent.parent
-HALF = Layout("float16", (2, 16, 8, 128), "C")
-KEY = Key("tenant", "llama", "r1", HALF, "prefix", 4, (0, 32), (0, 8), (0, 64))
+FLOAT16_LAYOUT = Layout("float16", (2, 16, 8, 128), "C")
+KEY = Key("tenant", "llama", "r1", FLOAT16_LAYOUT, "prefix", 4, (0, 32), (0, 8), (0, 64))
 GOLDEN = {
     "group": "79a1b2934fd2e8c84451abc4e9943cec",
     "manifest": "0c0956e83d506de58bbfa23e0c0422d5",
@@ -34,7 +41,7 @@ only together with the format versions that depend on them.
 """
 
 
-def others(key: Key) -> dict[str, Key]:
+def make_key_variants(key: Key) -> dict[str, Key]:
     """Return one variant of `key` for each of its fields and its layout's fields, by field name."""
     layouts = {
         "dtype": attrs.evolve(key.layout, dtype="bfloat16"),
@@ -61,7 +68,7 @@ def others(key: Key) -> dict[str, Key]:
     }
 
 
-def test_c100_mismatch_every_field_of_a_layout_is_part_of_what_a_group_is() -> None:
+def test_c100_every_layout_field_changes_the_group_id() -> None:
     """vLLM #42895 (also #49230).
 
     The compatibility fingerprint omitted relevant fields. Incompatible servers reported healthy,
@@ -73,29 +80,29 @@ def test_c100_mismatch_every_field_of_a_layout_is_part_of_what_a_group_is() -> N
     capacity when it registers, so a group is placed only where it fits, and is refused if it fits
     nowhere.
     """
-    keys = others(KEY)
+    keys = make_key_variants(KEY)
     ids = {name: group_id(key) for name, key in keys.items()}
     assert len({*ids.values(), group_id(KEY)}) == len(keys) + 1
-    sums = (1, 2, 3, 4)
+    checksums = (1, 2, 3, 4)
     hashes = {
-        manifest_hash(*known, sums)
-        for known in (("crc32", (8,) * 4), ("xxh3", (8,) * 4), ("crc32", (4,) * 4))
+        manifest_hash(*parameters, checksums)
+        for parameters in (("crc32", (8,) * 4), ("xxh3", (8,) * 4), ("crc32", (4,) * 4))
     }
     assert len(hashes) == 3
 
-    world = World()
+    world = DirectoryHarness()
     world.put("G")
     for key in keys.values():
-        liar = c.Spec(group_id(KEY), key, (8,) * key.blocks)
-        refusal = world.refused(c.Create(liar), "BadRequest")
+        wrong_id_spec = commands.Spec(group_id(KEY), key, (8,) * key.blocks)
+        refusal = world.expect_refusal(commands.Create(wrong_id_spec), "BadRequest")
         assert refusal.check == "group_id"
-    move = world.move("G")
-    world.report(N2, reports.CopyDone(move, OTHER_MANIFEST))
-    assert world.is_in("G", State.LOCAL)
-    assert world.role(move) is Role.FREEING
+    move = world.start_move("G")
+    world.send_report(N2, reports.CopyDone(move, OTHER_MANIFEST))
+    assert world.is_in_state("G", State.LOCAL)
+    assert world.role_of(move) is Role.FREEING
 
-    large = c.Spec(group_id(KEY), KEY, (5_000,) * KEY.blocks)
-    assert world.copy(world.do(c.Create(large)).copy).slots == 2 * KEY.blocks, (
+    large = commands.Spec(group_id(KEY), KEY, (5_000,) * KEY.blocks)
+    assert world.get_copy(world.execute(commands.Create(large)).copy).slots == 2 * KEY.blocks, (
         "larger blocks must occupy more slots"
     )
 
@@ -105,21 +112,21 @@ def test_c100_mismatch_every_field_of_a_layout_is_part_of_what_a_group_is() -> N
         slab.write(sample.instance, sample.spec, (1,), sample.checksums[1:], sample.data[1:])
     assert slab.copies() == ()
 
-    node = small_node(4)
-    node.order(fetch_of("G", C1))
-    node.step(fetched(node, "other layout"))
+    node = make_small_node(4)
+    node.send_order(make_fetch("G", C1))
+    node.step(make_fetch_response(node, "other layout"))
     node.complete_all()
-    assert not [fact for fact in node.facts() if isinstance(fact, reports.CopyDone)]
+    assert not [fact for fact in node.reported_facts() if isinstance(fact, reports.CopyDone)]
 
     head = encode_message(requests.NodeStat(requests.Peer("client/a"), "t"), "client/a")[0]
     assert decode_message([head])[1].token == "t"
     renamed = bytes(head).replace(b"NodeStat", b"NodeStaz")
-    for odd, why in (
+    for malformed, expected_error in (
         (bytes(head) + b"\xc0", "truncated message batch"),
         (renamed, "unknown message type"),
     ):
-        with pytest.raises(PeerError, match=why):
-            decode_message([odd])
+        with pytest.raises(PeerError, match=expected_error):
+            decode_message([malformed])
 
 
 SCRIPT = """
@@ -129,16 +136,16 @@ print(group_id(key).hex(), manifest_hash("crc32", (8,) * 4, (1, 2, 3, 4)).hex())
 """
 
 
-def ids_of_another_process(seed: str) -> list[str]:
+def compute_ids_in_subprocess(seed: str) -> list[str]:
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": seed}
     script = [sys.executable, "-c", SCRIPT.format(key=KEY)]
-    done = subprocess.run(
+    result = subprocess.run(
         script, capture_output=True, text=True, timeout=60, check=True, env=environment
     )
-    return done.stdout.split()
+    return result.stdout.split()
 
 
-def test_c102_mismatch_keys_are_the_same_in_every_process_and_for_all_time() -> None:
+def test_c102_group_ids_are_stable_across_processes() -> None:
     """LMCache #1139, #2979 (also vLLM #12621, #51875).
 
     Keys depended on a per-process random seed or on Python's `hash`, so other processes and
@@ -148,21 +155,27 @@ def test_c102_mismatch_keys_are_the_same_in_every_process_and_for_all_time() -> 
     processes with other seeds, and equals the value in `GOLDEN`. The manifest distinguishes two
     contents under one key, and the second content is never served.
     """
-    ours = [group_id(KEY).hex(), manifest_hash("crc32", (8,) * 4, (1, 2, 3, 4)).hex()]
-    assert ours == [GOLDEN["group"], GOLDEN["manifest"]]
+    local_ids = [group_id(KEY).hex(), manifest_hash("crc32", (8,) * 4, (1, 2, 3, 4)).hex()]
+    assert local_ids == [GOLDEN["group"], GOLDEN["manifest"]]
     for seed in ("1", "2"):
-        assert ids_of_another_process(seed) == ours
-    assert group_id(attrs.evolve(KEY, tenant="other")).hex() != ours[0]
+        assert compute_ids_in_subprocess(seed) == local_ids
+    assert group_id(attrs.evolve(KEY, tenant="other")).hex() != local_ids[0]
 
-    world = World()
+    world = DirectoryHarness()
     copy = world.put("G")
-    again = world.do(c.Create(spec_of("G")))
+    again = world.execute(commands.Create(make_spec("G")))
     assert isinstance(again, Exists)
     assert again.route.manifest == MANIFEST
-    world.do(c.Unpin(again.hold))
-    world.inventory(
-        world.copy(copy).node,
-        [attrs.evolve(world.entries(world.copy(copy).node)[0], manifest=OTHER_MANIFEST)],
+    world.execute(commands.Unpin(again.hold))
+    world.send_inventory(
+        world.get_copy(copy).node,
+        [
+            attrs.evolve(
+                world.expected_inventory(world.get_copy(copy).node)[0], manifest=OTHER_MANIFEST
+            )
+        ],
     )
-    assert world.state.groups.get(id_of("G")) is None or not world.is_in("G", State.LOCAL)
+    assert world.state.groups.get(group_id_of("G")) is None or not world.is_in_state(
+        "G", State.LOCAL
+    )
     assert isinstance(copy, CopyId)

@@ -2,7 +2,7 @@
 
 from itertools import permutations
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders, reports
 from pinfold.core.answers import BatchAnswer, Refused, Released
 from pinfold.core.client.calls import GetGroup
@@ -11,15 +11,15 @@ from pinfold.core.events import InstanceReleased
 from pinfold.core.ids import HoldId, MovePolicy, Role, Tier
 from pinfold.core.node.allocator import allocate_slots
 from pinfold.core.requests import Blocks, Read
-from tests.cases.helpers import free_all, free_orders, freed_of
-from tests.support.client_harness import Script, blocks_of, hold_of, pinned, put_of
-from tests.support.directory_harness import MANIFEST, N2, World, id_of
-from tests.support.node_harness import NodeWorld, copy_id, read_of, slots_in
+from tests.cases.helpers import complete_frees, count_free_orders, count_freed_reports
+from tests.support.client_harness import ClientHarness, hold_of, make_blocks, make_pinned, make_put
+from tests.support.directory_harness import MANIFEST, N2, DirectoryHarness, group_id_of
+from tests.support.node_harness import NodeHarness, make_copy_id, make_read, slot_numbers
 
-C1, C2 = copy_id(1), copy_id(2)
+C1, C2 = make_copy_id(1), make_copy_id(2)
 
 
-def test_c05_double_free_a_hold_ends_once_and_a_second_release_steals_nobody_s_pin() -> None:
+def test_c05_second_release_leaves_other_pins_intact() -> None:
     """LMCache #5090 (also #3381).
 
     Reading a chunk dropped its pin, and closing the lookup dropped the pin again. The count of -1
@@ -29,40 +29,42 @@ def test_c05_double_free_a_hold_ends_once_and_a_second_release_steals_nobody_s_p
     In pinfold, each release names its hold. A second release is refused with `AlreadyDone`, and no
     count is ever clamped.
     """
-    world = World()
+    world = DirectoryHarness()
     copy = world.put("G")
-    other = world.open()
-    h1, h2 = world.pin("G"), world.pin("G", other)
+    other = world.open_session()
+    first_pin, second_pin = world.pin("G"), world.pin("G", other)
     assert world.state.pinned == {copy: 2}
-    assert isinstance(world.do(c.Unpin(h1)), Released)
-    world.refused(c.Unpin(h1), "AlreadyDone")
+    assert isinstance(world.execute(commands.Unpin(first_pin)), Released)
+    world.expect_refusal(commands.Unpin(first_pin), "AlreadyDone")
     assert world.state.pinned == {copy: 1}
-    assert str(h2) in world.refused(c.Evict(id_of("G")), "Pinned").holder
-    assert isinstance(world.do(c.Unpin(h2), other), Released)
-    world.refused(c.Unpin(h2), "AlreadyDone", other)
-    world.refused(c.Unpin(HoldId(other, 1_000, 0)), "UnknownHold", other)
+    assert (
+        str(second_pin) in world.expect_refusal(commands.Evict(group_id_of("G")), "Pinned").holder
+    )
+    assert isinstance(world.execute(commands.Unpin(second_pin), other), Released)
+    world.expect_refusal(commands.Unpin(second_pin), "AlreadyDone", other)
+    world.expect_refusal(commands.Unpin(HoldId(other, 1_000, 0)), "UnknownHold", other)
     assert world.state.pinned == {}
     ref = world.ref("G")
-    assert isinstance(world.do(c.Unref(ref)), Released)
-    world.refused(c.Unref(ref), "AlreadyDone")
+    assert isinstance(world.execute(commands.Unref(ref)), Released)
+    world.expect_refusal(commands.Unref(ref), "AlreadyDone")
     assert world.state.referred == {}
 
     # A get that releases its own pin does so once, even if it is cancelled at the same instant.
-    script, put = Script(), put_of("g")
+    script, put = ClientHarness(), make_put("g")
     script.call(1, GetGroup(put.spec.group, MovePolicy.WAIT))
-    script.open()
-    pin = script.body(c.Pin)
-    script.answer(pin, pinned(pin, put))
-    script.step(blocks_of(script.take(Read), put))
+    script.open_session()
+    pin = script.take_command(commands.Pin)
+    script.answer_command(pin, make_pinned(pin, put))
+    script.step(make_blocks(script.take_message(Read), put))
     script.cancel(1)
-    unpin = script.body(c.Unpin)
-    assert unpin.body == c.Unpin(hold_of(pin))
-    script.refuse(unpin, "AlreadyDone")
-    script.pass_ms(5_000)
-    assert script.none_sent(c.Unpin)
+    unpin = script.take_command(commands.Unpin)
+    assert unpin.body == commands.Unpin(hold_of(pin))
+    script.refuse_command(unpin, "AlreadyDone")
+    script.advance(5_000)
+    assert script.none_sent(commands.Unpin)
 
 
-def test_c12_double_free_a_list_that_names_a_group_twice_frees_it_once() -> None:
+def test_c12_duplicate_in_release_batch_frees_once() -> None:
     """vLLM #42571.
 
     With a sliding window, one physical block could appear twice in a request's list. Releasing the
@@ -73,50 +75,50 @@ def test_c12_double_free_a_list_that_names_a_group_twice_frees_it_once() -> None
     `AlreadyDone`. A node releases a copy's slots once, even if `Free` is repeated during or after
     the release.
     """
-    world = World()
+    world = DirectoryHarness()
     world.put("G")
     world.put("H")
-    g, h = world.pin("G"), world.pin("H")
-    answer = world.do(c.Batch((c.Unpin(g), c.Unpin(h), c.Unpin(g))))
-    assert isinstance(answer, BatchAnswer)
-    first, second, third = answer.items
+    pin_g, pin_h = world.pin("G"), world.pin("H")
+    response = world.execute(
+        commands.Batch((commands.Unpin(pin_g), commands.Unpin(pin_h), commands.Unpin(pin_g)))
+    )
+    assert isinstance(response, BatchAnswer)
+    first, second, third = response.items
     assert isinstance(first, Released)
     assert isinstance(second, Released)
     assert isinstance(third, Refused)
     assert third.refusal.reason == "AlreadyDone"
     both = [world.pin("G"), world.pin("G")]
     assert sum(world.state.pinned.values()) == 2
-    answer = world.do(c.Batch(tuple(c.Unpin(hold) for hold in both)))
-    assert all(isinstance(item, Released) for item in answer.items)
+    response = world.execute(commands.Batch(tuple(commands.Unpin(hold) for hold in both)))
+    assert all(isinstance(item, Released) for item in response.items)
     assert world.state.pinned == {}
 
-    node = NodeWorld()
+    node = NodeHarness()
     node.register()
     node.put(C1, "g")
     node.put(C2, "h")
     free_before = node.node.state.slots[Tier.DRAM].free_slots
-    node.step(read_of(C1))
+    node.step(make_read(C1))
     for _ in range(2):
-        node.order(orders.Free(C1))
-    node.complete(node.work(LoadBlocks))
-    node.order(orders.Free(C1))  # while the copy's data is being released
-    release = node.work(ReleaseInstance)
+        node.send_order(orders.Free(C1))
+    node.complete_io(node.oldest_operation(LoadBlocks))
+    node.send_order(orders.Free(C1))  # while the copy's data is being released
+    release = node.oldest_operation(ReleaseInstance)
     node.complete_all()
-    node.changes_nothing(InstanceReleased(release.job, C1))
-    node.order(orders.Free(C1))  # after the release: reports `Freed` again, but frees no slots
+    node.expect_no_change(InstanceReleased(release.job, C1))
+    node.send_order(orders.Free(C1))  # after the release: reports `Freed` again, but frees no slots
     node.complete_all()
     assert node.node.state.slots[Tier.DRAM].free_slots == free_before + 2
-    assert freed_of(node, C1) == 2
-    assert len(node.answers(Blocks)) == 1
-    drained = allocate_slots(node.node.state.slots[Tier.DRAM], free_before + 2)
-    assert drained is not None
+    assert count_freed_reports(node, C1) == 2
+    assert len(node.sent_responses(Blocks)) == 1
+    allocation = allocate_slots(node.node.state.slots[Tier.DRAM], free_before + 2)
+    assert allocation is not None
     kept = node.node.state.copies[C2].places[0].slots
-    assert len({*slots_in(drained[1]), *slots_in(kept)}) == free_before + 4
+    assert len({*slot_numbers(allocation[1]), *slot_numbers(kept)}) == free_before + 4
 
 
-def test_c13_double_free_an_aborted_request_with_a_move_under_way_is_freed_once_in_every_order() -> (
-    None
-):
+def test_c13_abort_during_move_frees_each_copy_once() -> None:
     """vLLM #33377.
 
     An aborted request whose transfer was still finishing went through the finish path twice, and
@@ -128,22 +130,26 @@ def test_c13_double_free_an_aborted_request_with_a_move_under_way_is_freed_once_
     remains.
     """
     for order in permutations(("abort", "late", "done", "done again")):
-        world = World(grace_ms=0)
+        world = DirectoryHarness(grace_ms=0)
         copy = world.put("G")
-        world.do(c.Ref(id_of("G"), "R"))
-        move = world.move("G")
-        for word in order:
-            if word in ("abort", "late"):
-                world.do(c.Batch((c.ReleaseRequest("R"), c.Evict(id_of("G"), wait=True))))
+        world.execute(commands.Ref(group_id_of("G"), "R"))
+        move = world.start_move("G")
+        for action in order:
+            if action in ("abort", "late"):
+                world.execute(
+                    commands.Batch(
+                        (commands.ReleaseRequest("R"), commands.Evict(group_id_of("G"), wait=True))
+                    )
+                )
             else:
-                world.report(N2, reports.CopyDone(move, MANIFEST))
+                world.send_report(N2, reports.CopyDone(move, MANIFEST))
             world.tick(1)
         world.tick(1)
-        for one in (copy, move):
-            assert world.role(one) is Role.FREEING, (order, one)
-            assert free_orders(world, one) == 1, (order, one)
-        assert free_all(world) == 2
+        for each_copy in (copy, move):
+            assert world.role_of(each_copy) is Role.FREEING, (order, each_copy)
+            assert count_free_orders(world, each_copy) == 1, (order, each_copy)
+        assert complete_frees(world) == 2
         world.tick(1)
         assert world.state.used == {}, order
         assert world.state.groups == {}, order
-        assert free_orders(world, copy) == free_orders(world, move) == 1
+        assert count_free_orders(world, copy) == count_free_orders(world, move) == 1

@@ -6,7 +6,7 @@ import pytest
 
 from pinfold.backends.base import StoreFenced
 from pinfold.backends.metadata.memory import MemoryStore
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import events, orders, reports, requests
 from pinfold.core.answers import Created, Exists, Joined, SessionClosed
 from pinfold.core.directory import Directory
@@ -14,77 +14,95 @@ from pinfold.core.directory.state import RECORD_TYPES, DirectoryConfig
 from pinfold.core.driver import Driver
 from pinfold.core.effects import ReleaseInstance, StoreBlocks
 from pinfold.core.ids import CopyId, Peer, Role, SessionId, State, Tier
-from tests.cases.helpers import beat_all, end_by_lease, free_all, settle, slots_of, small_node, used
-from tests.support.directory_harness import CLIENT, MANIFEST, N1, N2, World, id_of, spec_of
+from tests.cases.helpers import (
+    advance_and_free,
+    complete_frees,
+    expire_session,
+    make_small_node,
+    occupied_slots,
+    send_heartbeats,
+    used_slots,
+)
+from tests.support.directory_harness import (
+    CLIENT,
+    MANIFEST,
+    N1,
+    N2,
+    DirectoryHarness,
+    group_id_of,
+    make_spec,
+)
 from tests.support.node_harness import (
     WRITER,
-    NodeWorld,
-    content,
-    copy_id,
+    NodeHarness,
+    block_content,
+    make_copy_id,
+    make_read,
+    make_write,
     manifest_of,
-    read_of,
-    write_of,
 )
-from tests.support.node_harness import spec_of as node_spec
+from tests.support.node_harness import make_spec as make_node_spec
 
-C7, C8, C9 = copy_id(7), copy_id(8), copy_id(9)
+C7, C8, C9 = make_copy_id(7), make_copy_id(8), make_copy_id(9)
 
 
-def scheduled(seed: int) -> None:
+def run_random_writers(seed: int) -> None:
     """Run random sessions, writes and late reports, and assert at most one writer per epoch."""
-    chance = random.Random(seed)
-    world = World(N1, N2)
-    sessions: list[SessionId] = [world.open() for _ in range(3)]
+    rng = random.Random(seed)
+    world = DirectoryHarness(N1, N2)
+    sessions: list[SessionId] = [world.open_session() for _ in range(3)]
     writers: dict[int, CopyId] = {}
-    made: list[Created] = []
+    grants: list[Created] = []
     for _ in range(60):
-        session = chance.choice(sessions)
-        word = chance.choice(("create", "create", "end session", "seal", "fail", "evict", "time"))
-        if word == "create":
-            answer = world.do(c.Create(spec_of("G")), session)
-            if isinstance(answer, Created):
-                assert answer.epoch not in writers
-                writers[answer.epoch] = answer.copy
-                made.append(answer)
-            elif isinstance(answer, Exists):
-                world.do(c.Unpin(answer.hold), session)
-        elif word == "end session" and len(sessions) > 1:
+        session = rng.choice(sessions)
+        action = rng.choice(("create", "create", "end session", "seal", "fail", "evict", "time"))
+        if action == "create":
+            response = world.execute(commands.Create(make_spec("G")), session)
+            if isinstance(response, Created):
+                assert response.epoch not in writers
+                writers[response.epoch] = response.copy
+                grants.append(response)
+            elif isinstance(response, Exists):
+                world.execute(commands.Unpin(response.hold), session)
+        elif action == "end session" and len(sessions) > 1:
             sessions.remove(session)
-            assert isinstance(world.ask(c.CloseSession(CLIENT, "x", session)), SessionClosed)
-            sessions.append(world.open())
-        elif made and word in ("seal", "fail"):
-            late = chance.choice(made)
-            target = (
-                world.state.groups[id_of("G")].target if id_of("G") in world.state.groups else None
+            assert isinstance(
+                world.send_request(commands.CloseSession(CLIENT, "x", session)), SessionClosed
             )
-            was = world.state.groups.get(id_of("G"))
+            sessions.append(world.open_session())
+        elif grants and action in ("seal", "fail"):
+            late = rng.choice(grants)
+            target = (
+                world.state.groups[group_id_of("G")].target
+                if group_id_of("G") in world.state.groups
+                else None
+            )
+            before = world.state.groups.get(group_id_of("G"))
             fact = (
                 reports.Sealed(late.copy, MANIFEST)
-                if word == "seal"
+                if action == "seal"
                 else reports.CopyFailed(late.copy, reports.Reason.FAILED)
             )
-            world.report(late.node, fact)
-            now = world.state.groups.get(id_of("G"))
+            world.send_report(late.node, fact)
+            after = world.state.groups.get(group_id_of("G"))
             if (
-                was is not None
-                and now is not None
+                before is not None
+                and after is not None
                 and late.copy != target
                 and late.copy not in world.state.group_of
             ):
-                assert now.state is was.state
-        elif word == "evict":
+                assert after.state is before.state
+        elif action == "evict":
             for hold in list(world.state.held.get(session, ())):
-                world.do(c.Unpin(hold), session)
-            world.do(c.Evict(id_of("G")), session)
+                world.execute(commands.Unpin(hold), session)
+            world.execute(commands.Evict(group_id_of("G")), session)
         else:
-            beat_all(world)
-            free_all(world)
+            send_heartbeats(world)
+            complete_frees(world)
             world.tick(100)
 
 
-def test_c49_fencing_a_grant_is_checked_when_it_is_used_and_a_late_one_is_refused_at_the_bytes() -> (
-    None
-):
+def test_c49_stale_write_grant_is_refused_by_the_node() -> None:
     """etcd #11456 (the Jepsen report on 3.4.3).
 
     A client's lease expired while it waited for a lock, and the lock was still granted. No check at
@@ -93,39 +111,38 @@ def test_c49_fencing_a_grant_is_checked_when_it_is_used_and_a_late_one_is_refuse
     In pinfold, waiting grants nothing: the client sends its command again, and an expired session
     is refused. A grant is a copy ID, and the node refuses writes to a copy that has been replaced.
     """
-    world = World(N1, N2)
-    first, second = world.session, world.open(lease_ms=1_000)
+    world = DirectoryHarness(N1, N2)
+    first, second = world.session, world.open_session(lease_ms=1_000)
     owned = world.create("G")
-    assert isinstance(world.do(c.Create(spec_of("G")), second), Joined)
-    world.step(c.Await(CLIENT, "wait", "readable", id_of("G"), timeout_ms=20_000))
-    end_by_lease(world, second, first)
-    world.ask(c.CloseSession(CLIENT, "bye", first))  # the first writer gives up the group
-    world.refused(c.Create(spec_of("G")), "SessionEnded", second)
-    third = world.open()
-    granted = world.do(c.Create(spec_of("G")), third)
+    assert isinstance(world.execute(commands.Create(make_spec("G")), second), Joined)
+    world.step(commands.Await(CLIENT, "wait", "readable", group_id_of("G"), timeout_ms=20_000))
+    expire_session(world, second, first)
+    # The first writer gives up the group.
+    world.send_request(commands.CloseSession(CLIENT, "bye", first))
+    world.expect_refusal(commands.Create(make_spec("G")), "SessionEnded", second)
+    third = world.open_session()
+    granted = world.execute(commands.Create(make_spec("G")), third)
     assert isinstance(granted, Created)
     assert granted.copy > owned.copy
     assert granted.epoch > owned.epoch
-    world.report(owned.node, reports.Sealed(owned.copy, MANIFEST))
-    assert world.is_in("G", State.WRITING)
+    world.send_report(owned.node, reports.Sealed(owned.copy, MANIFEST))
+    assert world.is_in_state("G", State.WRITING)
     for seed in range(12):
-        scheduled(seed)
+        run_random_writers(seed)
 
-    node = small_node(8)
+    node = make_small_node(8)
     node.reserve(C8, "G")
-    node.order(orders.Free(C8))  # the grant of C8 has not reached its writer yet
+    node.send_order(orders.Free(C8))  # the grant of C8 has not reached its writer yet
     node.reserve(C9, "G")
     node.complete_all()
-    node.refused(write_of(C8, "G"), "StaleCopy")
-    node.do(write_of(C9, "G"))
-    node.refused(requests.EndWrite(WRITER, "late", C8, manifest_of("G")), "StaleCopy")
-    node.do(requests.EndWrite(WRITER, "end", C9, manifest_of("G")))
-    assert node.read(C9).data == (content("G", 0), content("G", 1))
+    node.expect_refusal(make_write(C8, "G"), "StaleCopy")
+    node.step_and_complete(make_write(C9, "G"))
+    node.expect_refusal(requests.EndWrite(WRITER, "late", C8, manifest_of("G")), "StaleCopy")
+    node.step_and_complete(requests.EndWrite(WRITER, "end", C9, manifest_of("G")))
+    assert node.read(C9).data == (block_content("G", 0), block_content("G", 1))
 
 
-def test_c50_fencing_what_is_older_is_refused_what_is_newer_is_taken_and_a_restart_forgets_nothing() -> (
-    None
-):
+def test_c50_stale_orders_are_fenced_across_restarts() -> None:
     """etcd #10811 and #11788.
 
     A paused holder keeps writing after its lease expires, and only the resource can stop it. The
@@ -136,64 +153,70 @@ def test_c50_fencing_what_is_older_is_refused_what_is_newer_is_taken_and_a_resta
     incarnation. The metadata store accepts commits only from the newest term. Both checks survive a
     restart: the node gets a new incarnation, and the store persists its term.
     """
-    node = small_node(8)
+    node = make_small_node(8)
     node.reserve(C7, "G")
-    node.step(write_of(C7, "G"))
-    paused = node.work(StoreBlocks)
-    node.order(orders.Free(C7))
+    node.step(make_write(C7, "G"))
+    paused = node.oldest_operation(StoreBlocks)
+    node.send_order(orders.Free(C7))
     node.reserve(C8, "G")
-    node.do(write_of(C8, "G"))
-    node.do(requests.EndWrite(WRITER, "end", C8, manifest_of("G")))
-    node.complete(paused)  # the old writer resumes
+    node.step_and_complete(make_write(C8, "G"))
+    node.step_and_complete(requests.EndWrite(WRITER, "end", C8, manifest_of("G")))
+    node.complete_io(paused)  # the old writer resumes
     node.complete_all()
-    node.refused(write_of(C7, "G"), "StaleCopy")
-    assert node.read(C8).data == (content("G", 0), content("G", 1))
+    node.expect_refusal(make_write(C7, "G"), "StaleCopy")
+    assert node.read(C8).data == (block_content("G", 0), block_content("G", 1))
 
-    def order(term: int, number: int, incarnation: int = 1) -> orders.Order:
-        return orders.Order(0, term, incarnation, number, orders.Free(copy_id(99)))
+    def make_order(term: int, number: int, incarnation: int = 1) -> orders.Order:
+        return orders.Order(0, term, incarnation, number, orders.Free(make_copy_id(99)))
 
-    node.step(order(1, 50))
-    for stale in (order(1, 50), order(1, 49), order(0, 99), order(1, 51, 0), order(1, 51, 2)):
-        node.changes_nothing(stale)
-    for newer in (order(1, 51), order(2, 1), order(5, 3)):
-        before = len(node.facts())
+    node.step(make_order(1, 50))
+    for stale in (
+        make_order(1, 50),
+        make_order(1, 49),
+        make_order(0, 99),
+        make_order(1, 51, 0),
+        make_order(1, 51, 2),
+    ):
+        node.expect_no_change(stale)
+    for newer in (make_order(1, 51), make_order(2, 1), make_order(5, 3)):
+        before = len(node.reported_facts())
         node.step(newer)
-        assert len(node.facts()) == before + 1
-    node.changes_nothing(order(4, 1_000))
+        assert len(node.reported_facts()) == before + 1
+    node.expect_no_change(make_order(4, 1_000))
 
     # After a restart, the node ignores orders for its previous incarnation.
-    again = NodeWorld(boot="b2")
-    again.incarnation, again.term = 2, 5
-    again.register()
-    again.changes_nothing(order(5, 1_000, incarnation=1))
-    again.order(orders.Free(copy_id(99)))
-    assert again.facts() == [reports.Freed(copy_id(99))]
+    restarted = NodeHarness(boot="b2")
+    restarted.incarnation, restarted.term = 2, 5
+    restarted.register()
+    restarted.expect_no_change(make_order(5, 1_000, incarnation=1))
+    restarted.send_order(orders.Free(make_copy_id(99)))
+    assert restarted.reported_facts() == [reports.Freed(make_copy_id(99))]
 
     store = MemoryStore(RECORD_TYPES, store_id="x")
-    deposed = Directory(DirectoryConfig(), Directory.blank("x"))
-    store.commit(deposed.start(0).persist)
-    store.fence(deposed.state.meta.term)
+    superseded = Directory(DirectoryConfig(), Directory.blank("x"))
+    store.commit(superseded.start(0).persist)
+    store.fence(superseded.state.meta.term)
     rival = store.rival()
-    rival.fence(deposed.state.meta.term + 1)
-    left: list[object] = []
-    driver = Driver(deposed, store=store, wire=Wire(left))
-    driver.handle(c.OpenSession(CLIENT, "t"), 1)
+    rival.fence(superseded.state.meta.term + 1)
+    sent: list[object] = []
+    driver = Driver(superseded, store=store, wire=RecordingWire(sent))
+    driver.handle(commands.OpenSession(CLIENT, "t"), 1)
     with pytest.raises(StoreFenced):
         driver.flush()
-    assert left == []
+    assert sent == []
 
 
-class Wire:
+class RecordingWire:
     """A fake transport that records the messages sent."""
 
-    def __init__(self, left: list[object]) -> None:
-        self.left = left
+    def __init__(self, sent: list[object]) -> None:
+        self.sent = sent
 
     def send(self, target: str, message: object) -> None:
-        self.left.append(message)
+        self.sent.append(message)
 
 
-def test_c60_fencing_a_writer_that_is_taken_for_dead_loses_its_group_and_not_yet_its_room() -> None:
+def test_c60_expired_writer_loses_group_before_its_slots() -> None:
     """Mooncake #974 and RFC #975 (fixed by #993).
 
     A writer died in the middle of a write, and its key could not be read, removed or written. With
@@ -204,60 +227,60 @@ def test_c60_fencing_a_writer_that_is_taken_for_dead_loses_its_group_and_not_yet
     next one then gets a new copy. The old copy counts as used until its node reports that no writer
     remains. If the node cannot be sure, it quarantines the slots.
     """
-    for how in ("session", "deadline"):
-        world = World(N1, N2, write_ms=4_000)
-        other = world.open()
-        old = world.do(c.Create(spec_of("G"), N1), world.session)
-        assert isinstance(world.do(c.Create(spec_of("G"), N1), other), Joined)
-        world.refused(c.Pin(id_of("G")), "NotSealed", other)
-        if how == "session":
-            world.ask(c.CloseSession(CLIENT, "dies", world.session))
+    for expiry in ("session", "deadline"):
+        world = DirectoryHarness(N1, N2, write_ms=4_000)
+        other = world.open_session()
+        old = world.execute(commands.Create(make_spec("G"), N1), world.session)
+        assert isinstance(world.execute(commands.Create(make_spec("G"), N1), other), Joined)
+        world.expect_refusal(commands.Pin(group_id_of("G")), "NotSealed", other)
+        if expiry == "session":
+            world.send_request(commands.CloseSession(CLIENT, "dies", world.session))
         else:
             world.advance(4_500)
-        world.refused(c.Pin(id_of("G")), "Unreadable", other)
-        assert world.role(old.copy) is Role.FREEING
-        new = world.do(c.Create(spec_of("G"), N1), other)
+        world.expect_refusal(commands.Pin(group_id_of("G")), "Unreadable", other)
+        assert world.role_of(old.copy) is Role.FREEING
+        new = world.execute(commands.Create(make_spec("G"), N1), other)
         assert isinstance(new, Created)
-        assert used(world, N1) == 2
-        world.report(N1, reports.Sealed(old.copy, MANIFEST))
-        world.report(N1, reports.CopyFailed(old.copy, reports.Reason.FAILED))
-        assert world.group("G").target == new.copy
-        world.sealed(new.copy)
-        assert world.is_in("G", State.LOCAL)
-        free_all(world)
-        assert used(world, N1) == 1
+        assert used_slots(world, N1) == 2
+        world.send_report(N1, reports.Sealed(old.copy, MANIFEST))
+        world.send_report(N1, reports.CopyFailed(old.copy, reports.Reason.FAILED))
+        assert world.get_group("G").target == new.copy
+        world.report_sealed(new.copy)
+        assert world.is_in_state("G", State.LOCAL)
+        complete_frees(world)
+        assert used_slots(world, N1) == 1
 
-    nobody = World(N1)
-    nobody.create("G")
-    nobody.ask(c.CloseSession(CLIENT, "dies", nobody.session))
-    settle(nobody)
-    assert nobody.state.groups == {}
-    assert nobody.state.used == {}
+    abandoned = DirectoryHarness(N1)
+    abandoned.create("G")
+    abandoned.send_request(commands.CloseSession(CLIENT, "dies", abandoned.session))
+    advance_and_free(abandoned)
+    assert abandoned.state.groups == {}
+    assert abandoned.state.used == {}
 
-    stranger = Peer("client/stranger")
-    node = small_node(4)
+    other_client = Peer("client/stranger")
+    node = make_small_node(4)
     node.reserve(C7, "G")
     node.step(requests.Acquire(WRITER, "w", "process:7/1", C7, write=True))
-    mine = slots_of(node, C7)
+    old_slots = occupied_slots(node, C7)
     node.step(events.WriterUncertain(C7))
-    node.order(orders.Free(C7))
-    assert not node.running(ReleaseInstance)
+    node.send_order(orders.Free(C7))
+    assert not node.pending_operations(ReleaseInstance)
     node.reserve(C8, "G")
-    assert not slots_of(node, C8) & mine
-    node.refused(requests.EndWrite(WRITER, "late", C7, manifest_of("G")), "Freeing")
-    node.refused(requests.EndWrite(stranger, "x", C8, manifest_of("G")), "BadRequest")
-    node.refused(requests.AbortWrite(stranger, "x", C8), "BadRequest")
-    node.do(write_of(C8, "G"))
-    node.do(requests.EndWrite(WRITER, "end", C8, manifest_of("G")))
+    assert not occupied_slots(node, C8) & old_slots
+    node.expect_refusal(requests.EndWrite(WRITER, "late", C7, manifest_of("G")), "Freeing")
+    node.expect_refusal(requests.EndWrite(other_client, "x", C8, manifest_of("G")), "BadRequest")
+    node.expect_refusal(requests.AbortWrite(other_client, "x", C8), "BadRequest")
+    node.step_and_complete(make_write(C8, "G"))
+    node.step_and_complete(requests.EndWrite(WRITER, "end", C8, manifest_of("G")))
     node.step(events.ProcessExited("process:7/1"))
     node.complete_all()
     assert node.node.state.slots[Tier.DRAM].quarantined == 2
     node.reserve(C9, "more")
-    assert node.facts()[-1] == reports.CopyFailed(C9, reports.Reason.NO_SPACE)
+    assert node.reported_facts()[-1] == reports.CopyFailed(C9, reports.Reason.NO_SPACE)
     node.step(events.QuarantineLifted(C7))
-    assert (node.used(), node.node.state.slots[Tier.DRAM].quarantined) == (2, 0)
-    node.order(orders.Reserve(copy_id(10), node_spec("more"), Tier.DRAM, WRITER))
-    assert len(slots_of(node, copy_id(10))) == 2
-    assert node.read(C8).data == (content("G", 0), content("G", 1))
-    node.step(read_of(C7))
-    assert node.answers(requests.NodeRefused)[-1].refusal.reason == "StaleCopy"
+    assert (node.used_slots(), node.node.state.slots[Tier.DRAM].quarantined) == (2, 0)
+    node.send_order(orders.Reserve(make_copy_id(10), make_node_spec("more"), Tier.DRAM, WRITER))
+    assert len(occupied_slots(node, make_copy_id(10))) == 2
+    assert node.read(C8).data == (block_content("G", 0), block_content("G", 1))
+    node.step(make_read(C7))
+    assert node.sent_responses(requests.NodeRefused)[-1].refusal.reason == "StaleCopy"

@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders, requests
 from pinfold.core.client import Client
 from pinfold.core.client.calls import Done, Failed, GetGroup, ReadRoute
@@ -13,36 +13,40 @@ from pinfold.core.effects import LoadBlocks, Ready, ReleaseInstance
 from pinfold.core.ids import NodeName, Reason, SessionId
 from pinfold.core.node import Node
 from tests.cases.embedded_world import Cluster
-from tests.cases.embedded_world import id_of as key_of
-from tests.cases.helpers import fetched, slots_of, small_node
-from tests.support.client_harness import Script, blocks_of, config_of, pinned, put_of
-from tests.support.directory_harness import CLIENT, N1, N2, World, id_of
+from tests.cases.embedded_world import group_id_of as cluster_group_id
+from tests.cases.helpers import make_fetch_response, make_small_node, occupied_slots
+from tests.support.client_harness import (
+    ClientHarness,
+    make_blocks,
+    make_config,
+    make_pinned,
+    make_put,
+)
+from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of
 from tests.support.node_harness import (
     READER,
-    NodeWorld,
-    content,
-    copy_id,
-    fetch_of,
+    NodeHarness,
+    block_content,
+    make_copy_id,
+    make_fetch,
+    make_read,
+    make_spec,
     manifest_of,
-    read_of,
-    spec_of,
 )
 from tests.support.node_harness import STORE as NODE_STORE
 
-C1, C2, C3, C4, C5 = (copy_id(number) for number in range(1, 6))
+C1, C2, C3, C4, C5 = (make_copy_id(number) for number in range(1, 6))
 LEASE_MS = 4_000
 NODES = (N1, N2)
 
 
-def left_ms(world: World, session: SessionId) -> int:
+def remaining_lease_ms(world: DirectoryHarness, session: SessionId) -> int:
     """Return the remaining time of a session's lease, on the directory's clock."""
     assert session in world.state.session_due
     return world.state.session_due[session] - world.state.meta.clock_ms
 
 
-def test_c52_lease_expiry_over_failovers_a_lease_is_never_cut_short_nor_ever_begun_anew_twice() -> (
-    None
-):
+def test_c52_failovers_extend_a_lease_only_once() -> None:
     """etcd #13294, #17132 (fixed by #13491).
 
     Every failover reset leases to their full duration, so a dead owner's lease lasted as long as
@@ -54,49 +58,47 @@ def test_c52_lease_expiry_over_failovers_a_lease_is_never_cut_short_nor_ever_beg
     Later failovers grant no more time, however many and short the terms are. A renewal restarts the
     full lease.
     """
-    world = World(*NODES)
+    world = DirectoryHarness(*NODES)
     world.put("G", N1)
-    dead = world.open(lease_ms=LEASE_MS)
+    dead = world.open_session(lease_ms=LEASE_MS)
     world.pin("G", dead)
-    living = world.open(lease_ms=LEASE_MS)
-    ends: dict[SessionId | NodeName, set[int]] = {dead: set(), N1: set()}
+    renewed = world.open_session(lease_ms=LEASE_MS)
+    deadlines: dict[SessionId | NodeName, set[int]] = {dead: set(), N1: set()}
     starts: list[int] = []
     while dead in world.state.sessions or world.state.nodes[N1].alive:
         for _ in range(3):
             world.now += 500
-            world.ask(c.KeepAlive(CLIENT, "k", living))
-            world.beat(N2)
+            world.send_request(commands.KeepAlive(CLIENT, "k", renewed))
+            world.send_heartbeat(N2)
             world.tick()
         world.restart(pause_ms=3_600_000)  # no directory runs, so this hour counts against no lease
-        assert left_ms(world, living) == LEASE_MS
+        assert remaining_lease_ms(world, renewed) == LEASE_MS
         assert world.state.node_due[N2] - world.state.meta.clock_ms == world.config.node_lease_ms
-        for holder, due in (
+        for holder, deadline in (
             (dead, world.state.session_due.get(dead)),
             (N1, world.state.node_due.get(N1)),
         ):
-            ends[holder] |= {due} if due is not None else set()
+            deadlines[holder] |= {deadline} if deadline is not None else set()
         starts.append(world.state.meta.clock_ms)
-    assert ends == {dead: {starts[0] + LEASE_MS}, N1: {starts[0] + world.config.node_lease_ms}}
+    assert deadlines == {dead: {starts[0] + LEASE_MS}, N1: {starts[0] + world.config.node_lease_ms}}
     assert [start - starts[0] for start in starts] == [0, 1_500, 3_000, LEASE_MS]
     assert world.state.holds == {}
     for _ in range(3):
         world.restart()
         assert dead not in world.state.sessions
         assert not world.state.nodes[N1].alive
-        world.refused(c.Pin(id_of("G")), "SessionEnded", dead)
+        world.expect_refusal(commands.Pin(group_id_of("G")), "SessionEnded", dead)
 
 
-def test_c52_lease_expiry_a_directory_that_lives_shortly_and_decides_nothing_gets_on_with_a_dead_holders_lease() -> (
-    None
-):
+def test_c52_lease_expires_across_short_idle_terms() -> None:
     """etcd #17132.
 
     A lease's progress was lost whenever a leader died before the next checkpoint. In this test,
     each term is shorter than the lease, and its ticks change only the time.
     """
-    world = World(*NODES)
+    world = DirectoryHarness(*NODES)
     world.put("G", N1)
-    dead = world.open(lease_ms=LEASE_MS)
+    dead = world.open_session(lease_ms=LEASE_MS)
     world.pin("G", dead)
     terms = 0
     while dead in world.state.sessions:
@@ -110,9 +112,7 @@ def test_c52_lease_expiry_a_directory_that_lives_shortly_and_decides_nothing_get
     assert world.state.holds == {}
 
 
-def test_c54_lease_expiry_a_read_that_outlives_its_lease_gives_the_right_bytes_or_an_error() -> (
-    None
-):
+def test_c54_read_past_its_lease_never_returns_wrong_data() -> None:
     """Mooncake #850 (fixed by #778).
 
     A short lease protected readers. A slow transfer outlived the lease, the object was evicted and
@@ -123,79 +123,82 @@ def test_c54_lease_expiry_a_read_that_outlives_its_lease_gives_the_right_bytes_o
     hold or record. Checksums are verified before data is returned, and a route to an earlier copy
     finds nothing.
     """
-    node = small_node(4)
+    node = make_small_node(4)
     node.put(C1, "G")
-    node.step(read_of(C1))
-    load, mine = node.work(LoadBlocks), slots_of(node, C1)
+    node.step(make_read(C1))
+    load, read_slots = node.oldest_operation(LoadBlocks), occupied_slots(node, C1)
     node.tick(3_600_000)  # long enough for every lease to expire
-    node.order(orders.Free(C1))
+    node.send_order(orders.Free(C1))
     node.put(C2, "H")
-    assert not slots_of(node, C2) & mine
+    assert not occupied_slots(node, C2) & read_slots
     node.reserve(C3, "I")
-    assert slots_of(node, C3) == set()  # no space: the slots being read are not reused
-    assert not node.running(ReleaseInstance)
-    node.complete(load)
-    assert node.answers(requests.Blocks)[-1].data == (content("G", 0), content("G", 1))
+    assert occupied_slots(node, C3) == set()  # no space: the slots being read are not reused
+    assert not node.pending_operations(ReleaseInstance)
+    node.complete_io(load)
+    assert node.sent_responses(requests.Blocks)[-1].data == (
+        block_content("G", 0),
+        block_content("G", 1),
+    )
 
     # Even if the data is overwritten during the read, the reader gets an error instead.
-    node = small_node(4)
+    node = make_small_node(4)
     node.put(C1, "G")
-    node.step(read_of(C1))
-    node.scribble(node.node.state.copies[C1].places[0].instance)
-    node.complete(node.work(LoadBlocks))
-    (answer,) = node.answers(requests.NodeRefused) or [None]
-    assert answer is not None
-    assert answer.refusal.reason == "Corrupt"
+    node.step(make_read(C1))
+    node.corrupt_blocks(node.node.state.copies[C1].places[0].instance)
+    node.complete_io(node.oldest_operation(LoadBlocks))
+    (response,) = node.sent_responses(requests.NodeRefused) or [None]
+    assert response is not None
+    assert response.refusal.reason == "Corrupt"
 
     cluster = Cluster("n1", "n2")
-    cluster.client("b")
+    cluster.connect_client("b")
     first = cluster.put("G", node="n1").copy
     assert cluster.get("G", "client/b") == ""
-    cluster.do(c.Evict(key_of("G")))
+    cluster.run_command(commands.Evict(cluster_group_id("G")))
     cluster.advance(1_000)
     # Put the group again on another node. The reader still has the old route.
     second = cluster.put("G", node="n2").copy
     assert cluster.get("G", "client/b") == ""
     assert second > first
-    assert cluster.machine("client/b").state.counters["stale_routes"] == 1
+    assert cluster.client_machine("client/b").state.counters["stale_routes"] == 1
 
 
-def unknown(node: NodeWorld) -> None:
+def leave_copy_unknown(node: NodeHarness) -> None:
     """Do nothing, so that the node does not know the copy."""
 
 
-def reserved(node: NodeWorld) -> None:
+def leave_copy_reserved(node: NodeHarness) -> None:
     node.reserve(C1, "G")
 
 
-def going(node: NodeWorld) -> None:
+def leave_copy_freeing(node: NodeHarness) -> None:
     node.put(C1, "G")
-    node.step(read_of(C1, token="holds it"))
-    node.order(orders.Free(C1))
+    node.step(make_read(C1, token="holds it"))
+    node.send_order(orders.Free(C1))
 
 
-def failed(node: NodeWorld) -> None:
-    node.order(fetch_of("G", C1, deadline_ms=1))
+def leave_copy_failed(node: NodeHarness) -> None:
+    node.send_order(make_fetch("G", C1, deadline_ms=1))
     node.tick(1)
 
 
-CONDITIONS: dict[Callable[[NodeWorld], None], str] = {
-    unknown: "StaleCopy",
-    reserved: "NotVerified",
-    going: "Freeing",
-    failed: "StaleCopy",
+CONDITIONS: dict[Callable[[NodeHarness], None], str] = {
+    leave_copy_unknown: "StaleCopy",
+    leave_copy_reserved: "NotVerified",
+    leave_copy_freeing: "Freeing",
+    leave_copy_failed: "StaleCopy",
 }
 
-PATHS: dict[str, Any] = {
-    "get": read_of(C1, 0, 1),
-    "range get": read_of(C1, 1),
-    "get by a node": requests.Read(fetch_of("G", C1).source_address, "t", C1, (0,)),
+READ_PATHS: dict[str, Any] = {
+    "get": make_read(C1, 0, 1),
+    "range get": make_read(C1, 1),
+    "get by a node": requests.Read(make_fetch("G", C1).source_address, "t", C1, (0,)),
     "mapped get": requests.Acquire(READER, "t", "process:1/1", C1),
     "one-sided get": requests.Acquire(READER, "t", "peer:n2/1", C1, stay=True),
 }
 
 
-def test_c55_lease_expiry_every_way_of_reading_is_refused_alike() -> None:
+def test_c55_all_read_paths_give_the_same_refusal() -> None:
     """Mooncake #4239.
 
     The single read and one batch read checked the lease after the copy. The same-node fast path did
@@ -207,33 +210,37 @@ def test_c55_lease_expiry_every_way_of_reading_is_refused_alike() -> None:
     """
     for condition, verdict in CONDITIONS.items():
         verdicts = {}
-        for path, request in PATHS.items():
-            node = small_node(8, stores=(NODE_STORE,))
+        for path, request in READ_PATHS.items():
+            node = make_small_node(8, stores=(NODE_STORE,))
             condition(node)
-            node.refused(request, verdict)
+            node.expect_refusal(request, verdict)
             verdicts[path] = node.replies[-1][1].refusal.reason
-            node.order(orders.Spill(C5, spec_of("G"), manifest_of("G"), C1, NODE_STORE, 1_000))
-            assert node.facts()[-1].reason in (Reason.LOST, Reason.CORRUPT)
+            node.send_order(
+                orders.Spill(C5, make_spec("G"), manifest_of("G"), C1, NODE_STORE, 1_000)
+            )
+            assert node.reported_facts()[-1].reason in (Reason.LOST, Reason.CORRUPT)
         assert set(verdicts.values()) == {verdict}
 
     # The client's read paths: with a pin, by a cached route without a pin, and by the caller's
     # route.
-    put = put_of("g")
-    for way in ("pinned", "known route", "own route"):
-        script = Script(route_attempts=1)
+    put = make_put("g")
+    for route_source in ("pinned", "known route", "own route"):
+        script = ClientHarness(route_attempts=1)
         script.call(1, GetGroup(put.spec.group, keep_pin=True))
-        script.open()
-        pin = script.body(c.Pin)
-        script.answer(pin, pinned(pin, put))
-        if way != "pinned":
-            script.step(blocks_of(script.take(requests.Read), put))
+        script.open_session()
+        pin = script.take_command(commands.Pin)
+        script.answer_command(pin, make_pinned(pin, put))
+        if route_source != "pinned":
+            script.step(make_blocks(script.take_message(requests.Read), put))
             route = script.client.state.routes[put.spec.group].route
-            script.call(2, ReadRoute(route) if way == "own route" else GetGroup(put.spec.group))
-        script.deny(script.take(requests.Read), "StaleCopy")
-        assert isinstance(script.replies[1 if way == "pinned" else 2], Failed)
+            script.call(
+                2, ReadRoute(route) if route_source == "own route" else GetGroup(put.spec.group)
+            )
+        script.refuse_at_node(script.take_message(requests.Read), "StaleCopy")
+        assert isinstance(script.replies[1 if route_source == "pinned" else 2], Failed)
 
 
-def test_c57_lease_expiry_a_reader_that_comes_too_late_is_told_and_computes_again() -> None:
+def test_c57_late_reader_fails_and_must_recompute() -> None:
     """vLLM #21570 (in production: aws-do-eks #84, 8 of 42 requests served from released blocks).
 
     A producer freed held blocks after a timeout. A queued consumer read the freed memory without an
@@ -244,20 +251,20 @@ def test_c57_lease_expiry_a_reader_that_comes_too_late_is_told_and_computes_agai
     reads memory directly has a guard, which never times out.
     """
     cluster = Cluster("n1", slots=4)
-    cluster.client("b", lease_ms=1_000, degradation=Degradation.RECOMPUTE, timeout_ms=500)
-    cluster.client("c", lease_ms=1_000, keep_session=True)
+    cluster.connect_client("b", lease_ms=1_000, degradation=Degradation.RECOMPUTE, timeout_ms=500)
+    cluster.connect_client("c", lease_ms=1_000, keep_session=True)
     cluster.put("G")
-    held = cluster.call("client/b", GetGroup(key_of("G"), keep_pin=True))
+    held = cluster.call("client/b", GetGroup(cluster_group_id("G"), keep_pin=True))
     assert isinstance(held, Done)
-    kept = cluster.call("client/c", GetGroup(key_of("G"), keep_pin=True))
+    kept = cluster.call("client/c", GetGroup(cluster_group_id("G"), keep_pin=True))
     assert isinstance(kept, Done)
     cluster.wire.cut("client/b", "directory/0")
     cluster.advance(3_000)
     # Only client/c has renewed its lease.
     assert [hold.session for hold in cluster.state.holds] == [kept.value.hold.session]
-    assert cluster.do(c.Evict(key_of("G"))) == "Pinned"
-    cluster.do(c.Unpin(kept.value.hold), "client/c")
-    cluster.do(c.Evict(key_of("G")))
+    assert cluster.run_command(commands.Evict(cluster_group_id("G"))) == "Pinned"
+    cluster.run_command(commands.Unpin(kept.value.hold), "client/c")
+    cluster.run_command(commands.Evict(cluster_group_id("G")))
     cluster.advance(1_000)
     cluster.put("H")
     cluster.put("I")  # reuses the slots of G
@@ -266,89 +273,88 @@ def test_c57_lease_expiry_a_reader_that_comes_too_late_is_told_and_computes_agai
     assert (late.refusal.reason, late.action) == ("StaleCopy", "recompute")
     cluster.wire.heal_all()
     cluster.advance(5_000)
-    again = cluster.call("client/b", GetGroup(key_of("G")))
+    again = cluster.call("client/b", GetGroup(cluster_group_id("G")))
     assert isinstance(again, Failed)
     assert again.action == "recompute"
 
-    node = small_node(4)
+    node = make_small_node(4)
     node.put(C1, "G")
     node.step(requests.Acquire(READER, "g", "peer:n2/1", C1))
-    node.order(orders.Free(C1))
+    node.send_order(orders.Free(C1))
     node.tick(3_600_000)
     node.put(C2, "H")
     node.reserve(C3, "I")
-    assert slots_of(node, C3) == set()
-    assert tuple(node.there(node.node.state.copies[C1].places[0].instance, spec_of("G"))) == (
-        content("G", 0),
-        content("G", 1),
-    )
+    assert occupied_slots(node, C3) == set()
+    assert tuple(
+        node.stored_blocks(node.node.state.copies[C1].places[0].instance, make_spec("G"))
+    ) == (block_content("G", 0), block_content("G", 1))
     assert NodeName("n1") == held.value.route.node
 
 
-Told = tuple[Any, int, Ready]
+RecordedStep = tuple[Any, int, Ready]
 
 
-def directory_story() -> tuple[Callable[[], Any], list[Told], int]:
-    world = World(N1, N2)
-    log: list[Told] = []
+def record_directory_trace() -> tuple[Callable[[], Any], list[RecordedStep], int]:
+    world = DirectoryHarness(N1, N2)
+    log: list[RecordedStep] = []
     step = world.step
 
-    def logged(event: Any) -> Ready:
+    def record_step(event: Any) -> Ready:
         ready = step(event)
         log.append((event, world.now, ready))
         return ready
 
-    world.step = logged  # type: ignore[method-assign]
+    world.step = record_step  # type: ignore[method-assign]
     base = world.directory.copy()
     world.put("G")
-    world.move("G")
+    world.start_move("G")
     world.advance(4_000, alive=False)
     return base.copy, log, world.now
 
 
-def node_story() -> tuple[Callable[[], Any], list[Told], int]:
-    node = NodeWorld()
+def record_node_trace() -> tuple[Callable[[], Any], list[RecordedStep], int]:
+    node = NodeHarness()
     node.now = 100_000
-    log: list[Told] = []
+    log: list[RecordedStep] = []
     base = node.node.copy()
     step = node.step
 
-    def logged(event: Any) -> Ready:
+    def record_step(event: Any) -> Ready:
         ready = step(event)
         log.append((event, node.now, ready))
         return ready
 
-    node.step = logged  # type: ignore[method-assign]
+    node.step = record_step  # type: ignore[method-assign]
     node.register()
     node.put(C1, "G")
-    node.order(fetch_of("H", C2, deadline_ms=2_000))
+    node.send_order(make_fetch("H", C2, deadline_ms=2_000))
     for _ in range(5):
         node.tick(700)
-    node.changes_nothing(fetched(node, "H"))
+    node.expect_no_change(make_fetch_response(node, "H"))
     return base.copy, log, node.now
 
 
-def client_story() -> tuple[Callable[[], Any], list[Told], int]:
-    script = Script()
+def record_client_trace() -> tuple[Callable[[], Any], list[RecordedStep], int]:
+    script = ClientHarness()
     script.now = 100_000
-    script.client = Client(config_of())
+    script.client = Client(make_config())
     base = script.client.copy()
-    log: list[Told] = []
+    log: list[RecordedStep] = []
     step = script.step
 
-    def logged(event: Any) -> Ready:
+    def record_step(event: Any) -> Ready:
         ready = step(event)
         log.append((event, script.now, ready))
         return ready
 
-    script.step = logged  # type: ignore[method-assign]
-    script.call(1, GetGroup(put_of("g").spec.group, keep_pin=True))
-    script.open()
-    script.pass_ms(12_000)
+    script.step = record_step  # type: ignore[method-assign]
+    script.call(1, GetGroup(make_put("g").spec.group, keep_pin=True))
+    script.open_session()
+    script.advance(12_000)
     return base.copy, log, script.now
 
 
-def test_c59_lease_expiry_no_machine_reads_another_one_s_clock() -> None:
+def test_c59_clock_offsets_do_not_change_behavior() -> None:
     """vLLM #47021.
 
     A peer's expiry time was an instant on its own clock and unknown to the reader, whose second
@@ -359,28 +365,28 @@ def test_c59_lease_expiry_no_machine_reads_another_one_s_clock() -> None:
     shifted by a minute either way, each state machine produces the same outputs. A forward jump of
     the clock counts as `max_step_ms`, and a backward jump as zero.
     """
-    for story in (directory_story, node_story, client_story):
-        make, log, _ = story()
+    for record_trace in (record_directory_trace, record_node_trace, record_client_trace):
+        make_machine, log, _ = record_trace()
         assert len(log) > 10
         for offset in (-60_000, -1, 7, 60_000):
-            machine = make()
+            machine = make_machine()
             if isinstance(machine, Directory):
                 machine.state.last_now = (
                     None if machine.state.last_now is None else machine.state.last_now + offset
                 )
             assert isinstance(machine, Directory | Node | Client)
             for event, now, ready in log:
-                again = machine.step(event, now + offset)
-                assert (again.send, again.transfer, again.reply) == (
+                replayed = machine.step(event, now + offset)
+                assert (replayed.send, replayed.transfer, replayed.reply) == (
                     ready.send,
                     ready.transfer,
                     ready.reply,
                 )
                 if ready.alarm is not None:
-                    assert again.alarm == ready.alarm + offset
+                    assert replayed.alarm == ready.alarm + offset
 
-    world = World(N1, N2)
-    session = world.open(lease_ms=3_000)
+    world = DirectoryHarness(N1, N2)
+    session = world.open_session(lease_ms=3_000)
     world.put("G")
     before = world.state.meta.clock_ms
     world.now += 3_600_000  # the clock jumps, or the process was paused for an hour
@@ -391,6 +397,6 @@ def test_c59_lease_expiry_no_machine_reads_another_one_s_clock() -> None:
     assert world.state.meta.clock_ms - before == world.config.max_step_ms
     assert session in world.state.sessions
     assert all(node.alive for node in world.state.nodes.values())
-    world.move("G")
-    (fetch,) = world.orders(orders.Fetch)
+    world.start_move("G")
+    (fetch,) = world.sent_orders(orders.Fetch)
     assert 0 < fetch.deadline_ms <= world.config.move_ms

@@ -12,7 +12,7 @@ from pinfold.backends.base import ScanInterrupted, StoreBusy, StoreClosed, Store
 from pinfold.backends.metadata.lmdb import LmdbStore
 from pinfold.core.driver import Outcome
 from pinfold.testing import KIT_SCHEMA
-from tests.cases.processes import BATCH, rows
+from tests.cases.processes import BATCH, make_records
 
 pytestmark = pytest.mark.processes
 
@@ -20,24 +20,24 @@ PROCESSES = Path(__file__).with_name("processes.py")
 ROOT = PROCESSES.parent.parent.parent
 
 
-def started(*words: object) -> subprocess.Popen[str]:
+def start_subprocess(*args: object) -> subprocess.Popen[str]:
     """Start `processes.py` with the given arguments and this process's mutant, if any."""
     environment = {**os.environ, "PYTHONPATH": str(ROOT)}
-    command = [sys.executable, str(PROCESSES), *(str(word) for word in words)]
+    command = [sys.executable, str(PROCESSES), *(str(arg) for arg in args)]
     return subprocess.Popen(
         command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=environment
     )
 
 
-def said(*words: object) -> list[str]:
+def run_subprocess(*args: object) -> list[str]:
     """Run `processes.py` to completion, and return its output lines."""
-    with started(*words) as process:
+    with start_subprocess(*args) as process:
         out, err = process.communicate(timeout=60)
         assert process.returncode == 0, (process.returncode, err)
     return out.splitlines()
 
 
-def whole(store: LmdbStore) -> int:
+def count_complete_commits(store: LmdbStore) -> int:
     """Return the number of stored commits, and assert that each has all of its records."""
     keys = sorted(store.load()["small"])
     assert len(keys) % BATCH == 0
@@ -45,9 +45,7 @@ def whole(store: LmdbStore) -> int:
     return len(keys) // BATCH
 
 
-def test_c88_lmdb_the_map_grows_with_no_transaction_open_and_no_commit_is_half_done(
-    tmp_path: Path,
-) -> None:
+def test_c88_lmdb_map_grows_without_partial_commits(tmp_path: Path) -> None:
     """py-lmdb #269 (#478; also #379, #97).
 
     Growing the map while the process was using it, or while another process was growing it too,
@@ -61,38 +59,40 @@ def test_c88_lmdb_the_map_grows_with_no_transaction_open_and_no_commit_is_half_d
     with LmdbStore(folder, KIT_SCHEMA, map_bytes=65_536, map_bytes_max=1 << 20) as store:
         number = 0
         while store._database.map_bytes < 1 << 20:
-            assert store.commit(rows(number)) is Outcome.DONE
+            assert store.commit(make_records(number)) is Outcome.DONE
             number += 1
             assert number < 200
         scan = store.scan()
         next(scan)
-        while (outcome := store.commit(rows(number))) is Outcome.DONE:
+        while (outcome := store.commit(make_records(number))) is Outcome.DONE:
             number += 1
         assert outcome is Outcome.NOT_DONE
         assert isinstance(store.failure, StoreFull)
-        assert whole(store) == number
+        assert count_complete_commits(store) == number
 
-    cut = tmp_path / "cut"
-    with LmdbStore(cut, KIT_SCHEMA, map_bytes=262_144) as store:
+    interrupted = tmp_path / "cut"
+    with LmdbStore(interrupted, KIT_SCHEMA, map_bytes=262_144) as store:
         for number in range(4):
-            store.commit(rows(number))
+            store.commit(make_records(number))
         scan = store.scan()
         next(scan)
         results: list[Outcome] = []
         writer = threading.Thread(
-            target=lambda: results.extend(store.commit(rows(number)) for number in range(4, 60))
+            target=lambda: results.extend(
+                store.commit(make_records(number)) for number in range(4, 60)
+            )
         )
         writer.start()
         writer.join()
         assert set(results) == {Outcome.DONE}
         with pytest.raises(ScanInterrupted):
             list(scan)
-        assert whole(store) == 60
+        assert count_complete_commits(store) == 60
 
     shared = tmp_path / "shared"
     with LmdbStore(shared, KIT_SCHEMA, map_bytes=65_536) as store:
-        store.commit(rows(0))
-    with started("grow", shared, 60) as process:
+        store.commit(make_records(0))
+    with start_subprocess("grow", shared, 60) as process:
         assert process.stdout is not None
         seen = [process.stdout.readline()]
         with LmdbStore(shared, KIT_SCHEMA, readonly=True, map_bytes=65_536) as reader:
@@ -101,16 +101,14 @@ def test_c88_lmdb_the_map_grows_with_no_transaction_open_and_no_commit_is_half_d
             for line in process.stdout:
                 seen.append(line)
                 if len(seen) % 10 == 0:
-                    assert 1 <= whole(reader) <= 61
+                    assert 1 <= count_complete_commits(reader) <= 61
             process.wait(60)
             assert all(line.endswith("DONE\n") for line in seen[:-1])
             assert int(seen[-1].split()[1]) > 65_536
-            assert whole(reader) == 60
+            assert count_complete_commits(reader) == 60
 
 
-def test_c89_lmdb_a_handle_that_was_carried_over_a_fork_is_refused_and_harms_nobody(
-    tmp_path: Path,
-) -> None:
+def test_c89_lmdb_handle_is_refused_after_fork(tmp_path: Path) -> None:
     """py-lmdb #346.
 
     A child process inherited an open read transaction through a fork. The child's exit broke the
@@ -120,16 +118,14 @@ def test_c89_lmdb_a_handle_that_was_carried_over_a_fork_is_refused_and_harms_nob
     error. The child's exit leaves the parent's handle intact, whether or not the child tried to use
     it.
     """
-    assert said("fork", tmp_path / "s") == [
+    assert run_subprocess("fork", tmp_path / "s") == [
         f"parent {BATCH}",
         *["child StoreClosed"] * 3,
         f"parent DONE {2 * BATCH} 0",
     ]
 
 
-def test_c90_lmdb_a_second_handle_on_a_path_is_refused_whatever_the_path_is_called(
-    tmp_path: Path,
-) -> None:
+def test_c90_lmdb_refuses_second_writer_on_any_path(tmp_path: Path) -> None:
     """py-lmdb #129.
 
     With two handles on one path in one process, closing the second broke the locks and reader slots
@@ -141,19 +137,19 @@ def test_c90_lmdb_a_second_handle_on_a_path_is_refused_whatever_the_path_is_call
     folder = tmp_path / "s"
     link = tmp_path / "link"
     with LmdbStore(folder, KIT_SCHEMA) as store:
-        store.commit(rows(0))
+        store.commit(make_records(0))
         link.symlink_to(folder)
         for path in (folder, link, Path(os.path.relpath(folder)), folder / ".." / "s"):
             with pytest.raises(StoreBusy, match="open for writing in this process"):
                 LmdbStore(path, KIT_SCHEMA)
-        assert store.commit(rows(1)) is Outcome.DONE
-        assert whole(store) == 2
-        assert said("hold", folder) == ["StoreBusy"]
-    with LmdbStore(link, KIT_SCHEMA) as again:
-        assert whole(again) == 2
+        assert store.commit(make_records(1)) is Outcome.DONE
+        assert count_complete_commits(store) == 2
+        assert run_subprocess("hold", folder) == ["StoreBusy"]
+    with LmdbStore(link, KIT_SCHEMA) as reopened:
+        assert count_complete_commits(reopened) == 2
 
 
-def test_c92_lmdb_a_full_disk_is_an_answer_and_not_the_end_of_the_process(tmp_path: Path) -> None:
+def test_c92_lmdb_full_disk_fails_commit_without_crash(tmp_path: Path) -> None:
     """py-lmdb #161.
 
     With a writable map, a full file system kills the process with a bus error instead of returning
@@ -163,7 +159,7 @@ def test_c92_lmdb_a_full_disk_is_an_answer_and_not_the_end_of_the_process(tmp_pa
     and may be retried. With space, the retry takes effect once. A subprocess simulates the full
     disk with a file size limit.
     """
-    assert said("fill", tmp_path / "s", 400_000) == [
+    assert run_subprocess("fill", tmp_path / "s", 400_000) == [
         "NOT_DONE StoreFull True",
         "NOT_DONE True",
         "DONE True",

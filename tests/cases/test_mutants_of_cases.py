@@ -16,7 +16,7 @@ from tests.cases.mutants import MUTANTS
 
 HERE = Path(__file__).resolve().parent
 SPEC = HERE.parent.parent / "specs" / "cases.md"
-NAME = re.compile(r"test_(c\d\d+)_\w+")
+CASE_TEST_NAME = re.compile(r"test_(c\d\d+)_\w+")
 
 CASES = (
     1,
@@ -93,7 +93,7 @@ CASES = (
     108,
 )
 
-KILLED = (AssertionError, PinfoldError, pytest.fail.Exception)
+DETECTING_ERRORS = (AssertionError, PinfoldError, pytest.fail.Exception)
 """The exceptions with which a case's test can detect a mutant.
 
 Any other exception means that the mutant's own patch is broken.
@@ -102,55 +102,55 @@ Any other exception means that the mutant's own patch is broken.
 Test = Callable[..., None]
 
 
-def found_by_case() -> dict[str, list[Test]]:
+def collect_tests_by_case() -> dict[str, list[Test]]:
     found: dict[str, list[Test]] = {}
     for path in sorted(HERE.glob("test_*.py")):
         if path.name != Path(__file__).name:
             for name, test in vars(import_module(f"tests.cases.{path.stem}")).items():
-                match = NAME.fullmatch(name)
+                match = CASE_TEST_NAME.fullmatch(name)
                 if match is not None:
                     found.setdefault(match[1].upper(), []).append(test)
     return found
 
 
-def fails(test: Test, request: pytest.FixtureRequest) -> bool:
-    given: dict[str, Any] = {
+def does_test_fail(test: Test, request: pytest.FixtureRequest) -> bool:
+    fixtures: dict[str, Any] = {
         name: request.getfixturevalue(name) for name in inspect.signature(test).parameters
     }
     try:
-        test(**given)
-    except KILLED:
+        test(**fixtures)
+    except DETECTING_ERRORS:
         return True
     return False
 
 
-def parameters() -> list[Any]:
+def make_mutant_params() -> list[Any]:
     """Return the mutants as pytest parameters, with the slow ones marked `processes`."""
-    slow = {True: [pytest.mark.processes], False: []}
+    marks = {True: [pytest.mark.processes], False: []}
     return [
-        pytest.param(mutant, marks=slow[mutant.slow], id=f"{mutant.case}-{mutant.name}")
+        pytest.param(mutant, marks=marks[mutant.slow], id=f"{mutant.case}-{mutant.name}")
         for mutant in MUTANTS
     ]
 
 
-@pytest.mark.parametrize("mutant", parameters())
-def test_a_case_fails_under_its_mutant(
+@pytest.mark.parametrize("mutant", make_mutant_params())
+def test_bug_case_detects_its_mutant(
     mutant: Mutant, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(zmq_world, "PATIENCE_S", 1.5)
-    tests = found_by_case()[mutant.case]
+    tests = collect_tests_by_case()[mutant.case]
     with mutant.inject():
-        assert any(fails(test, request) for test in tests), (
+        assert any(does_test_fail(test, request) for test in tests), (
             f"{mutant.case} does not detect its mutant: {mutant.what}"
         )
 
 
-def test_every_case_has_a_test_and_a_mutant_and_a_docstring() -> None:
-    wanted = {f"C{number:02}" for number in CASES}
-    assert len(wanted) == 72
-    tests = found_by_case()
-    assert set(tests) == wanted
-    assert {mutant.case for mutant in MUTANTS} == wanted
+def test_each_bug_case_has_test_mutant_and_docstring() -> None:
+    expected = {f"C{number:02}" for number in CASES}
+    assert len(expected) == 72
+    tests = collect_tests_by_case()
+    assert set(tests) == expected
+    assert {mutant.case for mutant in MUTANTS} == expected
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS)
     assert [
         test.__name__
@@ -160,12 +160,12 @@ def test_every_case_has_a_test_and_a_mutant_and_a_docstring() -> None:
     ] == []
 
 
-def test_the_table_in_specs_names_every_case_its_tests_and_its_mutants() -> None:
+def test_cases_page_lists_all_tests_and_mutants() -> None:
     rows = [line for line in SPEC.read_text().splitlines() if re.match(r"\| C\d", line)]
-    said = {row.split("|")[1].strip(): row for row in rows}
-    tests = found_by_case()
-    assert set(said) == set(tests)
-    for case, row in said.items():
+    rows_by_case = {row.split("|")[1].strip(): row for row in rows}
+    tests = collect_tests_by_case()
+    assert set(rows_by_case) == set(tests)
+    for case, row in rows_by_case.items():
         for test in tests[case]:
             assert f"`{test.__name__}`" in row, case
         for mutant in MUTANTS:

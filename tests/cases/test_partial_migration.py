@@ -1,6 +1,6 @@
 """Moves and loads that stop halfway."""
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders, reports, requests
 from pinfold.core.answers import (
     Awaited,
@@ -17,16 +17,31 @@ from pinfold.core.client.calls import GetGroup
 from pinfold.core.effects import StoreBlocks
 from pinfold.core.ids import Reason, Role, State
 from tests.cases.embedded_world import STORE, Cluster
-from tests.cases.embedded_world import id_of as key_of
-from tests.cases.helpers import fetched, free_all, settle, small_node, used
-from tests.support.directory_harness import CLIENT, MANIFEST, N1, N2, N3, World, id_of, spec_of
-from tests.support.node_harness import content, copy_id, fetch_of, read_of
+from tests.cases.embedded_world import group_id_of as cluster_group_id
+from tests.cases.helpers import (
+    advance_and_free,
+    complete_frees,
+    make_fetch_response,
+    make_small_node,
+    used_slots,
+)
+from tests.support.directory_harness import (
+    CLIENT,
+    MANIFEST,
+    N1,
+    N2,
+    N3,
+    DirectoryHarness,
+    group_id_of,
+    make_spec,
+)
+from tests.support.node_harness import block_content, make_copy_id, make_fetch, make_read
 
-C1, C2 = copy_id(1), copy_id(2)
-FIVE = ("g1", "g2", "g3", "g4", "g5")
+C1, C2 = make_copy_id(1), make_copy_id(2)
+GROUP_NAMES = ("g1", "g2", "g3", "g4", "g5")
 
 
-def test_c32_partial_migration_a_load_without_room_gives_nothing_that_was_not_read() -> None:
+def test_c32_load_without_space_returns_no_unread_data() -> None:
     """LMCache #3022.
 
     A batch load ran out of staging space after its first buffers, and returned them without having
@@ -36,66 +51,72 @@ def test_c32_partial_migration_a_load_without_room_gives_nothing_that_was_not_re
     three of five groups, three arrive verified and two fail. No reservation leaks, and all five can
     be read once there is space.
     """
-    for fits in range(3):
-        node = small_node(4, fetch_chunk=1, fetches_bytes_max=1)
-        node.order(fetch_of("G", C1, 3))
+    for blocks_that_fit in range(3):
+        node = make_small_node(4, fetch_chunk=1, fetches_bytes_max=1)
+        node.send_order(make_fetch("G", C1, 3))
         for block in range(3):
-            node.step(fetched(node, "G", block))
-            if block == fits:
-                node.fail(node.work(StoreBlocks), Reason.NO_SPACE)
+            node.step(make_fetch_response(node, "G", block))
+            if block == blocks_that_fit:
+                node.fail_io(node.oldest_operation(StoreBlocks), Reason.NO_SPACE)
                 break
-            node.complete(node.work(StoreBlocks))
+            node.complete_io(node.oldest_operation(StoreBlocks))
         node.complete_all()
-        assert node.facts() == [reports.CopyFailed(C1, Reason.NO_SPACE)]
-        node.refused(read_of(C1, 0), "StaleCopy")
-        node.order(orders.Free(C1))
+        assert node.reported_facts() == [reports.CopyFailed(C1, Reason.NO_SPACE)]
+        node.expect_refusal(make_read(C1, 0), "StaleCopy")
+        node.send_order(orders.Free(C1))
         node.complete_all()
-        assert node.used() == 0
-        node.order(fetch_of("G", C2, 3))
-        while node.facts()[-1] != reports.CopyDone(C2, node.node.state.copies[C2].manifest):
-            node.step(fetched(node, "G"))
+        assert node.used_slots() == 0
+        node.send_order(make_fetch("G", C2, 3))
+        while node.reported_facts()[-1] != reports.CopyDone(
+            C2, node.node.state.copies[C2].manifest
+        ):
+            node.step(make_fetch_response(node, "G"))
             node.complete_all()
-        assert node.read(C2, 0, 1, 2).data == tuple(content("G", block) for block in range(3))
+        assert node.read(C2, 0, 1, 2).data == tuple(block_content("G", block) for block in range(3))
 
     cluster = Cluster("n1", slots=6, stores=100, directory={"high": 1_000})
-    for name in FIVE:
+    for name in GROUP_NAMES:
         cluster.put(name)
-        moved = cluster.do(c.Move(key_of(name), STORE))
+        moved = cluster.run_command(commands.Move(cluster_group_id(name), STORE))
         assert isinstance(moved, MoveAccepted)
         cluster.advance(1_000)
-    assert cluster.used() == 0
-    cluster.client("b", near="n1")
-    for number, name in enumerate(FIVE):
-        cluster.begin("client/b", number, GetGroup(key_of(name), keep_pin=True), 3_000)
+    assert cluster.used_slots() == 0
+    cluster.connect_client("b", near="n1")
+    for number, name in enumerate(GROUP_NAMES):
+        cluster.start_call(
+            "client/b", number, GetGroup(cluster_group_id(name), keep_pin=True), 3_000
+        )
     cluster.advance(4_000)
-    replies = [cluster.reply("client/b", number) for number in range(5)]
+    replies = [cluster.reply_to("client/b", number) for number in range(5)]
     outcomes = [
-        cluster.judge(name, reply)
-        for name, reply in zip(FIVE, replies, strict=True)
+        cluster.verify_read(name, reply)
+        for name, reply in zip(GROUP_NAMES, replies, strict=True)
         if reply is not None
     ]
     assert len(outcomes) == 5
     assert outcomes.count("") == 3
-    assert cluster.used() == 6
+    assert cluster.used_slots() == 6
     for reply in replies:
         if reply is not None and hasattr(reply, "value"):
-            cluster.do(c.Unpin(reply.value.hold), "client/b")
-    for name in FIVE:
+            cluster.run_command(commands.Unpin(reply.value.hold), "client/b")
+    for name in GROUP_NAMES:
         assert cluster.get(name, "client/b", near="n1") == ""
-    cluster.rest()
+    cluster.settle_and_audit()
 
 
-def agree(world: World, name: str) -> bool:
+def locate_and_cross_check(world: DirectoryHarness, name: str) -> bool:
     """Return whether `Locate` finds the group, and assert that a pin succeeds exactly then."""
-    located = world.query(c.Locate(CLIENT, "l", (id_of(name),), touch=False))
-    explained = world.query(c.Explain(CLIENT, "x", world.session, c.Pin(id_of(name))))
+    located = world.run_query(commands.Locate(CLIENT, "l", (group_id_of(name),), touch=False))
+    explained = world.run_query(
+        commands.Explain(CLIENT, "x", world.session, commands.Pin(group_id_of(name)))
+    )
     assert isinstance(located, Located)
     assert isinstance(explained, Explained)
     assert bool(located.routes) == (explained.refusal is None)
     return bool(located.routes)
 
 
-def test_c35_partial_migration_of_two_writers_one_is_accepted_and_what_exists_can_be_read() -> None:
+def test_c35_racing_writers_leave_no_unreadable_group() -> None:
     """Mooncake #1374 (and #727).
 
     Two processes wrote one key concurrently, and one or both failed at the commit. The directory
@@ -105,39 +126,39 @@ def test_c35_partial_migration_of_two_writers_one_is_accepted_and_what_exists_ca
     new copy ID, so a late report from the first concerns another copy. At every step, a group can
     be located exactly if it can be pinned.
     """
-    world = World()
-    other = world.open()
-    assert not agree(world, "G")
+    world = DirectoryHarness()
+    other = world.open_session()
+    assert not locate_and_cross_check(world, "G")
     first = world.create("G")
-    joined = world.do(c.Create(spec_of("G")), other)
+    joined = world.execute(commands.Create(make_spec("G")), other)
     assert isinstance(joined, Joined)
     assert joined.copy == first.copy
-    assert not agree(world, "G")
-    assert used(world, N1) == 1
-    world.failed(first.copy)
-    assert not agree(world, "G")
-    free_all(world)
-    assert used(world, N1) == 0
-    assert not agree(world, "G")
-    second = world.do(c.Create(spec_of("G"), N1), other)
+    assert not locate_and_cross_check(world, "G")
+    assert used_slots(world, N1) == 1
+    world.report_copy_failed(first.copy)
+    assert not locate_and_cross_check(world, "G")
+    complete_frees(world)
+    assert used_slots(world, N1) == 0
+    assert not locate_and_cross_check(world, "G")
+    second = world.execute(commands.Create(make_spec("G"), N1), other)
     assert isinstance(second, Created)
-    assert not agree(world, "G")
+    assert not locate_and_cross_check(world, "G")
     # A late report about the failed write.
-    world.report(first.node, reports.Sealed(first.copy, MANIFEST))
-    assert not agree(world, "G")
-    world.sealed(second.copy)
-    epoch = world.group("G").epoch
-    assert agree(world, "G")
-    world.sealed(second.copy)  # a duplicate report
-    world.report(first.node, reports.CopyFailed(first.copy, Reason.FAILED))
-    assert world.group("G").epoch == epoch
-    assert agree(world, "G")
-    assert isinstance(world.do(c.Create(spec_of("G"))), Exists)
-    world.lost(second.copy)
-    assert not agree(world, "G")
+    world.send_report(first.node, reports.Sealed(first.copy, MANIFEST))
+    assert not locate_and_cross_check(world, "G")
+    world.report_sealed(second.copy)
+    epoch = world.get_group("G").epoch
+    assert locate_and_cross_check(world, "G")
+    world.report_sealed(second.copy)  # a duplicate report
+    world.send_report(first.node, reports.CopyFailed(first.copy, Reason.FAILED))
+    assert world.get_group("G").epoch == epoch
+    assert locate_and_cross_check(world, "G")
+    assert isinstance(world.execute(commands.Create(make_spec("G"))), Exists)
+    world.report_copy_lost(second.copy)
+    assert not locate_and_cross_check(world, "G")
 
 
-def test_c37_partial_migration_a_pull_that_can_t_end_makes_way_for_another() -> None:
+def test_c37_move_with_lost_source_allows_a_new_move() -> None:
     """Ray #31390 (fixed by #31464).
 
     A pull had created its destination when its only sources were lost. Restoring the spilled copy
@@ -148,59 +169,61 @@ def test_c37_partial_migration_a_pull_that_can_t_end_makes_way_for_another() -> 
     while the first one's target is still being freed. Without a replica, the wait ends by reporting
     the loss.
     """
-    world = World(N1, N2, N3, backoff_ms=0)
+    world = DirectoryHarness(N1, N2, N3, backoff_ms=0)
     copy = world.put("G")
-    replica = world.replica("G", N3)
-    first = world.move("G", N2)
-    world.step(c.Await(CLIENT, "w", "settled", id_of("G"), first, timeout_ms=5_000))
-    told = world.lost(copy).reply
-    assert [reply.message.answer.outcome for reply in told if isinstance(reply.message, Told)] == [
-        "settled"
-    ]
-    assert world.role(first) is Role.FREEING
-    assert world.role(replica) is Role.AUTHORITATIVE
-    second = world.move("G", N2)
+    replica = world.add_replica("G", N3)
+    first = world.start_move("G", N2)
+    world.step(commands.Await(CLIENT, "w", "settled", group_id_of("G"), first, timeout_ms=5_000))
+    loss_replies = world.report_copy_lost(copy).reply
+    assert [
+        reply.message.answer.outcome for reply in loss_replies if isinstance(reply.message, Told)
+    ] == ["settled"]
+    assert world.role_of(first) is Role.FREEING
+    assert world.role_of(replica) is Role.AUTHORITATIVE
+    second = world.start_move("G", N2)
     assert second != first
-    world.done(first)
-    assert world.group("G").target == second
-    world.done(second)
-    assert world.role(second) is Role.AUTHORITATIVE
+    world.report_copy_done(first)
+    assert world.get_group("G").target == second
+    world.report_copy_done(second)
+    assert world.role_of(second) is Role.AUTHORITATIVE
 
-    alone = World(N1, N2)
-    copy = alone.put("G")
-    move = alone.move("G")
-    alone.step(c.Await(CLIENT, "w", "readable", id_of("G"), timeout_ms=60_000))
-    alone.lost(copy)
-    alone.step(c.Await(CLIENT, "w", "settled", id_of("G"), move, timeout_ms=60_000))
+    no_replica = DirectoryHarness(N1, N2)
+    copy = no_replica.put("G")
+    move = no_replica.start_move("G")
+    no_replica.step(commands.Await(CLIENT, "w", "readable", group_id_of("G"), timeout_ms=60_000))
+    no_replica.report_copy_lost(copy)
+    no_replica.step(
+        commands.Await(CLIENT, "w", "settled", group_id_of("G"), move, timeout_ms=60_000)
+    )
     replies = []
     for _ in range(80):
-        alone.now += 500
-        alone.renew()
-        replies += alone.tick().reply
-    (answer,) = [reply.message.answer for reply in replies if isinstance(reply.message, Told)]
-    assert isinstance(answer, Awaited)
-    assert (answer.outcome, answer.reason) == ("settled", Reason.LOST)
-    assert isinstance(alone.do(c.Create(spec_of("G"), N1)), Created)
+        no_replica.now += 500
+        no_replica.renew_leases()
+        replies += no_replica.tick().reply
+    (response,) = [reply.message.answer for reply in replies if isinstance(reply.message, Told)]
+    assert isinstance(response, Awaited)
+    assert (response.outcome, response.reason) == ("settled", Reason.LOST)
+    assert isinstance(no_replica.execute(commands.Create(make_spec("G"), N1)), Created)
 
-    node = small_node(4)
-    node.order(fetch_of("G", C1))
-    late = fetched(node, "G")
-    node.order(orders.Free(C1))
-    node.order(fetch_of("G", C2))
-    node.step(fetched(node, "G"))
+    node = make_small_node(4)
+    node.send_order(make_fetch("G", C1))
+    late = make_fetch_response(node, "G")
+    node.send_order(orders.Free(C1))
+    node.send_order(make_fetch("G", C2))
+    node.step(make_fetch_response(node, "G"))
     node.complete_all()
-    node.changes_nothing(late)
-    assert node.facts().count(reports.CopyFailed(C1, Reason.FAILED)) == 0
-    assert node.read(C2).data == (content("G", 0), content("G", 1))
+    node.expect_no_change(late)
+    assert node.reported_facts().count(reports.CopyFailed(C1, Reason.FAILED)) == 0
+    assert node.read(C2).data == (block_content("G", 0), block_content("G", 1))
     assert isinstance(node.replies[-1][1], requests.Blocks)
 
 
-def owners(world: World, name: str) -> list[str]:
-    copies = world.state.copies.get(id_of(name), ())
+def owner_nodes(world: DirectoryHarness, name: str) -> list[str]:
+    copies = world.state.copies.get(group_id_of(name), ())
     return [copy.node for copy in copies if copy.role is Role.AUTHORITATIVE]
 
 
-def test_c38_partial_migration_a_commit_is_durable_before_the_source_lets_go() -> None:
+def test_c38_move_commits_before_source_is_freed() -> None:
     """Redis #6339 (#10517).
 
     Migration flags were stored on the nodes. The new owner crashed right after finalizing, before
@@ -212,38 +235,40 @@ def test_c38_partial_migration_a_commit_is_durable_before_the_source_lets_go() -
     meanwhile. A source copy that still exists is kept, and becomes authoritative again.
     """
     for grace_ms, with_replica in ((2_000, False), (2_000, True), (20_000, False)):
-        world = World(N1, N2, N3, grace_ms=grace_ms)
-        heirs = [N3] if with_replica else [N1] if grace_ms > world.config.node_lease_ms else []
+        world = DirectoryHarness(N1, N2, N3, grace_ms=grace_ms)
+        successors = [N3] if with_replica else [N1] if grace_ms > world.config.node_lease_ms else []
         copy = world.put("G")
         if with_replica:
-            world.replica("G", N3)
-        move = world.moved("G")
-        epoch = world.group("G").epoch
+            world.add_replica("G", N3)
+        move = world.move_and_commit("G")
+        epoch = world.get_group("G").epoch
         world.restart()
-        assert (owners(world, "G"), world.group("G").epoch) == ([N2], epoch)
-        assert world.role(copy) is Role.RETIRING
-        assert not world.orders(orders.Free)
+        assert (owner_nodes(world, "G"), world.get_group("G").epoch) == ([N2], epoch)
+        assert world.role_of(copy) is Role.RETIRING
+        assert not world.sent_orders(orders.Free)
         for name in (N1, N2, N3):
-            world.beat(name)
-            world.inventory(name)
-        old = world.incarnation(N2)
-        world.lapse(N2)
-        assert owners(world, "G") == [N2]
+            world.send_heartbeat(name)
+            world.send_inventory(name)
+        old_incarnation = world.incarnation_of(N2)
+        world.expire_node_lease(N2)
+        assert owner_nodes(world, "G") == [N2]
         if with_replica:
-            world.do(c.Unpin(world.pin("G")))
+            world.execute(commands.Unpin(world.pin("G")))
         else:
-            refusal = world.refused(c.Pin(id_of("G")), "Unreadable")
+            refusal = world.expect_refusal(commands.Pin(group_id_of("G")), "Unreadable")
             assert refusal.retry_after_ms > 0
         world.register(N2, boot="b2", ready=False)
-        world.report(N2, reports.CopyDone(move, MANIFEST), incarnation=old)
-        world.inventory(N2, ())
-        assert owners(world, "G") == heirs
-        assert world.state.groups.get(id_of("G")) is None or world.group("G").epoch > epoch
-        world.report(N2, reports.CopyDone(move, MANIFEST))
-        assert owners(world, "G") == heirs
-        settle(world, 4_000)
-        assert (world.role(copy) is Role.AUTHORITATIVE) == (heirs == [N1])
-        if heirs:
-            assert isinstance(world.do(c.Evict(id_of("G"))), EvictAccepted)
-        assert isinstance(world.do(c.Create(spec_of("G"), N1)), Created)
-        assert world.is_in("G", State.WRITING)
+        world.send_report(N2, reports.CopyDone(move, MANIFEST), incarnation=old_incarnation)
+        world.send_inventory(N2, ())
+        assert owner_nodes(world, "G") == successors
+        assert (
+            world.state.groups.get(group_id_of("G")) is None or world.get_group("G").epoch > epoch
+        )
+        world.send_report(N2, reports.CopyDone(move, MANIFEST))
+        assert owner_nodes(world, "G") == successors
+        advance_and_free(world, 4_000)
+        assert (world.role_of(copy) is Role.AUTHORITATIVE) == (successors == [N1])
+        if successors:
+            assert isinstance(world.execute(commands.Evict(group_id_of("G"))), EvictAccepted)
+        assert isinstance(world.execute(commands.Create(make_spec("G"), N1)), Created)
+        assert world.is_in_state("G", State.WRITING)

@@ -1,29 +1,31 @@
 """Pins that are never released."""
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.answers import EvictAccepted, PrefixPinned, Released, RequestReleased
 from pinfold.core.commands import Spec
 from pinfold.core.ids import HoldId, Key, group_id
-from tests.cases.helpers import end_by_lease
-from tests.support.directory_harness import BLOCK, CLIENT, LAYOUT, World, id_of
+from tests.cases.helpers import expire_session
+from tests.support.directory_harness import BLOCK, CLIENT, LAYOUT, DirectoryHarness, group_id_of
 
-RUN = ("G1", "G2", "G3", "G4")
+PREFIX_GROUPS = ("G1", "G2", "G3", "G4")
 
 
-def looked_up() -> tuple[World, PrefixPinned]:
+def pin_prefix_and_use_half() -> tuple[DirectoryHarness, PrefixPinned]:
     """Pin four groups with one prefix lookup for request L1, then use only the last two."""
-    world = World()
-    for name in RUN:
+    world = DirectoryHarness()
+    for name in PREFIX_GROUPS:
         world.put(name)
-    pinned = world.do(c.PinPrefix(tuple(id_of(name) for name in RUN), "L1"))
+    pinned = world.execute(
+        commands.PinPrefix(tuple(group_id_of(name) for name in PREFIX_GROUPS), "L1")
+    )
     assert isinstance(pinned, PrefixPinned)
     assert len(pinned.holds) == 4
     for group in ("G3", "G4"):
-        world.ask(c.Locate(CLIENT, "use", (id_of(group),)))
+        world.send_request(commands.Locate(CLIENT, "use", (group_id_of(group),)))
     return world, pinned
 
 
-def test_c01_pin_leak_a_look_up_gives_back_all_its_pins_and_not_only_those_it_used() -> None:
+def test_c01_request_release_ends_unused_pins_too() -> None:
     """LMCache #1034.
 
     A prefix lookup pinned every matching group, but only the groups that were then loaded were
@@ -33,34 +35,34 @@ def test_c01_pin_leak_a_look_up_gives_back_all_its_pins_and_not_only_those_it_us
     In pinfold, pins are recorded under their request. One `ReleaseRequest` ends them all, and
     otherwise they end with the session.
     """
-    world, pinned = looked_up()
-    released = world.do(c.ReleaseRequest("L1"))
+    world, pinned = pin_prefix_and_use_half()
+    released = world.execute(commands.ReleaseRequest("L1"))
     assert isinstance(released, RequestReleased)
     assert released.released == 4
     assert world.state.pinned == {}
-    for name in RUN:
-        assert isinstance(world.do(c.Evict(id_of(name))), EvictAccepted)
+    for name in PREFIX_GROUPS:
+        assert isinstance(world.execute(commands.Evict(group_id_of(name))), EvictAccepted)
 
     # After the two used pins are released individually, `ReleaseRequest` finds the other two.
-    world, pinned = looked_up()
+    world, pinned = pin_prefix_and_use_half()
     for hold in pinned.holds[2:]:
-        assert isinstance(world.do(c.Unpin(hold)), Released)
-    assert world.do(c.ReleaseRequest("L1")).released == 2
+        assert isinstance(world.execute(commands.Unpin(hold)), Released)
+    assert world.execute(commands.ReleaseRequest("L1")).released == 2
     assert world.state.pinned == {}
 
     # Without a release, the pins end with their session's lease. Other sessions keep their pins.
-    world, pinned = looked_up()
-    other = world.open()
+    world, pinned = pin_prefix_and_use_half()
+    other = world.open_session()
     kept = world.pin("G1", other)
-    end_by_lease(world, world.session, other)
+    expire_session(world, world.session, other)
     assert list(world.state.holds) == [kept]
-    assert world.counter("sessions_ended") == 1
-    assert world.counter("holds_expired") == 4  # a counter shows the size of the leak
-    world.refused(c.Evict(id_of("G1")), "Pinned", other)
-    assert isinstance(world.do(c.Evict(id_of("G2")), other), EvictAccepted)
+    assert world.get_counter("sessions_ended") == 1
+    assert world.get_counter("holds_expired") == 4  # a counter shows the size of the leak
+    world.expect_refusal(commands.Evict(group_id_of("G1")), "Pinned", other)
+    assert isinstance(world.execute(commands.Evict(group_id_of("G2")), other), EvictAccepted)
 
 
-def test_c03_pin_leak_an_unpin_that_names_nothing_is_refused_loudly() -> None:
+def test_c03_unpin_of_unknown_hold_is_refused() -> None:
     """LMCache #3770 (fixed by #3771).
 
     The lock's key included the tenant's salt and the unlock's key did not. The unlock silently
@@ -69,30 +71,30 @@ def test_c03_pin_leak_an_unpin_that_names_nothing_is_refused_loudly() -> None:
     In pinfold, a release names a hold instead of a key. A release with any kind of invalid hold ID
     is refused and changes nothing.
     """
-    world = World()
-    ours, theirs = (spec_of_tenant(tenant) for tenant in ("A", "B"))
-    assert ours.group != theirs.group
-    for spec in (ours, theirs):
-        created = world.do(c.Create(spec))
-        world.sealed(created.copy)
-        world.do(c.Unpin(created.hold))
-    other = world.open()
-    h1 = world.do(c.Pin(ours.group)).hold
-    h2 = world.do(c.Pin(theirs.group), other).hold
+    world = DirectoryHarness()
+    spec_a, spec_b = (make_tenant_spec(tenant) for tenant in ("A", "B"))
+    assert spec_a.group != spec_b.group
+    for spec in (spec_a, spec_b):
+        created = world.execute(commands.Create(spec))
+        world.report_sealed(created.copy)
+        world.execute(commands.Unpin(created.hold))
+    other = world.open_session()
+    hold_a = world.execute(commands.Pin(spec_a.group)).hold
+    hold_b = world.execute(commands.Pin(spec_b.group), other).hold
 
-    never = HoldId(h1.session, h1.sequence + 100, 0)
-    nobody = HoldId(999_999, 1, 0)
-    for wrong in (never, nobody, h2):
-        world.refused(c.Unpin(wrong), "UnknownHold")
-    world.refused(c.Unref(h1), "BadRequest")
+    unissued_hold = HoldId(hold_a.session, hold_a.sequence + 100, 0)
+    unknown_session_hold = HoldId(999_999, 1, 0)
+    for wrong in (unissued_hold, unknown_session_hold, hold_b):
+        world.expect_refusal(commands.Unpin(wrong), "UnknownHold")
+    world.expect_refusal(commands.Unref(hold_a), "BadRequest")
     assert len(world.state.pinned) == 2
 
-    assert isinstance(world.do(c.Unpin(h1)), Released)
-    assert list(world.state.holds) == [h2]
-    assert isinstance(world.do(c.Evict(ours.group)), EvictAccepted)
-    world.refused(c.Evict(theirs.group), "Pinned")
+    assert isinstance(world.execute(commands.Unpin(hold_a)), Released)
+    assert list(world.state.holds) == [hold_b]
+    assert isinstance(world.execute(commands.Evict(spec_a.group)), EvictAccepted)
+    world.expect_refusal(commands.Evict(spec_b.group), "Pinned")
 
 
-def spec_of_tenant(tenant: str) -> Spec:
+def make_tenant_spec(tenant: str) -> Spec:
     key = Key(tenant, "m", "1", LAYOUT, "k", 1)
     return Spec(group_id(key), key, (BLOCK,))

@@ -4,33 +4,46 @@ import sys
 from collections.abc import Callable
 
 from pinfold.backends.tiers.memory_tier import MemoryTier
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders, reports
 from pinfold.core.answers import EvictAccepted, MoveAccepted
 from pinfold.core.effects import CloneInstance
 from pinfold.core.ids import NO_COPY, CopyId, Reason, Role, State, Tier
 from pinfold.core.node.allocator import count_slots
 from pinfold.testing import make_sample
-from tests.cases.helpers import free_all, freed_of, pin_and_unpin, settle, used
-from tests.support.directory_harness import N1, N2, STORE, World, id_of
-from tests.support.node_harness import NodeWorld, config_of, content, copy_id, manifest_of, spec_of
+from tests.cases.helpers import (
+    advance_and_free,
+    complete_frees,
+    count_freed_reports,
+    pin_and_unpin,
+    used_slots,
+)
+from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, group_id_of
+from tests.support.node_harness import (
+    NodeHarness,
+    block_content,
+    make_config,
+    make_copy_id,
+    make_spec,
+    manifest_of,
+)
 
-C1, C5 = copy_id(1), copy_id(5)
+C1, C5 = make_copy_id(1), make_copy_id(5)
 
 
-def pressed(copies: int = 4) -> NodeWorld:
+def make_node_under_pressure(copies: int = 4) -> NodeHarness:
     """Return a node with `copies` copies of two blocks each in eight DRAM slots.
 
     Four copies fill DRAM, so the first copy's demotion to SSD is pending.
     """
-    world = NodeWorld(config_of(local_moves_max=1, promote=False))
+    world = NodeHarness(make_config(local_moves_max=1, promote=False))
     world.register()
     for number in range(1, copies + 1):
-        world.put(copy_id(number), str(number))
+        world.put(make_copy_id(number), str(number))
     return world
 
 
-def guards(world: NodeWorld, copy: CopyId) -> list[int]:
+def count_guards(world: NodeHarness, copy: CopyId) -> list[int]:
     """Return the number of guards on each of a copy's instances."""
     state = world.node.state
     return [
@@ -39,9 +52,7 @@ def guards(world: NodeWorld, copy: CopyId) -> list[int]:
     ]
 
 
-def test_c07_ref_leak_a_copy_between_tiers_holds_its_source_once_and_lets_go_however_it_ends() -> (
-    None
-):
+def test_c07_tier_move_always_releases_its_guards() -> None:
     """LMCache #1756.
 
     A no-op codec returned the caller's buffer with an extra reference that was never released. Once
@@ -50,42 +61,42 @@ def test_c07_ref_leak_a_copy_between_tiers_holds_its_source_once_and_lets_go_how
     In pinfold, the running storage operation is the only reference. It guards source and target
     once each, until it succeeds or fails. A tier keeps no reference to the buffers passed to it.
     """
-    ends: list[Callable[[NodeWorld, CloneInstance], object]] = [
-        NodeWorld.complete,
-        lambda world, clone: world.fail(clone, Reason.FAILED),
-        lambda world, clone: world.fail(clone, Reason.NO_SPACE),
+    endings: list[Callable[[NodeHarness, CloneInstance], object]] = [
+        NodeHarness.complete_io,
+        lambda world, clone: world.fail_io(clone, Reason.FAILED),
+        lambda world, clone: world.fail_io(clone, Reason.NO_SPACE),
     ]
-    for end in ends:
-        world = pressed()
-        clone = world.work(CloneInstance)
-        assert guards(world, C1) == [1, 1]
-        end(world, clone)
-        assert set(guards(world, C1)) == {0}
+    for end_clone in endings:
+        world = make_node_under_pressure()
+        clone = world.oldest_operation(CloneInstance)
+        assert count_guards(world, C1) == [1, 1]
+        end_clone(world, clone)
+        assert set(count_guards(world, C1)) == {0}
         world.complete_all()
-        assert len(guards(world, C1)) == 1
-        assert world.read(C1).data == (content("1", 0), content("1", 1))
-        before = world.used(Tier.DRAM) + world.used(Tier.SSD)
-        world.order(orders.Free(C1))
+        assert len(count_guards(world, C1)) == 1
+        assert world.read(C1).data == (block_content("1", 0), block_content("1", 1))
+        before = world.used_slots(Tier.DRAM) + world.used_slots(Tier.SSD)
+        world.send_order(orders.Free(C1))
         world.complete_all()
-        assert freed_of(world, C1) == 1
-        assert world.used(Tier.DRAM) + world.used(Tier.SSD) == before - 2
+        assert count_freed_reports(world, C1) == 1
+        assert world.used_slots(Tier.DRAM) + world.used_slots(Tier.SSD) == before - 2
 
-    spilled = pressed(1)
-    spilled.order(orders.Spill(C5, spec_of("1"), manifest_of("1"), C1, STORE, 5_000))
-    assert guards(spilled, C1) == [1]
-    spilled.fail(spilled.work(CloneInstance))
-    assert guards(spilled, C1) == [0]
+    spilled = make_node_under_pressure(1)
+    spilled.send_order(orders.Spill(C5, make_spec("1"), manifest_of("1"), C1, STORE, 5_000))
+    assert count_guards(spilled, C1) == [1]
+    spilled.fail_io(spilled.oldest_operation(CloneInstance))
+    assert count_guards(spilled, C1) == [0]
 
     sample, tier = make_sample(1), MemoryTier()
-    given = [bytearray(block) for block in sample.data]
-    before_refs = [sys.getrefcount(buffer) for buffer in given]
-    tier.write(sample.instance, sample.spec, sample.blocks, sample.checksums, tuple(given))
+    buffers = [bytearray(block) for block in sample.data]
+    before_refs = [sys.getrefcount(buffer) for buffer in buffers]
+    tier.write(sample.instance, sample.spec, sample.blocks, sample.checksums, tuple(buffers))
     tier.verify(sample.instance, sample.spec, sample.manifest)
     tier.load(sample.instance, sample.spec, sample.blocks)
-    assert [sys.getrefcount(buffer) for buffer in given] == before_refs
+    assert [sys.getrefcount(buffer) for buffer in buffers] == before_refs
 
 
-def test_c08_ref_leak_a_write_to_the_slow_tier_that_fails_gives_everything_back() -> None:
+def test_c08_failed_demotion_or_spill_leaks_nothing() -> None:
     """LMCache #3554.
 
     The background writer released its reference, its pending flag and its space only after a
@@ -97,57 +108,57 @@ def test_c08_ref_leak_a_write_to_the_slow_tier_that_fails_gives_everything_back(
     deleted, and may be requested again.
     """
     for reason in (Reason.FAILED, Reason.NO_SPACE):
-        world = pressed()
-        world.fail(world.work(CloneInstance), reason)
+        world = make_node_under_pressure()
+        world.fail_io(world.oldest_operation(CloneInstance), reason)
         world.complete_all()
-        assert world.used(Tier.SSD) == 0
+        assert world.used_slots(Tier.SSD) == 0
         assert world.node.state.moves == {}
         assert world.read(C1).tier is Tier.DRAM
-        assert not world.running(CloneInstance)
+        assert not world.pending_operations(CloneInstance)
         world.tick(world.node.config.move_retry_ms)
-        world.complete(world.work(CloneInstance))
+        world.complete_io(world.oldest_operation(CloneInstance))
         world.complete_all()
-        assert any(isinstance(fact, reports.TierChanged) for fact in world.facts())
+        assert any(isinstance(fact, reports.TierChanged) for fact in world.reported_facts())
         places = [place for copy in world.node.state.copies.values() for place in copy.places]
         ssd = sum(count_slots(place.slots) for place in places if place.instance.tier is Tier.SSD)
-        assert world.used(Tier.SSD) == ssd > 0
+        assert world.used_slots(Tier.SSD) == ssd > 0
 
-    directory = World(stores=10)
+    directory = DirectoryHarness(stores=10)
     directory.put("A")
     for attempt in (1, 2):
-        spill = directory.move("A", STORE)
-        assert used(directory, STORE) == 1
-        directory.failed(spill)
-        assert directory.is_in("A", State.LOCAL)
-        free_all(directory)
-        assert used(directory, STORE) == 0
+        spill = directory.start_move("A", STORE)
+        assert used_slots(directory, STORE) == 1
+        directory.report_copy_failed(spill)
+        assert directory.is_in_state("A", State.LOCAL)
+        complete_frees(directory)
+        assert used_slots(directory, STORE) == 0
         pin_and_unpin(directory, "A")
-        directory.refused(c.Move(id_of("A"), STORE), "MoveTooSoon")
+        directory.expect_refusal(commands.Move(group_id_of("A"), STORE), "MoveTooSoon")
         directory.advance(1_000 * attempt)
-    assert isinstance(directory.do(c.Move(id_of("A"), STORE)), MoveAccepted)
+    assert isinstance(directory.execute(commands.Move(group_id_of("A"), STORE)), MoveAccepted)
 
 
-def lapses(world: World, move: CopyId) -> None:
-    world.lapse(N2)
+def expire_target_lease(world: DirectoryHarness, move: CopyId) -> None:
+    world.expire_node_lease(N2)
 
 
-def comes_back_empty(world: World, move: CopyId) -> None:
+def restart_target_empty(world: DirectoryHarness, move: CopyId) -> None:
     world.register(N2, boot="b2")
 
 
-def fails(world: World, move: CopyId) -> None:
-    world.failed(move)
+def fail_move(world: DirectoryHarness, move: CopyId) -> None:
+    world.report_copy_failed(move)
 
 
-def is_cancelled(world: World, move: CopyId) -> None:
-    world.do(c.CancelMove(id_of("A"), move))
+def cancel_move(world: DirectoryHarness, move: CopyId) -> None:
+    world.execute(commands.CancelMove(group_id_of("A"), move))
 
 
-def takes_too_long(world: World, move: CopyId) -> None:
+def exceed_move_deadline(world: DirectoryHarness, move: CopyId) -> None:
     world.advance(world.config.move_ms + 500)
 
 
-def test_c09_ref_leak_a_move_whose_target_vanishes_leaves_no_hold_on_its_source() -> None:
+def test_c09_failed_move_leaves_no_hold_on_source() -> None:
     """Mooncake #3402 (fixed by #3443).
 
     Starting a move took a hold on the source. If the target disappeared, the error path erased the
@@ -157,31 +168,37 @@ def test_c09_ref_leak_a_move_whose_target_vanishes_leaves_no_hold_on_its_source(
     the same commit releases the source and starts freeing the target. Late messages about the move
     are refused, and no cleanup is left to a timer.
     """
-    for vanish in (lapses, comes_back_empty, fails, is_cancelled, takes_too_long):
-        world = World()
+    for break_move in (
+        expire_target_lease,
+        restart_target_empty,
+        fail_move,
+        cancel_move,
+        exceed_move_deadline,
+    ):
+        world = DirectoryHarness()
         copy = world.put("A")
-        epoch = world.group("A").epoch
-        move = world.move("A")
-        assert (used(world, N1), used(world, N2)) == (1, 1)
-        incarnation = world.incarnation(N2)
-        vanish(world, move)
-        group = world.group("A")
-        assert group.state is State.LOCAL, vanish
+        epoch = world.get_group("A").epoch
+        move = world.start_move("A")
+        assert (used_slots(world, N1), used_slots(world, N2)) == (1, 1)
+        incarnation = world.incarnation_of(N2)
+        break_move(world, move)
+        group = world.get_group("A")
+        assert group.state is State.LOCAL, break_move
         assert group.epoch > epoch
-        assert world.role(copy) is Role.AUTHORITATIVE
+        assert world.role_of(copy) is Role.AUTHORITATIVE
         assert group.target == group.source == NO_COPY
         assert world.state.timed.keys() <= {move}
-        free_all(world)
-        assert used(world, N2) == 0
+        complete_frees(world)
+        assert used_slots(world, N2) == 0
 
-        world.refused(c.CancelMove(id_of("A"), move), "StaleMove")
-        world.report(N2, reports.CopyDone(move, b"m" * 16), incarnation=incarnation)
-        assert world.role(copy) is Role.AUTHORITATIVE
+        world.expect_refusal(commands.CancelMove(group_id_of("A"), move), "StaleMove")
+        world.send_report(N2, reports.CopyDone(move, b"m" * 16), incarnation=incarnation)
+        assert world.role_of(copy) is Role.AUTHORITATIVE
         pin_and_unpin(world, "A")
         before = dict(world.state.copies)
         world.advance(2_000)
         assert world.state.copies == before
-        assert isinstance(world.do(c.Evict(id_of("A"))), EvictAccepted)
-        settle(world)
+        assert isinstance(world.execute(commands.Evict(group_id_of("A"))), EvictAccepted)
+        advance_and_free(world)
         assert world.state.groups == {}
         assert world.state.used == {}

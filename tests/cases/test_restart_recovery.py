@@ -1,21 +1,28 @@
 """State that must survive a restart, and state that must not."""
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders, reports, requests
 from pinfold.core.answers import Created, Referred
 from pinfold.core.client.calls import GetGroup
 from pinfold.core.ids import Peer, Role, State
 from pinfold.core.reports import Register
-from tests.cases.embedded_world import Cluster, put_of
-from tests.cases.embedded_world import id_of as key_of
-from tests.cases.helpers import beat_all, settle, used
-from tests.support.directory_harness import MANIFEST, N1, N2, World, id_of, spec_of
-from tests.support.node_harness import NodeWorld, copy_id, read_of
+from tests.cases.embedded_world import Cluster, make_put
+from tests.cases.embedded_world import group_id_of as cluster_group_id
+from tests.cases.helpers import advance_and_free, send_heartbeats, used_slots
+from tests.support.directory_harness import (
+    MANIFEST,
+    N1,
+    N2,
+    DirectoryHarness,
+    group_id_of,
+    make_spec,
+)
+from tests.support.node_harness import NodeHarness, make_copy_id, make_read
 
-MANY = 300
+GROUP_COUNT = 300
 
 
-def test_c56_restart_all_sealed_groups_are_there_again_whatever_time_has_passed() -> None:
+def test_c56_sealed_groups_survive_a_long_outage() -> None:
     """Mooncake #3761 (#3771).
 
     A snapshot was restored correctly, and then every object was erased because its stored read
@@ -25,34 +32,36 @@ def test_c56_restart_all_sealed_groups_are_there_again_whatever_time_has_passed(
     hour later, through the only startup path. The unfinished write of a departed client is removed.
     """
     cluster = Cluster("n1", slots=1_024, cluster={"checks": False})
-    for number in range(MANY):
-        cluster.begin("client/a", number, put_of(f"g{number}"))
+    for number in range(GROUP_COUNT):
+        cluster.start_call("client/a", number, make_put(f"g{number}"))
     cluster.advance(2_000)
-    assert all(cluster.reply("client/a", number) is not None for number in range(MANY))
-    cluster.client("b", lease_ms=1_000)
-    cluster.do(c.Create(put_of("begun").spec), "client/b")
+    assert all(cluster.reply_to("client/a", number) is not None for number in range(GROUP_COUNT))
+    cluster.connect_client("b", lease_ms=1_000)
+    cluster.run_command(commands.Create(make_put("begun").spec), "client/b")
     cluster.remove_client("client/b")
-    cluster.do(c.Ref(key_of("g7")))
+    cluster.run_command(commands.Ref(cluster_group_id("g7")))
     cluster.crash_directory()
     cluster.now += 3_600_000
     cluster.start_directory()
     cluster.advance(5_000)
     sealed = [group for group in cluster.state.groups.values() if group.state is State.LOCAL]
-    assert len(sealed) == MANY
-    assert len(cluster.state.groups) == MANY
-    cluster.client("c")
-    for number in range(MANY):
-        cluster.begin("client/c", number, GetGroup(key_of(f"g{number}")))
+    assert len(sealed) == GROUP_COUNT
+    assert len(cluster.state.groups) == GROUP_COUNT
+    cluster.connect_client("c")
+    for number in range(GROUP_COUNT):
+        cluster.start_call("client/c", number, GetGroup(cluster_group_id(f"g{number}")))
     cluster.advance(2_000)
-    for number in range(MANY):
-        reply = cluster.reply("client/c", number)
+    for number in range(GROUP_COUNT):
+        reply = cluster.reply_to("client/c", number)
         assert reply is not None
-        assert cluster.judge(f"g{number}", reply) == ""
-    assert isinstance(cluster.do(c.Ref(key_of("g1")), "client/c"), Referred)
+        assert cluster.verify_read(f"g{number}", reply) == ""
+    assert isinstance(
+        cluster.run_command(commands.Ref(cluster_group_id("g1")), "client/c"), Referred
+    )
     cluster.check()
 
 
-def test_c61_restart_a_node_that_comes_back_under_its_name_is_not_taken_for_what_it_was() -> None:
+def test_c61_rejoining_node_gets_a_new_incarnation() -> None:
     """Mooncake #501.
 
     A node that was declared dead, or restarted under its old name, rejoined before its old entries
@@ -63,50 +72,52 @@ def test_c61_restart_a_node_that_comes_back_under_its_name_is_not_taken_for_what
     complete inventory. Messages from its previous incarnation have no effect, and copy IDs are
     never reused.
     """
-    world = World(N1, N2)
+    world = DirectoryHarness(N1, N2)
     copy = world.put("G", N1)
-    old = world.incarnation(N1)
-    world.lapse(N1)
+    old_incarnation = world.incarnation_of(N1)
+    world.expire_node_lease(N1)
     # The same process rejoins with its memory intact.
     world.step(Register(N1, "b1", Peer("node/n1"), 100))
-    assert world.incarnation(N1) > old
+    assert world.incarnation_of(N1) > old_incarnation
     world.put("F", N2)
-    world.refused(c.Move(id_of("F"), N1), "NodeNotReady")
-    created = world.do(c.Create(spec_of("H"), N1))
+    world.expect_refusal(commands.Move(group_id_of("F"), N1), "NodeNotReady")
+    created = world.execute(commands.Create(make_spec("H"), N1))
     assert isinstance(created, Created)
     assert created.node == N2
-    world.refused(c.Pin(id_of("G")), "Unreadable")
-    world.report(N1, reports.Freed(copy), incarnation=old)
-    assert world.role(copy) is Role.AUTHORITATIVE
-    world.inventory(N1)
+    world.expect_refusal(commands.Pin(group_id_of("G")), "Unreadable")
+    world.send_report(N1, reports.Freed(copy), incarnation=old_incarnation)
+    assert world.role_of(copy) is Role.AUTHORITATIVE
+    world.send_inventory(N1)
     hold = world.pin("G")
-    world.do(c.Unpin(hold))
+    world.execute(commands.Unpin(hold))
 
     # A new process registers: the previous registration is closed first, and its copies are absent.
-    second = world.incarnation(N1)
-    move = world.move("F", N1)
+    second_incarnation = world.incarnation_of(N1)
+    move = world.start_move("F", N1)
     world.register(N1, boot="b2", ready=False)
-    assert world.role(move) is None
-    world.report(N1, reports.CopyDone(move, MANIFEST), incarnation=second)
-    world.report(N1, reports.CopyLost(copy, reports.Reason.LOST), incarnation=second)
-    assert world.copy(copy).absent
-    assert world.is_in("F", State.LOCAL)
-    world.inventory(N1, ())
-    settle(world)
-    assert world.state.groups.get(id_of("G")) is None
-    again = world.do(c.Create(spec_of("G"), N1))
-    assert isinstance(again, Created)
-    assert (again.node, again.copy > copy) == (N1, True)
-    beat_all(world)
-    assert used(world, N1) == 1
+    assert world.role_of(move) is None
+    world.send_report(N1, reports.CopyDone(move, MANIFEST), incarnation=second_incarnation)
+    world.send_report(
+        N1, reports.CopyLost(copy, reports.Reason.LOST), incarnation=second_incarnation
+    )
+    assert world.get_copy(copy).absent
+    assert world.is_in_state("F", State.LOCAL)
+    world.send_inventory(N1, ())
+    advance_and_free(world)
+    assert world.state.groups.get(group_id_of("G")) is None
+    recreated = world.execute(commands.Create(make_spec("G"), N1))
+    assert isinstance(recreated, Created)
+    assert (recreated.node, recreated.copy > copy) == (N1, True)
+    send_heartbeats(world)
+    assert used_slots(world, N1) == 1
 
     # A delayed registration from the first process is not mistaken for a third process, so the
     # second process stays registered.
-    world.changes_nothing(Register(N1, "b1", Peer("node/n1"), 100))
-    assert isinstance(world.beat(N1), orders.HeartbeatSeen)
+    world.expect_no_change(Register(N1, "b1", Peer("node/n1"), 100))
+    assert isinstance(world.send_heartbeat(N1), orders.HeartbeatSeen)
 
-    node = NodeWorld(boot="b2")
+    node = NodeHarness(boot="b2")
     node.incarnation = 2
     node.register()
-    node.refused(read_of(copy_id(1)), "StaleCopy")  # a route from before the restart
+    node.expect_refusal(make_read(make_copy_id(1)), "StaleCopy")  # a route from before the restart
     assert isinstance(node.replies[-1][1], requests.NodeRefused)

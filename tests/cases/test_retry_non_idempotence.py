@@ -1,18 +1,30 @@
 """Retried commands and duplicate reports."""
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import events, orders, reports
 from pinfold.core.answers import MoveAccepted
 from pinfold.core.effects import StoreBlocks, VerifyInstance
 from pinfold.core.ids import Reason, Role, State
-from tests.cases.helpers import fetched, freed_of, settle, small_node
-from tests.support.directory_harness import N1, N2, N3, OTHER_MANIFEST, World, id_of
-from tests.support.node_harness import content, copy_id, fetch_of, manifest_of
+from tests.cases.helpers import (
+    advance_and_free,
+    count_freed_reports,
+    make_fetch_response,
+    make_small_node,
+)
+from tests.support.directory_harness import (
+    N1,
+    N2,
+    N3,
+    OTHER_MANIFEST,
+    DirectoryHarness,
+    group_id_of,
+)
+from tests.support.node_harness import block_content, make_copy_id, make_fetch, manifest_of
 
-C1, C2 = copy_id(1), copy_id(2)
+C1, C2 = make_copy_id(1), make_copy_id(2)
 
 
-def test_c40_retry_a_move_that_is_said_again_has_no_second_effect_and_overwrites_nothing() -> None:
+def test_c40_retried_move_has_no_second_effect() -> None:
     """Redis #5708.
 
     A retried key migration found its own earlier result at the target, or another writer's newer
@@ -23,56 +35,58 @@ def test_c40_retry_a_move_that_is_said_again_has_no_second_effect_and_overwrites
     its own ID, so a repeated order finds its earlier result. Another writer's data has a different
     copy ID, epoch and manifest.
     """
-    world = World(N1, N2, N3)
+    world = DirectoryHarness(N1, N2, N3)
     world.put("G")
-    first_epoch = world.group("G").epoch
-    command = world.command(c.Move(id_of("G"), N2))
-    once = world.send(command)
+    first_epoch = world.get_group("G").epoch
+    command = world.next_command(commands.Move(group_id_of("G"), N2))
+    first_response = world.send_command(command)
     revision = world.state.meta.revision
-    assert world.send(command) == once  # a retry, as after a lost response
+    assert world.send_command(command) == first_response  # a retry, as after a lost response
     assert world.state.meta.revision == revision
     world.sequences[world.session] = command.sequence
-    assert isinstance(once.answer, MoveAccepted)
-    move = once.answer.move
-    world.done(move)
-    epoch = world.group("G").epoch
+    assert isinstance(first_response.answer, MoveAccepted)
+    move = first_response.answer.move
+    world.report_copy_done(move)
+    epoch = world.get_group("G").epoch
     for _ in range(2):
-        world.done(move)
-    assert world.group("G").epoch == epoch
-    assert world.counter("moves_committed") == 1
+        world.report_copy_done(move)
+    assert world.get_group("G").epoch == epoch
+    assert world.get_counter("moves_committed") == 1
 
-    settle(world)
-    world.refused(c.Move(id_of("G"), N1, expected_epoch=first_epoch), "StaleEpoch")
-    world.do(c.Evict(id_of("G")))
-    settle(world)
+    advance_and_free(world)
+    world.expect_refusal(
+        commands.Move(group_id_of("G"), N1, expected_epoch=first_epoch), "StaleEpoch"
+    )
+    world.execute(commands.Evict(group_id_of("G")))
+    advance_and_free(world)
     newer = world.put("G", N2)  # a later write of the same group
-    world.report(N2, reports.CopyDone(move, b"m" * 16))
-    assert world.role(newer) is Role.AUTHORITATIVE
-    assert world.role(move) is None
-    onward = world.move("G", N1)
-    world.done(onward, OTHER_MANIFEST)
-    assert world.role(newer) is Role.AUTHORITATIVE
-    assert world.is_in("G", State.LOCAL)
+    world.send_report(N2, reports.CopyDone(move, b"m" * 16))
+    assert world.role_of(newer) is Role.AUTHORITATIVE
+    assert world.role_of(move) is None
+    onward = world.start_move("G", N1)
+    world.report_copy_done(onward, OTHER_MANIFEST)
+    assert world.role_of(newer) is Role.AUTHORITATIVE
+    assert world.is_in_state("G", State.LOCAL)
 
-    node = small_node(4)
+    node = make_small_node(4)
     for stage in range(4):  # requested, write queued, verifying, done
-        node.order(fetch_of("G", C1))
-        assert node.used() == 2
+        node.send_order(make_fetch("G", C1))
+        assert node.used_slots() == 2
         if stage == 0:
-            node.step(fetched(node, "G"))
+            node.step(make_fetch_response(node, "G"))
         elif stage == 1:
-            node.complete(node.work(StoreBlocks))
+            node.complete_io(node.oldest_operation(StoreBlocks))
         elif stage == 2:
-            node.complete(node.work(VerifyInstance))
-    assert node.facts() == [reports.CopyDone(C1, manifest_of("G"))] * 2
-    assert node.read(C1).data == (content("G", 0), content("G", 1))
-    node.order(fetch_of("H", C2, deadline_ms=1))
+            node.complete_io(node.oldest_operation(VerifyInstance))
+    assert node.reported_facts() == [reports.CopyDone(C1, manifest_of("G"))] * 2
+    assert node.read(C1).data == (block_content("G", 0), block_content("G", 1))
+    node.send_order(make_fetch("H", C2, deadline_ms=1))
     node.tick(1)
-    node.order(fetch_of("H", C2))  # a failed copy ID stays failed
-    assert node.facts()[-2:] == [reports.CopyFailed(C2, Reason.DEADLINE)] * 2
+    node.send_order(make_fetch("H", C2))  # a failed copy ID stays failed
+    assert node.reported_facts()[-2:] == [reports.CopyFailed(C2, Reason.DEADLINE)] * 2
 
 
-def test_c77_retry_a_completion_that_is_told_twice_is_counted_and_changes_nothing() -> None:
+def test_c77_duplicate_completion_is_counted_and_ignored() -> None:
     """vLLM #51786 (also #53079).
 
     Two backends reported the completion of one load in different steps, and the second report hit
@@ -82,36 +96,37 @@ def test_c77_retry_a_completion_that_is_told_twice_is_counted_and_changes_nothin
     In pinfold, a duplicate is discarded as stale and counted. The counter stays zero in a run
     without faults.
     """
-    world = World(N1, N2)
+    world = DirectoryHarness(N1, N2)
     copy = world.put("G")
-    move = world.moved("G")
-    settle(world)
-    assert world.counter("stale_facts") == 0
-    before = world.state.copies[id_of("G")]
-    world.done(move)
-    world.report(N1, reports.CopyDone(move, b"m" * 16))  # a duplicate from another node
-    world.report(N2, reports.CopyFailed(move, Reason.FAILED))
-    assert world.counter("stale_facts") == 3
-    assert world.state.copies[id_of("G")] == before
-    assert not world.orders(orders.Free, N2)
-    world.report(N1, reports.Sealed(copy, b"m" * 16))  # about an earlier copy, which has been freed
-    assert world.counter("stale_facts") == 4
-    assert world.state.copies[id_of("G")] == before
+    move = world.move_and_commit("G")
+    advance_and_free(world)
+    assert world.get_counter("stale_facts") == 0
+    before = world.state.copies[group_id_of("G")]
+    world.report_copy_done(move)
+    world.send_report(N1, reports.CopyDone(move, b"m" * 16))  # a duplicate from another node
+    world.send_report(N2, reports.CopyFailed(move, Reason.FAILED))
+    assert world.get_counter("stale_facts") == 3
+    assert world.state.copies[group_id_of("G")] == before
+    assert not world.sent_orders(orders.Free, N2)
+    # About an earlier copy, which has been freed.
+    world.send_report(N1, reports.Sealed(copy, b"m" * 16))
+    assert world.get_counter("stale_facts") == 4
+    assert world.state.copies[group_id_of("G")] == before
 
-    node = small_node(4)
-    node.order(fetch_of("G", C1))
-    node.step(fetched(node, "G"))
-    store = node.work(StoreBlocks)
-    node.complete(store)
-    node.changes_nothing(events.BlocksStored(store.job, C1))
-    verify = node.work(VerifyInstance)
+    node = make_small_node(4)
+    node.send_order(make_fetch("G", C1))
+    node.step(make_fetch_response(node, "G"))
+    store = node.oldest_operation(StoreBlocks)
+    node.complete_io(store)
+    node.expect_no_change(events.BlocksStored(store.job, C1))
+    verify = node.oldest_operation(VerifyInstance)
     # The completion's type does not match the running operation.
-    node.changes_nothing(events.BlocksStored(verify.job, C1))
-    node.changes_nothing(events.InstanceVerified(verify.job, C2, b""))  # names the wrong copy
-    node.complete(verify)
-    node.changes_nothing(events.InstanceVerified(verify.job, C1, manifest_of("G")))
-    node.changes_nothing(events.WorkFailed(verify.job, C1, Reason.FAILED))
-    node.changes_nothing(events.InstanceVerified(999, C1, manifest_of("G")))
-    node.order(orders.Free(C1))
+    node.expect_no_change(events.BlocksStored(verify.job, C1))
+    node.expect_no_change(events.InstanceVerified(verify.job, C2, b""))  # names the wrong copy
+    node.complete_io(verify)
+    node.expect_no_change(events.InstanceVerified(verify.job, C1, manifest_of("G")))
+    node.expect_no_change(events.WorkFailed(verify.job, C1, Reason.FAILED))
+    node.expect_no_change(events.InstanceVerified(999, C1, manifest_of("G")))
+    node.send_order(orders.Free(C1))
     node.complete_all()
-    assert (freed_of(node, C1), node.used()) == (1, 0)
+    assert (count_freed_reports(node, C1), node.used_slots()) == (1, 0)

@@ -19,11 +19,11 @@ from pinfold.transport.codec import decode_message, encode_message
 from pinfold.transport.envelope import Hello
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.cases import zmq_world
-from tests.support.zmq_harness import PATIENT, raw_dealer, stat
+from tests.support.zmq_harness import LONG_TIMEOUTS, connect_raw_dealer, make_node_stat
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 
-WORDS = (
+SUSPICIOUS_SUBSTRINGS = (
     "pickle",
     "marshal",
     "shelve",
@@ -36,7 +36,7 @@ WORDS = (
     "compile",
     "__import__",
 )
-EXECUTES = {
+CODE_EXECUTING_NAMES = {
     "pickle",
     "marshal",
     "shelve",
@@ -54,7 +54,7 @@ EXECUTES = {
 }
 
 
-class Marker:
+class PickleProbe:
     """An object that creates a file when it is unpickled."""
 
     def __init__(self, path: Path) -> None:
@@ -64,15 +64,15 @@ class Marker:
         return (Path.touch, (self.path,))
 
 
-def hostile(marker: Path) -> list[list[bytes]]:
+def make_hostile_messages(marker: Path) -> list[list[bytes]]:
     """Return malformed and malicious messages, all of which must be rejected."""
     write = encode_message(
         requests.Write(Peer("x"), "t", CopyId(0, 1, 0), (0,), (0,), (b"abc",)), "client/x"
     )
-    head = bytes(encode_message(stat(1), "client/x")[0])
+    head = bytes(encode_message(make_node_stat(1), "client/x")[0])
     return [
-        [pickle.dumps(Marker(marker))],
-        [b"PF\x01\x00" + pickle.dumps(Marker(marker))],
+        [pickle.dumps(PickleProbe(marker))],
+        [b"PF\x01\x00" + pickle.dumps(PickleProbe(marker))],
         [b""],
         [b"\x00" * 1_000],
         [head[:-3]],
@@ -86,7 +86,7 @@ def hostile(marker: Path) -> list[list[bytes]]:
     ]
 
 
-def test_c103_security_bytes_from_the_network_are_data(tmp_path: Path) -> None:
+def test_c103_hostile_messages_are_dropped_unexecuted(tmp_path: Path) -> None:
     """vLLM #17192.
 
     A transfer socket listened on every interface and unpickled its input, so any host that reached
@@ -97,43 +97,47 @@ def test_c103_security_bytes_from_the_network_are_data(tmp_path: Path) -> None:
     peers leave no state behind, and no code path can execute its input.
     """
     marker = tmp_path / "marker"
-    limits = attrs.evolve(PATIENT, frame_bytes_max=2 * MIB, head_bytes_max=MIB)
+    limits = attrs.evolve(LONG_TIMEOUTS, frame_bytes_max=2 * MIB, head_bytes_max=MIB)
     with ExitStack() as stack:
         server = stack.enter_context(ServerWire(limits=limits, store_id="ours"))
-        client = stack.enter_context(ClientWire("client/a", limits=PATIENT))
-        dealer = raw_dealer(stack, server.address)
-        messages = hostile(marker)
+        client = stack.enter_context(ClientWire("client/a", limits=LONG_TIMEOUTS))
+        dealer = connect_raw_dealer(stack, server.address)
+        messages = make_hostile_messages(marker)
         for frames in messages:
             dealer.send_multipart(frames)
-        zmq_world.run(
+        zmq_world.poll_until(
             server, until=lambda _: sum(server.counters.problems.values()) >= len(messages)
         )
         assert not marker.exists()
         assert len(server._inbound.list_links()) == 0
-        stranger = raw_dealer(stack, server.address)
-        stranger.send(encode_message(Hello("client/s", "1"), "client/s", store="another store")[0])
-        zmq_world.run(server, until=lambda _: server.counters.problems.get("WrongStore"))
+        foreign_peer = connect_raw_dealer(stack, server.address)
+        foreign_peer.send(
+            encode_message(Hello("client/s", "1"), "client/s", store="another store")[0]
+        )
+        zmq_world.poll_until(server, until=lambda _: server.counters.problems.get("WrongStore"))
         assert len(server._inbound.list_links()) == 0
-        greedy = raw_dealer(stack, server.address)
-        greedy.send(bytes(3 * MIB))
+        oversized_sender = connect_raw_dealer(stack, server.address)
+        oversized_sender.send(bytes(3 * MIB))
         host, port = server.address.removeprefix("tcp://").split(":")
-        loud = stack.enter_context(socket.create_connection((host, int(port))))
-        loud.sendall(b"GET / HTTP/1.1\r\n\r\n" * 50)
-        client.send(server.address, stat(7))
-        assert zmq_world.run(server, client, until=lambda got: got) == [("client/a", stat(7))]
+        http_client = stack.enter_context(socket.create_connection((host, int(port))))
+        http_client.sendall(b"GET / HTTP/1.1\r\n\r\n" * 50)
+        client.send(server.address, make_node_stat(7))
+        assert zmq_world.poll_until(server, client, until=lambda received: received) == [
+            ("client/a", make_node_stat(7))
+        ]
         assert server.counters.bytes_received < 2 * MIB
         assert server._assembler._partials == {}
         assert host == "127.0.0.1"
 
     for settings in (DirectorySettings(), NodeSettings()):
         assert settings.bind.startswith("tcp://127.0.0.1:")
-    for frames in hostile(marker):
+    for frames in make_hostile_messages(marker):
         with pytest.raises(PeerError):
             decode_message(frames)
     assert not marker.exists()
 
 
-def names_in(tree: ast.AST) -> list[str]:
+def find_imports_and_calls(tree: ast.AST) -> list[str]:
     """Return the names that a module imports or calls directly."""
     names: list[str] = []
     for node in ast.walk(tree):
@@ -152,17 +156,17 @@ def names_in(tree: ast.AST) -> list[str]:
     return names
 
 
-def test_c103_security_nothing_of_ours_can_execute_what_it_reads() -> None:
+def test_c103_source_has_no_unsafe_deserializer() -> None:
     """Check statically that no package on the data path imports or calls a code-executing
     function.
     """
-    wrong = []
+    violations = []
     for folder in ("core", "backends", "transport", "pinfold"):
         for path in sorted((ROOT / folder).rglob("*.py")):
             text = path.read_text()
-            if any(word in text for word in WORDS):
-                found = EXECUTES & {*names_in(ast.parse(text))}
-                wrong += [f"{path.relative_to(ROOT)}: {name}" for name in found]
-    assert wrong == ["pinfold/packing/packer.py: exec"], (
+            if any(substring in text for substring in SUSPICIOUS_SUBSTRINGS):
+                found = CODE_EXECUTING_NAMES & {*find_imports_and_calls(ast.parse(text))}
+                violations += [f"{path.relative_to(ROOT)}: {name}" for name in found]
+    assert violations == ["pinfold/packing/packer.py: exec"], (
         "only the packer may call exec: it compiles pinfold's own field names, never input"
     )

@@ -1,19 +1,26 @@
 """The effect of one slow client or transfer on all others."""
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders, reports, requests
 from pinfold.core.answers import MoveAccepted
 from pinfold.core.effects import StoreBlocks
 from pinfold.core.ids import Role, State, Tier
 from pinfold.core.reports import Heartbeat
-from tests.cases.helpers import end_by_lease, fetched, free_all, freed_of, small_node, used
-from tests.support.directory_harness import CLIENT, N1, N2, World, id_of, spec_of
-from tests.support.node_harness import READER, copy_id, fetch_of, manifest_of, read_of
+from tests.cases.helpers import (
+    complete_frees,
+    count_freed_reports,
+    expire_session,
+    make_fetch_response,
+    make_small_node,
+    used_slots,
+)
+from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of, make_spec
+from tests.support.node_harness import READER, make_copy_id, make_fetch, make_read, manifest_of
 
-C1, C2, C3 = copy_id(1), copy_id(2), copy_id(3)
+C1, C2, C3 = make_copy_id(1), make_copy_id(2), make_copy_id(3)
 
 
-def test_c86_slow_node_a_holder_that_has_stopped_reading_costs_others_little_and_is_named() -> None:
+def test_c86_stalled_holder_is_named_and_costs_little() -> None:
     """memcached #1239.
 
     A client that had stopped reading kept its reference to a large item. The page mover retried the
@@ -23,57 +30,57 @@ def test_c86_slow_node_a_holder_that_has_stopped_reading_costs_others_little_and
     rate or as soon as the hold ends. The hold ends with its holder's lease. A failed move is
     retried with exponential backoff.
     """
-    world = World(N1, capacity=10, backoff_ms=100, high=850, low=800)
+    world = DirectoryHarness(N1, capacity=10, backoff_ms=100, high=850, low=800)
     for number in range(10):
         world.put(f"g{number}", N1)
-    slow = world.open(lease_ms=3_000)
+    slow = world.open_session(lease_ms=3_000)
     holds = [world.pin(f"g{number}", slow) for number in range(9)]
     world.register(N2)
-    refusal = world.refused(c.Move(id_of("g0"), N2), "Pinned")
+    refusal = world.expect_refusal(commands.Move(group_id_of("g0"), N2), "Pinned")
     assert str(holds[0]) in refusal.holder
     assert refusal.retry_after_ms > 0
-    world.do(c.Drain(N2))
-    world.refused(c.Create(spec_of("more", 5)), "NoSpace")
+    world.execute(commands.Drain(N2))
+    world.expect_refusal(commands.Create(make_spec("more", 5)), "NoSpace")
     ticks, until = 0, world.now + 1_000
     while world.now < until and ticks < 200:
         world.tick()
         ticks += 1
-        due = world.ready.alarm
-        assert due is not None
-        world.now = max(world.now, min(due, until))
+        alarm = world.ready.alarm
+        assert alarm is not None
+        world.now = max(world.now, min(alarm, until))
     assert ticks <= 60, "the directory is busy polling"
-    assert world.role(world.state.copies[id_of("g0")][0].id) is Role.AUTHORITATIVE
-    assert not world.is_in("g9", State.LOCAL)  # an unpinned group was evicted instead
-    world.do(c.Drain(N2, on=False))
-    world.renew()
-    end_by_lease(world, slow, world.session)
+    assert world.role_of(world.state.copies[group_id_of("g0")][0].id) is Role.AUTHORITATIVE
+    assert not world.is_in_state("g9", State.LOCAL)  # an unpinned group was evicted instead
+    world.execute(commands.Drain(N2, on=False))
+    world.renew_leases()
+    expire_session(world, slow, world.session)
     assert all(hold not in world.state.holds for hold in holds)
-    assert isinstance(world.do(c.Move(id_of("g0"), N2)), MoveAccepted) or not world.is_in(
-        "g0", State.LOCAL
-    )
+    assert isinstance(
+        world.execute(commands.Move(group_id_of("g0"), N2)), MoveAccepted
+    ) or not world.is_in_state("g0", State.LOCAL)
 
-    tried = World(N1, N2, backoff_ms=100)
-    tried.put("G")
+    failing_moves = DirectoryHarness(N1, N2, backoff_ms=100)
+    failing_moves.put("G")
     waits = []
     for _ in range(5):
-        tried.failed(tried.move("G"))
-        free_all(tried)
-        refusal = tried.refused(c.Move(id_of("G"), N2), "MoveTooSoon")
+        failing_moves.report_copy_failed(failing_moves.start_move("G"))
+        complete_frees(failing_moves)
+        refusal = failing_moves.expect_refusal(commands.Move(group_id_of("G"), N2), "MoveTooSoon")
         waits.append(refusal.retry_after_ms)
-        tried.advance(refusal.retry_after_ms + 500)
+        failing_moves.advance(refusal.retry_after_ms + 500)
     assert waits == sorted(waits)
     assert waits[-1] >= 8 * waits[0]
 
-    node = small_node(4)
+    node = make_small_node(4)
     node.put(C1, "G")
     node.step(requests.Acquire(READER, "g", "process:9/1", C1))
-    node.order(orders.Free(C1))
+    node.send_order(orders.Free(C1))
     for _ in range(80):
         node.tick(500)
-    assert any("process:9/1" in line for line in node.messages(Heartbeat)[-1].stuck)
+    assert any("process:9/1" in line for line in node.sent_messages(Heartbeat)[-1].stuck)
 
 
-def test_c87_slow_node_a_large_group_comes_in_pieces_between_which_the_node_answers() -> None:
+def test_c87_node_stays_responsive_during_large_fetch() -> None:
     """Redis #3396.
 
     A huge key was moved as one message. The receiver was busy for so long that it missed its
@@ -83,45 +90,47 @@ def test_c87_slow_node_a_large_group_comes_in_pieces_between_which_the_node_answ
     previous one is stored. In between, the node sends heartbeats and serves requests. If the node
     is still declared dead, the move ends and its partial copy is freed.
     """
-    node = small_node(80, fetch_chunk=4, fetches_bytes_max=1, group_slots=64)
+    node = make_small_node(80, fetch_chunk=4, fetches_bytes_max=1, group_slots=64)
     node.put(C2, "small")
-    node.order(fetch_of("huge", C1, 40, deadline_ms=120_000))
-    beats, pieces = len(node.messages(Heartbeat)), 0
-    while not node.facts() or node.facts()[-1] != reports.CopyDone(C1, manifest_of("huge", 40)):
-        ask = node.messages(requests.Read)[-1]
-        assert 1 <= len(ask.blocks) <= 4
-        node.step(fetched(node, "huge"))
-        for work in node.running(StoreBlocks):
-            assert len(work.blocks) <= 4
+    node.send_order(make_fetch("huge", C1, 40, deadline_ms=120_000))
+    heartbeats, pieces = len(node.sent_messages(Heartbeat)), 0
+    while not node.reported_facts() or node.reported_facts()[-1] != reports.CopyDone(
+        C1, manifest_of("huge", 40)
+    ):
+        request = node.sent_messages(requests.Read)[-1]
+        assert 1 <= len(request.blocks) <= 4
+        node.step(make_fetch_response(node, "huge"))
+        for operation in node.pending_operations(StoreBlocks):
+            assert len(operation.blocks) <= 4
             node.tick(300)
-            node.do(read_of(C2))
+            node.step_and_complete(make_read(C2))
             node.step(requests.NodeStat(READER, "s"))
-            node.complete(work)
+            node.complete_io(operation)
         pieces += 1
-        if not node.running(StoreBlocks):
+        if not node.pending_operations(StoreBlocks):
             node.complete_all()
     assert pieces == 10
-    assert len(node.messages(Heartbeat)) >= beats + 2
-    assert len(node.answers(requests.NodeStatus)) == pieces
+    assert len(node.sent_messages(Heartbeat)) >= heartbeats + 2
+    assert len(node.sent_responses(requests.NodeStatus)) == pieces
 
-    world = World(N1, N2)
+    world = DirectoryHarness(N1, N2)
     copy = world.put("G")
-    move = world.move("G")
-    world.lapse(N2)
-    assert world.is_in("G", State.LOCAL)
-    assert world.role(copy) is Role.AUTHORITATIVE
-    assert world.role(move) is None
+    move = world.start_move("G")
+    world.expire_node_lease(N2)
+    assert world.is_in_state("G", State.LOCAL)
+    assert world.role_of(copy) is Role.AUTHORITATIVE
+    assert world.role_of(move) is None
     world.register(N2, ready=False)
     partial = reports.InventoryEntry(move, reports.Condition.RESERVED, b"", Tier.DRAM, 1)
-    world.inventory(N2, [partial])
-    assert orders.Free(move) in world.orders(orders.Free, N2)
-    assert used(world, N2) == 0
-    assert world.ask(c.Status(CLIENT, "s")).groups == 1
+    world.send_inventory(N2, [partial])
+    assert orders.Free(move) in world.sent_orders(orders.Free, N2)
+    assert used_slots(world, N2) == 0
+    assert world.send_request(commands.Status(CLIENT, "s")).groups == 1
 
-    half = small_node(80, fetch_chunk=4, fetches_bytes_max=1, group_slots=64)
-    half.order(fetch_of("huge", C3, 40))
-    half.step(fetched(half, "huge"))
-    half.order(orders.Free(C3))
-    half.complete_all()
-    assert freed_of(half, C3) == 1
-    assert half.used() == 0
+    interrupted = make_small_node(80, fetch_chunk=4, fetches_bytes_max=1, group_slots=64)
+    interrupted.send_order(make_fetch("huge", C3, 40))
+    interrupted.step(make_fetch_response(interrupted, "huge"))
+    interrupted.send_order(orders.Free(C3))
+    interrupted.complete_all()
+    assert count_freed_reports(interrupted, C3) == 1
+    assert interrupted.used_slots() == 0

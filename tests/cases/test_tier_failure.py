@@ -8,23 +8,23 @@ from pinfold.backends.tier import TierIo
 from pinfold.backends.tiers.filetier import published_file_name
 from pinfold.backends.tiers.memory_tier import MemoryTier
 from pinfold.backends.tiers.ssd import SsdTier
-from pinfold.core import answers as a
-from pinfold.core import commands as c
+from pinfold.core import answers as answers
+from pinfold.core import commands as commands
 from pinfold.core import requests
 from pinfold.core.client.calls import Failed, GetGroup, ReadRoute
 from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.ids import MovePolicy, Role, State, Tier
-from tests.cases.embedded_world import Cluster, put_of
-from tests.cases.embedded_world import id_of as key_of
-from tests.cases.helpers import free_all, settle
-from tests.support.client_harness import Script, blocks_of, pinned, route_of
-from tests.support.client_harness import put_of as client_put
-from tests.support.directory_harness import N1, STORE, World, id_of
+from tests.cases.embedded_world import Cluster, make_put
+from tests.cases.embedded_world import group_id_of as cluster_group_id
+from tests.cases.helpers import advance_and_free, complete_frees
+from tests.support.client_harness import ClientHarness, make_blocks, make_pinned, make_route
+from tests.support.client_harness import make_put as make_client_put
+from tests.support.directory_harness import N1, STORE, DirectoryHarness, group_id_of
 
 TWO_TIERS = ((Tier.DRAM, 32), (Tier.SSD, 32))
 
 
-def test_c79_tier_failure_a_file_that_vanished_is_a_miss_and_not_the_end(tmp_path: Path) -> None:
+def test_c79_vanished_file_is_a_miss_not_a_crash(tmp_path: Path) -> None:
     """LMCache #1313 (#3622).
 
     A cache file vanished from the disk, and the read error propagated and stopped the engine.
@@ -36,45 +36,47 @@ def test_c79_tier_failure_a_file_that_vanished_is_a_miss_and_not_the_end(tmp_pat
     folder = tmp_path / "ssd"
     tiers: dict[Tier, Any] = {}
 
-    def tiers_of(_: str) -> Mapping[Tier, Any]:
+    def make_tiers(_: str) -> Mapping[Tier, Any]:
         tiers.update({Tier.DRAM: MemoryTier(), Tier.SSD: SsdTier(folder)})
         return tiers
 
-    cluster = Cluster("n1", tiers=TWO_TIERS, tiers_of=tiers_of)
+    cluster = Cluster("n1", tiers=TWO_TIERS, tiers_of=make_tiers)
     copies = {name: cluster.put(name, tier=Tier.SSD).copy for name in ("F", "G", "H")}
     cluster.put("M", tier=Tier.DRAM)
     (folder / published_file_name(copies["G"])).unlink()
     outcomes = {}
     for name in ("F", "G", "H", "M"):
-        cluster.begin("client/a", name, GetGroup(key_of(name)))
+        cluster.start_call("client/a", name, GetGroup(cluster_group_id(name)))
     cluster.advance(2_000)
     for name in ("F", "G", "H", "M"):
-        reply = cluster.reply("client/a", name)
+        reply = cluster.reply_to("client/a", name)
         assert reply is not None
-        outcomes[name] = cluster.judge(name, reply)
+        outcomes[name] = cluster.verify_read(name, reply)
     assert outcomes.pop("G") in ("Unreadable", "UnknownGroup")
     assert set(outcomes.values()) == {""}
-    cluster.rest()
-    assert cluster.used() == 6
+    cluster.settle_and_audit()
+    assert cluster.used_slots() == 6
     assert cluster.get("G") == "UnknownGroup"
     tiers[Tier.SSD].close()
 
     cluster = Cluster("n1", tiers=TWO_TIERS)
     for name, tier in (("F", Tier.SSD), ("M", Tier.DRAM)):
         cluster.put(name, tier=tier)
-    cluster.tier("n1", Tier.SSD).fail("load", TierIo("the disk does not answer"), times=1_000)
+    cluster.memory_tier("n1", Tier.SSD).fail(
+        "load", TierIo("the disk does not answer"), times=1_000
+    )
     assert cluster.get("F", timeout_ms=2_000) in ("AttemptsUsed", "DeadlineReached", "TierFailed")
     assert cluster.get("M") == ""
-    cluster.tier("n1", Tier.SSD)._faults.clear()
+    cluster.memory_tier("n1", Tier.SSD)._faults.clear()
     assert cluster.get("F") == ""  # the outage did not drop the copy
-    cluster.rest()
+    cluster.settle_and_audit()
 
     found = SsdTier(folder).scan()
     assert {each.copy for each in found.found} <= {copies["F"], copies["H"]}
     assert found.damaged == found.foreign == ()
 
 
-def test_c81_tier_failure_who_does_not_answer_is_asked_less_and_less() -> None:
+def test_c81_failing_peer_is_retried_with_backoff() -> None:
     """LMCache #764.
 
     With the remote store down, every request tried it and waited for all retries. The fix uses a
@@ -85,61 +87,61 @@ def test_c81_tier_failure_who_does_not_answer_is_asked_less_and_less() -> None:
     trusted only by copy ID. A failing shared store is retried with exponential backoff.
     """
     limits = BreakerLimits(failures=3, pause_ms=1_000, pause_max_ms=8_000)
-    put = client_put("g")
-    script = Script(breaker=limits, node_attempt_ms=200, node_attempts=2, route_attempts=2)
+    put = make_client_put("g")
+    script = ClientHarness(breaker=limits, node_attempt_ms=200, node_attempts=2, route_attempts=2)
     opened = 0
     for number in range(200):
-        script.call(number, ReadRoute(route_of(put)), 5_000)
+        script.call(number, ReadRoute(make_route(put)), 5_000)
         if number in script.replies:  # refused in the same step, without sending anything
-            assert script.failed(number) == "BreakerOpen"
+            assert script.failure_reason(number) == "BreakerOpen"
             assert script.none_sent(requests.Read)
             opened += 1
         script.sent.clear()
-        script.pass_ms(300)
+        script.advance(300)
     assert opened > 100
     assert 1 <= script.client.state.counters["breakers_opened"] <= 20
 
-    script.pass_ms(10_000)
-    script.call("probe", ReadRoute(route_of(put)))
-    probe = script.take(requests.Read)
-    script.call("behind", ReadRoute(route_of(put)))
-    assert script.failed("behind") == "BreakerOpen"
-    script.deny(probe, "StaleCopy")  # the node responds, but no longer has the copy
+    script.advance(10_000)
+    script.call("probe", ReadRoute(make_route(put)))
+    probe = script.take_message(requests.Read)
+    script.call("behind", ReadRoute(make_route(put)))
+    assert script.failure_reason("behind") == "BreakerOpen"
+    script.refuse_at_node(probe, "StaleCopy")  # the node responds, but no longer has the copy
     assert isinstance(script.replies["probe"], Failed)
-    assert script.failed("probe") == "StaleCopy"
+    assert script.failure_reason("probe") == "StaleCopy"
     script.call("after", GetGroup(put.spec.group, MovePolicy.WAIT))
-    script.open()
-    pin = script.body(c.Pin)
-    script.answer(pin, pinned(pin, put))
-    script.step(blocks_of(script.take(requests.Read), put))
+    script.open_session()
+    pin = script.take_command(commands.Pin)
+    script.answer_command(pin, make_pinned(pin, put))
+    script.step(make_blocks(script.take_message(requests.Read), put))
     assert not isinstance(script.replies["after"], Failed)
-    unpin = script.body(c.Unpin)
-    script.answer(unpin, a.Released(put.spec.group, unpin.body.hold, 9))
+    unpin = script.take_command(commands.Unpin)
+    script.answer_command(unpin, answers.Released(put.spec.group, unpin.body.hold, 9))
     assert script.client.state.holds == {}
     assert script.client.state.breakers == {}
 
-    world = World(N1, stores=10)
+    world = DirectoryHarness(N1, stores=10)
     world.put("G")
-    world.moved("G", STORE)
-    settle(world, 3_000)
-    assert world.is_in("G", State.REMOTE)
+    world.move_and_commit("G", STORE)
+    advance_and_free(world, 3_000)
+    assert world.is_in_state("G", State.REMOTE)
     tries = refused = 0
     for _ in range(240):
-        answer = world.do(c.Move(id_of("G"), N1))
-        if isinstance(answer, a.MoveAccepted):
+        response = world.execute(commands.Move(group_id_of("G"), N1))
+        if isinstance(response, answers.MoveAccepted):
             tries += 1
-            world.failed(answer.move)
-            free_all(world)
+            world.report_copy_failed(response.move)
+            complete_frees(world)
         else:
-            refused += answer.refusal.reason == "MoveTooSoon"
+            refused += response.refusal.reason == "MoveTooSoon"
         world.advance(500)
     assert 4 <= tries <= 14
     assert refused > 200
-    assert world.is_in("G", State.REMOTE)
-    assert world.role(world.state.copies[id_of("G")][0].id) is Role.AUTHORITATIVE
+    assert world.is_in_state("G", State.REMOTE)
+    assert world.role_of(world.state.copies[group_id_of("G")][0].id) is Role.AUTHORITATIVE
 
 
-def test_c82_tier_failure_a_medium_that_is_smaller_than_it_was_said_to_be_gives_one_error() -> None:
+def test_c82_undersized_device_triggers_eviction() -> None:
     """DingoCache #83.
 
     Eviction was triggered by the logical budget. Other writers filled the disk before the budget
@@ -155,38 +157,38 @@ def test_c82_tier_failure_a_medium_that_is_smaller_than_it_was_said_to_be_gives_
         "n1", slots=32, tiers_of=lambda _: {Tier.DRAM: tier}, cluster={"inventory_ms": 60_000}
     )
     held = [cluster.put(f"g{number}", keep_pin=True).hold for number in range(5)]
-    before = cluster.used()
+    before = cluster.used_slots()
     # The device refuses the first write. After that, the directory knows the shortfall, and the
     # caller waits for space until its own deadline.
-    for at_most in (5_000, 10_000, 10_000):
+    for limit_ms in (5_000, 10_000, 10_000):
         began = cluster.now
-        reply = cluster.call("client/a", put_of("one more"))
+        reply = cluster.call("client/a", make_put("one more"))
         assert isinstance(reply, Failed)
         assert reply.refusal.reason == "NoSpace"
-        assert cluster.now - began <= at_most
+        assert cluster.now - began <= limit_ms
         cluster.advance(1_000)
-        assert cluster.used() == before
+        assert cluster.used_slots() == before
         assert len(cluster.state.holds) == 5
     for number in range(5):
         assert cluster.get(f"g{number}") == ""
     for hold in held:
         assert hold is not None
-        cluster.do(c.Unpin(hold))
+        cluster.run_command(commands.Unpin(hold))
     cluster.advance(1_000)
-    assert cluster.used() < before
+    assert cluster.used_slots() < before
     cluster.put("one more")
     assert cluster.get("one more") == ""
-    assert short_of(cluster) > 0
+    assert reported_shortfall(cluster) > 0
     tier.capacity_bytes = 32 * 32
     cluster.advance(60_000)
     for number in range(5, 40):
         cluster.put(f"g{number}")
-    assert short_of(cluster) == 0
-    assert cluster.used() > 20
-    cluster.rest()
+    assert reported_shortfall(cluster) == 0
+    assert cluster.used_slots() > 20
+    cluster.settle_and_audit()
 
 
-def short_of(cluster: Cluster) -> int:
+def reported_shortfall(cluster: Cluster) -> int:
     """Wait for a heartbeat, and return the shortfall that the node has reported to the
     directory.
     """

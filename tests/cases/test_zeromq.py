@@ -11,7 +11,7 @@ import attrs
 import pytest
 import zmq
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders, requests
 from pinfold.core.answers import Answered, Created
 from pinfold.core.audit import audit_cluster
@@ -24,49 +24,55 @@ from pinfold.core.reports import Report
 from pinfold.transport.base import MisuseError, WireBusy, WireClosed
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.cases import zmq_world
-from tests.cases.embedded_world import put_of
-from tests.cases.zmq_world import Party, directory_at, new_store, node_at, turn_all
-from tests.support.zmq_harness import PATIENT, blocks, let_go, stat
+from tests.cases.embedded_world import make_put
+from tests.cases.zmq_world import Endpoint, make_store, run_until, start_directory, start_node
+from tests.support.zmq_harness import LONG_TIMEOUTS, make_blocks, make_let_go, make_node_stat
 
 pytestmark = pytest.mark.processes
 
-ME = Peer("client/hand")
+TEST_CLIENT = Peer("client/hand")
 LOOPBACK = "tcp://127.0.0.1:0"
 
 
-def opened(directory: Party) -> int:
-    told = directory.command(c.OpenSession(ME, "hand", lease_ms=60_000))
-    session: int = told.answer.session
+def open_session(directory: Endpoint) -> int:
+    response = directory.run_command(commands.OpenSession(TEST_CLIENT, "hand", lease_ms=60_000))
+    session: int = response.answer.session
     return session
 
 
-def written(
-    directory: Party, node: Party, session: int, number: int, *, loses: bool = False
+def write_group(
+    directory: Endpoint, node: Endpoint, session: int, number: int, *, drop_reports: bool = False
 ) -> CopyId:
     """Write one group by stepping the directory and the node directly, and return its copy ID.
 
     Only the directory's order uses the transport. With `drop_reports`, the node's reports are lost.
     """
-    put = put_of(f"g{number}")
-    command = c.Command(ME, session, number, number, c.Create(put.spec))  # type: ignore[arg-type]
-    created = directory.command(command)
+    put = make_put(f"g{number}")
+    command = commands.Command(TEST_CLIENT, session, number, number, commands.Create(put.spec))  # type: ignore[arg-type]
+    created = directory.run_command(command)
     assert isinstance(created, Created)
-    turn_all(directory, node, until=lambda: created.copy in node.machine.state.copies)
-    blocks_of = tuple(range(len(put.checksums)))
-    node.do(requests.Write(ME, f"w{number}", created.copy, blocks_of, put.checksums, put.data))
-    node.loses = (lambda message: isinstance(message, Report)) if loses else (lambda message: False)
+    run_until(directory, node, until=lambda: created.copy in node.machine.state.copies)
+    block_numbers = tuple(range(len(put.checksums)))
+    node.handle_event(
+        requests.Write(
+            TEST_CLIENT, f"w{number}", created.copy, block_numbers, put.checksums, put.data
+        )
+    )
+    node.should_drop = (
+        (lambda message: isinstance(message, Report)) if drop_reports else (lambda message: False)
+    )
     manifest = manifest_hash(put.spec.checksum, put.spec.sizes, put.checksums)
-    node.do(requests.EndWrite(ME, f"e{number}", created.copy, manifest))
+    node.handle_event(requests.EndWrite(TEST_CLIENT, f"e{number}", created.copy, manifest))
     return created.copy
 
 
-def is_local(directory: Party, copy: CopyId) -> bool:
+def is_group_local(directory: Endpoint, copy: CopyId) -> bool:
     state = directory.machine.state
     group = state.groups.get(state.group_of.get(copy))
     return group is not None and group.state is State.LOCAL
 
 
-def test_c47_zeromq_what_was_said_before_the_connection_worked_is_noticed_as_missing() -> None:
+def test_c47_messages_lost_before_connect_are_detected() -> None:
     """kuzzle #2773 (also vLLM #18722 and libzmq #2826).
 
     A joining node subscribed on one channel and took a snapshot on another. ZeroMQ connects in the
@@ -80,41 +86,47 @@ def test_c47_zeromq_what_was_said_before_the_connection_worked_is_noticed_as_mis
         with socket.socket() as probe:
             probe.bind(("127.0.0.1", 0))
             address = f"tcp://127.0.0.1:{probe.getsockname()[1]}"
-        early = stack.enter_context(ClientWire("client/early", limits=PATIENT))
+        early = stack.enter_context(ClientWire("client/early", limits=LONG_TIMEOUTS))
         for number in range(20):
-            early.send(address, stat(number))  # the server is not listening yet
+            early.send(address, make_node_stat(number))  # the server is not listening yet
         early.poll(20)
-        server = stack.enter_context(zmq_world.server_at(address))
-        news: list[PeerUnreachable] = []
-        got = zmq_world.run(
+        server = stack.enter_context(zmq_world.bind_server(address))
+        unreachable: list[PeerUnreachable] = []
+        received = zmq_world.poll_until(
             early,
             server,
-            until=lambda got: len(got) == 20 or news.extend(early.unreachable()) or news,
+            until=lambda received: (
+                len(received) == 20 or unreachable.extend(early.unreachable()) or unreachable
+            ),
         )
-        assert [message.token for _, message in got] == [
+        assert [message.token for _, message in received] == [
             str(number) for number in range(20)
-        ] or news
+        ] or unreachable
 
-        directory = directory_at(LOOPBACK, new_store())
+        directory = start_directory(LOOPBACK, make_store())
         stack.enter_context(directory.wire)
-        node = node_at(directory.wire.address)
+        node = start_node(directory.wire.address)
         stack.enter_context(node.wire)
-        turn_all(directory, node, until=lambda: _ready(directory))
-        session = opened(directory)
-        directory.loses = lambda message: isinstance(message, orders.Order) and not directory.lost
-        created = directory.command(c.Command(ME, session, 1, 1, c.Create(put_of("G").spec)))  # type: ignore[arg-type]
-        assert len(directory.lost) == 1
+        run_until(directory, node, until=lambda: is_node_ready(directory))
+        session = open_session(directory)
+        directory.should_drop = lambda message: (
+            isinstance(message, orders.Order) and not directory.dropped
+        )
+        created = directory.run_command(
+            commands.Command(TEST_CLIENT, session, 1, 1, commands.Create(make_put("G").spec))
+        )  # type: ignore[arg-type]
+        assert len(directory.dropped) == 1
         assert created.copy not in node.machine.state.copies
-        turn_all(directory, node, until=lambda: created.copy in node.machine.state.copies)
-        assert node.machine.state.links[0].number > directory.lost[0].number
+        run_until(directory, node, until=lambda: created.copy in node.machine.state.copies)
+        assert node.machine.state.links[0].number > directory.dropped[0].number
 
 
-def _ready(directory: Party, name: str = "n1") -> bool:
+def is_node_ready(directory: Endpoint, name: str = "n1") -> bool:
     link = directory.machine.state.links.get(NodeName(name))
     return link is not None and link.ready
 
 
-def test_c48_zeromq_a_view_that_has_missed_something_is_made_whole_again() -> None:
+def test_c48_inventory_repairs_lost_reports() -> None:
     """llm-d router #1737.
 
     A subscriber read a sequence number from each batch of events but never checked it. A brief
@@ -124,49 +136,54 @@ def test_c48_zeromq_a_view_that_has_missed_something_is_made_whole_again() -> No
     the node loses a copy. Each time, the next inventory, which carries its term and last order
     number, reconciles directory and node.
     """
-    chance = random.Random(1)
+    rng = random.Random(1)
     with ExitStack() as stack:
-        store = new_store()
-        directory = directory_at(LOOPBACK, store)
+        store = make_store()
+        directory = start_directory(LOOPBACK, store)
         stack.callback(directory.wire.close)
-        node = node_at(directory.wire.address, inventory_ms=300)
+        node = start_node(directory.wire.address, inventory_ms=300)
         stack.enter_context(node.wire)
-        turn_all(directory, node, until=lambda: _ready(directory))
-        session = opened(directory)
+        run_until(directory, node, until=lambda: is_node_ready(directory))
+        session = open_session(directory)
         copies = [
-            written(directory, node, session, number, loses=chance.random() < 0.7)
+            write_group(directory, node, session, number, drop_reports=rng.random() < 0.7)
             for number in range(1, 13)
         ]
-        assert len(node.lost) >= 4
-        node.loses = lambda message: False
-        turn_all(directory, node, until=lambda: all(is_local(directory, copy) for copy in copies))
-        assert findings(directory, node) == []
+        assert len(node.dropped) >= 4
+        node.should_drop = lambda message: False
+        run_until(
+            directory, node, until=lambda: all(is_group_local(directory, copy) for copy in copies)
+        )
+        assert audit_finding_kinds(directory, node) == []
 
         address = directory.wire.address
         directory.wire.close()
-        gone = copies[3]
-        tier = next(iter(node.bytework._tier_set.tiers.values()))
-        tier.lose(gone)
+        lost_copy = copies[3]
+        tier = next(iter(node.executor._tier_set.tiers.values()))
+        tier.lose(lost_copy)
         # The node detects the loss while the directory is down.
-        node.do(requests.Read(ME, "r", gone, (0,)))
-        assert gone not in node.machine.state.copies or not node.machine.state.copies[gone].places
-        again = directory_at(address, store)
-        stack.enter_context(again.wire)
-        assert is_local(again, gone)
-        turn_all(again, node, until=lambda: not is_local(again, gone))
-        turn_all(again, node, until=lambda: findings(again, node) == [])
-        assert all(is_local(again, copy) for copy in copies if copy != gone)
+        node.handle_event(requests.Read(TEST_CLIENT, "r", lost_copy, (0,)))
+        assert (
+            lost_copy not in node.machine.state.copies
+            or not node.machine.state.copies[lost_copy].places
+        )
+        restarted = start_directory(address, store)
+        stack.enter_context(restarted.wire)
+        assert is_group_local(restarted, lost_copy)
+        run_until(restarted, node, until=lambda: not is_group_local(restarted, lost_copy))
+        run_until(restarted, node, until=lambda: audit_finding_kinds(restarted, node) == [])
+        assert all(is_group_local(restarted, copy) for copy in copies if copy != lost_copy)
 
 
-def findings(directory: Party, node: Party) -> list[str]:
-    there = {NodeName("n1"): node.machine.inventory()}
+def audit_finding_kinds(directory: Endpoint, node: Endpoint) -> list[str]:
+    inventories = {NodeName("n1"): node.machine.inventory()}
     found = audit_cluster(
-        directory.machine.state, there, directory.machine.config, holds_expected=True
+        directory.machine.state, inventories, directory.machine.config, holds_expected=True
     )
     return [finding.kind for finding in found]
 
 
-def test_c94_zeromq_a_full_pipe_is_no_success() -> None:
+def test_c94_send_to_full_pipe_is_reported() -> None:
     """PrimeIntellect verifiers #951 (also libzmq #2037).
 
     A ROUTER socket whose pipe to a peer is full drops the message and reports success. The peer
@@ -176,53 +193,55 @@ def test_c94_zeromq_a_full_pipe_is_no_success() -> None:
     refused, or reported as abandoned. A repeated request gets the same response and takes effect
     once. A peer that has left is reported as unreachable.
     """
-    limits = attrs.evolve(PATIENT, socket_frames=8, outbox_messages_max=100)
+    limits = attrs.evolve(LONG_TIMEOUTS, socket_frames=8, outbox_messages_max=100)
     with ExitStack() as stack:
-        stack.enter_context(zmq_world.apart())
+        stack.enter_context(zmq_world.disable_direct_sockets())
         server = stack.enter_context(ServerWire(limits=limits))
         client = stack.enter_context(ClientWire("client/a", limits=limits))
-        client.send(server.address, stat(0))
-        zmq_world.run(client, server, until=lambda got: got)
+        client.send(server.address, make_node_stat(0))
+        zmq_world.poll_until(client, server, until=lambda received: received)
         data = bytes(20_000)
         for number in range(1_000):
-            server.send("client/a", blocks(number, data))
+            server.send("client/a", make_blocks(number, data))
         counters = server.counters
         assert counters.accepted + counters.refused_full == 1_000
         assert counters.refused_full > 0
         assert [event.peer for event in server.unreachable()] == ["client/a"]
-        got = zmq_world.run(
-            client, server, until=lambda got: len(got) == counters.accepted - counters.abandoned
+        received = zmq_world.poll_until(
+            client,
+            server,
+            until=lambda received: len(received) == counters.accepted - counters.abandoned,
         )
-        assert len({message.token for _, message in got}) == len(got)
+        assert len({message.token for _, message in received}) == len(received)
 
-        directory = directory_at(LOOPBACK, new_store())
+        directory = start_directory(LOOPBACK, make_store())
         stack.enter_context(directory.wire)
         directory.driver._replies = None  # send responses over the transport
-        asking = c.OpenSession(Peer("client/a"), "once")
+        open_request = commands.OpenSession(Peer("client/a"), "once")
         for _ in range(2):
-            client.send(directory.wire.address, asking)
-        answers: list[Any] = []
-        turn_all(directory, until=lambda: answers.extend(client.poll(2)) or len(answers) == 2)
-        assert len({message.answer.session for _, message in answers}) == 1
-        session = answers[0][1].answer.session
-        command = c.Command(Peer("client/a"), session, 1, 1, c.ReleaseRequest("r"))
+            client.send(directory.wire.address, open_request)
+        responses: list[Any] = []
+        run_until(directory, until=lambda: responses.extend(client.poll(2)) or len(responses) == 2)
+        assert len({message.answer.session for _, message in responses}) == 1
+        session = responses[0][1].answer.session
+        command = commands.Command(Peer("client/a"), session, 1, 1, commands.ReleaseRequest("r"))
         for _ in range(2):
             client.send(directory.wire.address, command)
-        turn_all(directory, until=lambda: answers.extend(client.poll(2)) or len(answers) == 4)
-        assert answers[2] == answers[3]
-        assert isinstance(answers[2][1], Answered)
+        run_until(directory, until=lambda: responses.extend(client.poll(2)) or len(responses) == 4)
+        assert responses[2] == responses[3]
+        assert isinstance(responses[2][1], Answered)
 
         client.close()
-        end = time.monotonic() + zmq_world.PATIENCE_S
-        news: list[Any] = []
-        while not news:
-            assert time.monotonic() < end
-            server.send("client/a", let_go(1))
+        deadline = time.monotonic() + zmq_world.PATIENCE_S
+        unreachable: list[Any] = []
+        while not unreachable:
+            assert time.monotonic() < deadline
+            server.send("client/a", make_let_go(1))
             server.poll(10)
-            news = server.unreachable()
+            unreachable = server.unreachable()
 
 
-def test_c96_zeromq_a_peer_that_dies_with_a_full_pipe_stops_nobody() -> None:
+def test_c96_dead_peer_with_full_pipe_blocks_no_send() -> None:
     """libzmq #2348 (#4665).
 
     With the option that reports undeliverable messages, a send to a full pipe blocks. If the peer
@@ -231,42 +250,46 @@ def test_c96_zeromq_a_peer_that_dies_with_a_full_pipe_stops_nobody() -> None:
     In pinfold, sends never block. The full pipe is reported, other peers are served, and a
     restarted peer gets a new pipe.
     """
-    limits = attrs.evolve(PATIENT, socket_frames=4, outbox_messages_max=50)
+    limits = attrs.evolve(LONG_TIMEOUTS, socket_frames=4, outbox_messages_max=50)
     with ExitStack() as stack:
-        stack.enter_context(zmq_world.apart())
-        ours = stack.enter_context(ServerWire(limits=limits))
+        stack.enter_context(zmq_world.disable_direct_sockets())
+        sender = stack.enter_context(ServerWire(limits=limits))
         other = stack.enter_context(ServerWire(limits=limits))
-        dies = ServerWire(limits=limits)
-        stack.callback(dies.close)
-        ours.send(dies.address, stat(0))
-        zmq_world.run(ours, dies, until=lambda got: got)
-        ours.send(other.address, stat(0))
-        zmq_world.run(ours, other, until=lambda got: got)
+        dying_peer = ServerWire(limits=limits)
+        stack.callback(dying_peer.close)
+        sender.send(dying_peer.address, make_node_stat(0))
+        zmq_world.poll_until(sender, dying_peer, until=lambda received: received)
+        sender.send(other.address, make_node_stat(0))
+        zmq_world.poll_until(sender, other, until=lambda received: received)
         for number in range(400):
             began = time.monotonic()
-            ours.send(dies.address, blocks(number, bytes(200_000)))
+            sender.send(dying_peer.address, make_blocks(number, bytes(200_000)))
             assert time.monotonic() - began < 1.0, "a send blocked on a peer that does not read"
-            if ours.counters.refused_full:
+            if sender.counters.refused_full:
                 break
-        assert ours.counters.refused_full
-        assert [event.peer for event in ours.unreachable()] == [dies.address]
-        dies.close()
-        ours.send(other.address, stat(1))
-        assert zmq_world.run(ours, other, until=lambda got: got)[-1][1] == stat(1)
-        news: list[PeerUnreachable] = []
-        zmq_world.run(ours, other, until=lambda _: news.extend(ours.unreachable()) or news)
-        assert news[0].peer == dies.address
-        back = stack.enter_context(zmq_world.server_at(dies.address, limits))
-        end = time.monotonic() + zmq_world.PATIENCE_S
-        got: list[Any] = []
-        while not any(message == stat(9) for _, message in got):
-            assert time.monotonic() < end
-            ours.send(back.address, stat(9))
-            ours.poll(20)
-            got += back.poll(20)
+        assert sender.counters.refused_full
+        assert [event.peer for event in sender.unreachable()] == [dying_peer.address]
+        dying_peer.close()
+        sender.send(other.address, make_node_stat(1))
+        assert zmq_world.poll_until(sender, other, until=lambda received: received)[-1][
+            1
+        ] == make_node_stat(1)
+        unreachable: list[PeerUnreachable] = []
+        zmq_world.poll_until(
+            sender, other, until=lambda _: unreachable.extend(sender.unreachable()) or unreachable
+        )
+        assert unreachable[0].peer == dying_peer.address
+        restarted_peer = stack.enter_context(zmq_world.bind_server(dying_peer.address, limits))
+        deadline = time.monotonic() + zmq_world.PATIENCE_S
+        received: list[Any] = []
+        while not any(message == make_node_stat(9) for _, message in received):
+            assert time.monotonic() < deadline
+            sender.send(restarted_peer.address, make_node_stat(9))
+            sender.poll(20)
+            received += restarted_peer.poll(20)
 
 
-def test_c97_zeromq_an_answer_belongs_to_its_question_however_late_it_comes() -> None:
+def test_c97_late_response_matches_only_its_request() -> None:
     """libzmq #1695 (fixed by #1862; also pyzmq #1288).
 
     After a timeout, the next request was sent, and the late response to the first was taken for the
@@ -277,8 +300,8 @@ def test_c97_zeromq_an_answer_belongs_to_its_question_however_late_it_comes() ->
     over a real transport. A late response completes no other call.
     """
     with ExitStack() as stack:
-        server = stack.enter_context(ServerWire(limits=PATIENT))
-        wire = stack.enter_context(ClientWire("client/a", limits=PATIENT))
+        server = stack.enter_context(ServerWire(limits=LONG_TIMEOUTS))
+        wire = stack.enter_context(ClientWire("client/a", limits=LONG_TIMEOUTS))
         client = Client(
             ClientConfig(Peer("client/a"), (Peer("directory/0"),), "boot-1", node_attempt_ms=60_000)
         )
@@ -290,24 +313,31 @@ def test_c97_zeromq_an_answer_belongs_to_its_question_however_late_it_comes() ->
             sent += [send.message for send in ready.send]
             for send in ready.send:
                 wire.send(send.target, send.message)
-        asked = [
-            message for _, message in zmq_world.run(wire, server, until=lambda got: len(got) == 20)
+        received_requests = [
+            message
+            for _, message in zmq_world.poll_until(
+                wire, server, until=lambda received: len(received) == 20
+            )
         ]
-        assert [message.token for message in asked] == [message.token for message in sent]
+        assert [message.token for message in received_requests] == [
+            message.token for message in sent
+        ]
         first = client.step(
             Call("late", AskNode(server.address, requests.NodeStat(Peer(""), "")), 10), 1_000
         )
         timed_out = client.step(Tick(), 1_020)
         assert [reply.target for reply in timed_out.reply] == ["late"]
-        answers = [status(message.token) for message in asked] * 2 + [
-            status(first.send[0].message.token),
-            status("boot-0.1"),
+        responses = [make_node_status(message.token) for message in received_requests] * 2 + [
+            make_node_status(first.send[0].message.token),
+            make_node_status("boot-0.1"),
         ]
-        random.Random(3).shuffle(answers)
-        for answer in answers:
-            server.send("client/a", answer)
+        random.Random(3).shuffle(responses)
+        for response in responses:
+            server.send("client/a", response)
         replies: dict[Any, Any] = {}
-        for _, message in zmq_world.run(server, wire, until=lambda got: len(got) == len(answers)):
+        for _, message in zmq_world.poll_until(
+            server, wire, until=lambda received: len(received) == len(responses)
+        ):
             for reply in client.step(message, 1_030).reply:
                 assert reply.target not in replies
                 replies[reply.target] = reply.message
@@ -318,11 +348,11 @@ def test_c97_zeromq_an_answer_belongs_to_its_question_however_late_it_comes() ->
             assert done.value.boot == f"for {sent[number].token}"
 
 
-def status(token: str) -> requests.NodeStatus:
+def make_node_status(token: str) -> requests.NodeStatus:
     return requests.NodeStatus(NodeName("n1"), token, f"for {token}", 1, 1, 1, (), 0, (), ())
 
 
-def test_c98_zeromq_shutdown_ends_in_its_time_and_tells_what_did_not_leave() -> None:
+def test_c98_close_is_bounded_and_counts_unsent_messages() -> None:
     """pyzmq #102, #837 (also libzmq #2586).
 
     Messages that a dead peer never received blocked shutdown indefinitely. Setting the linger
@@ -332,37 +362,39 @@ def test_c98_zeromq_shutdown_ends_in_its_time_and_tells_what_did_not_leave() -> 
     close finishes within two such periods and reports the number of unsent messages.
     """
     with ExitStack() as stack:
-        server = stack.enter_context(ServerWire(limits=PATIENT))
-        server.send(server.address, stat())
+        server = stack.enter_context(ServerWire(limits=LONG_TIMEOUTS))
+        server.send(server.address, make_node_stat())
         ((_, dealer),) = server._links.values()
-        for ours in (server._router.socket, dealer.socket):
-            assert ours.getsockopt(zmq.LINGER) == PATIENT.linger_ms
-            assert ours.getsockopt(zmq.SNDHWM) == PATIENT.socket_frames
+        for zmq_socket in (server._router.socket, dealer.socket):
+            assert zmq_socket.getsockopt(zmq.LINGER) == LONG_TIMEOUTS.linger_ms
+            assert zmq_socket.getsockopt(zmq.SNDHWM) == LONG_TIMEOUTS.socket_frames
 
         dead = stack.enter_context(socket.socket())
         dead.bind(("127.0.0.1", 0))
         dead.listen()  # accepts connections but never responds
         for fails in (False, True):
-            began, left = time.monotonic(), -1
+            began, unsent = time.monotonic(), -1
             try:
                 with ClientWire(
-                    "client/a", limits=attrs.evolve(PATIENT, connect_ms=60_000)
+                    "client/a", limits=attrs.evolve(LONG_TIMEOUTS, connect_ms=60_000)
                 ) as client:
                     for number in range(10):
-                        client.send(f"tcp://127.0.0.1:{dead.getsockname()[1]}", stat(number))
+                        client.send(
+                            f"tcp://127.0.0.1:{dead.getsockname()[1]}", make_node_stat(number)
+                        )
                     client.poll(20)
                     if fails:
                         raise KeyError("something else")
-                    left = client.close()
+                    unsent = client.close()
             except KeyError:
-                left = client.counters.abandoned
+                unsent = client.counters.abandoned
             assert time.monotonic() - began < 2.0
-            assert left == client.counters.abandoned == 10
+            assert unsent == client.counters.abandoned == 10
             with pytest.raises(WireClosed):
-                client.send("client/b", stat())
+                client.send("client/b", make_node_stat())
 
 
-def test_c99_zeromq_only_the_owner_of_a_socket_touches_it() -> None:
+def test_c99_socket_use_from_other_thread_is_refused() -> None:
     """pyzmq #2043, #2094.
 
     ZeroMQ sockets are not thread-safe. Sending and receiving from two threads crashed the process
@@ -374,44 +406,47 @@ def test_c99_zeromq_only_the_owner_of_a_socket_touches_it() -> None:
     """
     refused: list[str] = []
     with ExitStack() as stack:
-        server = stack.enter_context(ServerWire(limits=PATIENT))
-        client = stack.enter_context(ClientWire("client/a", limits=PATIENT))
+        server = stack.enter_context(ServerWire(limits=LONG_TIMEOUTS))
+        client = stack.enter_context(ClientWire("client/a", limits=LONG_TIMEOUTS))
 
-        def foreign() -> None:
-            for call in (lambda: client.send(server.address, stat()), lambda: client.poll(0)):
+        def call_from_other_thread() -> None:
+            for call in (
+                lambda: client.send(server.address, make_node_stat()),
+                lambda: client.poll(0),
+            ):
                 try:
                     call()
                 except MisuseError as error:
                     refused.append(str(error))
 
-        def poster(name: str) -> None:
+        def post_messages(name: str) -> None:
             for number in range(200):
                 client.post(server.address, requests.NodeStat(Peer(name), str(number)))
 
-        stranger = threading.Thread(target=foreign)
-        stranger.start()
-        stranger.join()
+        other_thread = threading.Thread(target=call_from_other_thread)
+        other_thread.start()
+        other_thread.join()
         assert len(refused) == 2
-        posters = [threading.Thread(target=poster, args=(f"client/{n}",)) for n in range(4)]
+        posters = [threading.Thread(target=post_messages, args=(f"client/{n}",)) for n in range(4)]
         for thread in posters:
             thread.start()
-        got = zmq_world.run(client, server, until=lambda got: len(got) == 800)
+        received = zmq_world.poll_until(client, server, until=lambda received: len(received) == 800)
         for thread in posters:
             thread.join()
         for n in range(4):
-            assert [message.token for _, message in got if message.client == f"client/{n}"] == [
-                str(i) for i in range(200)
-            ]
+            assert [
+                message.token for _, message in received if message.client == f"client/{n}"
+            ] == [str(i) for i in range(200)]
         client.close()
         late: list[type] = []
 
-        def too_late() -> None:
+        def post_after_close() -> None:
             try:
-                client.post(server.address, stat())
+                client.post(server.address, make_node_stat())
             except (WireClosed, WireBusy) as error:
                 late.append(type(error))
 
-        thread = threading.Thread(target=too_late)
+        thread = threading.Thread(target=post_after_close)
         thread.start()
         thread.join()
         assert late == [WireClosed]

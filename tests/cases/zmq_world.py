@@ -22,7 +22,7 @@ from pinfold.core.node import Node
 from pinfold.core.node.state import NodeConfig, TierRoom
 from pinfold.transport.base import CannotBind, Limits
 from pinfold.transport.zmq import ClientWire, ServerWire
-from tests.support.zmq_harness import PATIENT
+from tests.support.zmq_harness import LONG_TIMEOUTS
 
 PATIENCE_S = 10.0
 """The timeout of every wait, which only a failing test reaches."""
@@ -35,7 +35,7 @@ def now_ms() -> int:
 
 
 @contextmanager
-def apart() -> Iterator[None]:
+def disable_direct_sockets() -> Iterator[None]:
     """Disable direct sockets, so that all traffic uses ZeroMQ, as between firewalled hosts."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("pinfold.transport.dialer.connect_unix", lambda *_: None)
@@ -43,117 +43,117 @@ def apart() -> Iterator[None]:
         yield
 
 
-def run(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
+def poll_until(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
     """Poll the transports until `until` is true, and return the `(source, message)` pairs.
 
     `until` receives the pairs that have arrived so far.
     """
-    got: list[Any] = []
-    end = time.monotonic() + PATIENCE_S
-    while not until(got):
-        assert time.monotonic() < end, (
-            f"timed out with {len(got)} messages received; {[wire.counters for wire in wires]}"
+    received: list[Any] = []
+    deadline = time.monotonic() + PATIENCE_S
+    while not until(received):
+        assert time.monotonic() < deadline, (
+            f"timed out with {len(received)} messages received; {[wire.counters for wire in wires]}"
         )
         for wire in wires:
-            got += wire.poll(2)
-    return got
+            received += wire.poll(2)
+    return received
 
 
-def server_at(bind: str, limits: Limits = PATIENT) -> ServerWire:
+def bind_server(bind: str, limits: Limits = LONG_TIMEOUTS) -> ServerWire:
     """Bind a server, retrying while ZeroMQ releases a just-closed address in the background."""
-    end = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + PATIENCE_S
     while True:
         try:
             return ServerWire(bind, limits=limits)
         except CannotBind:
-            assert time.monotonic() < end, f"{bind} stays in use"
+            assert time.monotonic() < deadline, f"{bind} stays in use"
             time.sleep(0.02)
 
 
-class Replies:
+class ReplyCollector:
     """Collects the replies to events that a test passes directly to a state machine."""
 
     def __init__(self) -> None:
-        self.got: list[Any] = []
+        self.messages: list[Any] = []
 
     def reply(self, target: str, message: Any) -> None:
-        self.got.append(message)
+        self.messages.append(message)
 
 
-class Party:
+class Endpoint:
     """A state machine with its driver and transport.
 
     Outgoing messages for which `should_drop(message)` is true are dropped.
     """
 
     def __init__(
-        self, machine: Any, wire: ServerWire, *, store: Any = None, bytework: Any = None
+        self, machine: Any, wire: ServerWire, *, store: Any = None, executor: Any = None
     ) -> None:
         self.machine = machine
         self.wire = wire
-        self.bytework = bytework
-        self.replies = Replies()
-        self.loses: Callable[[Any], bool] = lambda message: False
-        self.lost: list[Any] = []
+        self.executor = executor
+        self.replies = ReplyCollector()
+        self.should_drop: Callable[[Any], bool] = lambda message: False
+        self.dropped: list[Any] = []
         self.driver = Driver(
-            machine, store=store, wire=self, bytework=bytework, replies=self.replies
+            machine, store=store, wire=self, bytework=executor, replies=self.replies
         )
 
     def send(self, target: str, message: Any) -> None:
-        if self.loses(message):
-            self.lost.append(message)
+        if self.should_drop(message):
+            self.dropped.append(message)
         else:
             self.wire.send(target, message)
 
-    def do(self, event: Any) -> list[Any]:
+    def handle_event(self, event: Any) -> list[Any]:
         """Pass an event directly to the state machine, and return the replies."""
-        self.replies.got.clear()
+        self.replies.messages.clear()
         self.driver.handle(event, now_ms())
         self.driver.flush()
-        self._complete()
-        return list(self.replies.got)
+        self._drain_completions()
+        return list(self.replies.messages)
 
-    def command(self, event: Any) -> Any:
-        (answered,) = self.do(event)
+    def run_command(self, event: Any) -> Any:
+        (answered,) = self.handle_event(event)
         return answered.answer if isinstance(answered, Answered) else answered
 
-    def turn(self) -> None:
+    def run_once(self) -> None:
         for source, message in self.wire.poll(2):
             assert source
             self.driver.handle(message, now_ms())
         self.wire.unreachable()
-        self._complete()
+        self._drain_completions()
         if self.driver.alarm is not None and self.driver.alarm <= now_ms():
             self.driver.handle(Tick(), now_ms())
         self.driver.flush()
 
-    def _complete(self) -> None:
-        while self.bytework is not None and (done := self.bytework.poll()):
+    def _drain_completions(self) -> None:
+        while self.executor is not None and (done := self.executor.poll()):
             for completion in done:
                 self.driver.handle(completion, now_ms())
             self.driver.flush()
 
 
-def directory_at(bind: str, store: MemoryStore, **config: Any) -> Party:
+def start_directory(bind: str, store: MemoryStore, **config: Any) -> Endpoint:
     """Start a directory in a new term from the contents of `store`."""
     tables = store.load()
     state = (
         Directory.load(tables) if tables.get("meta") else Directory.blank(store.identity.store_id)
     )
     machine = Directory(DirectoryConfig(repair_ms=50, **config), state)
-    party = Party(machine, server_at(bind), store=store)
-    party.driver.hold(machine.start(now_ms(), store.term))
+    endpoint = Endpoint(machine, bind_server(bind), store=store)
+    endpoint.driver.hold(machine.start(now_ms(), store.term))
     store.fence(machine.state.meta.term)
-    party.driver.flush()
-    return party
+    endpoint.driver.flush()
+    return endpoint
 
 
-def new_store() -> MemoryStore:
+def make_store() -> MemoryStore:
     return MemoryStore(RECORD_TYPES, store_id="cases")
 
 
-def node_at(directory: str, name: str = "n1", **more: Any) -> Party:
-    wire = ServerWire(limits=PATIENT)
+def start_node(directory: str, name: str = "n1", **overrides: Any) -> Endpoint:
+    wire = ServerWire(limits=LONG_TIMEOUTS)
     config = NodeConfig(
         NodeName(name),
         wire.address,
@@ -161,18 +161,18 @@ def node_at(directory: str, name: str = "n1", **more: Any) -> Party:
         (TierRoom(Tier.DRAM, 64),),
         group_slots=4,
         heartbeat_ms=50,
-        **more,
+        **overrides,
     )
-    party = Party(
-        Node(config, f"{name}-1"), wire, bytework=InlineExecutor({Tier.DRAM: MemoryTier()})
+    endpoint = Endpoint(
+        Node(config, f"{name}-1"), wire, executor=InlineExecutor({Tier.DRAM: MemoryTier()})
     )
-    party.do(Tick())
-    return party
+    endpoint.handle_event(Tick())
+    return endpoint
 
 
-def turn_all(*parties: Party, until: Callable[[], Any]) -> None:
-    end = time.monotonic() + PATIENCE_S
+def run_until(*endpoints: Endpoint, until: Callable[[], Any]) -> None:
+    deadline = time.monotonic() + PATIENCE_S
     while not until():
-        assert time.monotonic() < end, "timed out waiting for the condition"
-        for party in parties:
-            party.turn()
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
+        for endpoint in endpoints:
+            endpoint.run_once()

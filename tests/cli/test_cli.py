@@ -21,19 +21,21 @@ from pinfold.core.errors import REFUSALS, Refusal, exit_code
 from pinfold.core.ids import Key, Layout, Tier
 from pinfold.processes import probe
 from pinfold.processes.cluster import LocalCluster
-from tests.support.processes import Cli, Said, in_process, small, until
+from tests.support.processes import Cli, CliResult, make_cli_runner, make_small_cluster, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
-NOBODY = "0" * 32
+MISSING_GROUP = "0" * 32
 
 
 @pytest.fixture
-def bare(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Cli:
+def standalone_cli(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> Cli:
     """The CLI without a cluster, in an empty folder."""
     monkeypatch.chdir(tmp_path)
     for name in [name for name in os.environ if name.startswith("PINFOLD_")]:
         monkeypatch.delenv(name)
-    return in_process(capfd)
+    return make_cli_runner(capfd)
 
 
 @pytest.mark.parametrize(
@@ -52,7 +54,7 @@ def bare(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp
             ("unpin", "--all", "--session", "client/db7:41:9f"),
             "is a process (HOST:PID), not a session: stop it",
         ),
-        (("move", NOBODY), "pass a target node or store, or --cancel with a migration ID"),
+        (("move", MISSING_GROUP), "pass a target node or store, or --cancel with a migration ID"),
         (
             ("put", "--block-bytes", "4 parsecs"),
             "'4 parsecs' is not a valid size: unknown unit 'parsecs'; example: 4KiB",
@@ -87,19 +89,21 @@ def bare(capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp
         ),
     ],
 )
-def test_what_can_not_be_meant_is_one_sentence_and_exit_code_2(
-    bare: Cli, arguments: tuple[str, ...], expected: str
+def test_usage_error_is_one_line_with_exit_code_2(
+    standalone_cli: Cli, arguments: tuple[str, ...], expected: str
 ) -> None:
-    said = bare(*arguments, code=2)
-    assert expected in said.err.replace("\n", " ")
-    assert said.out == ""
-    assert said.err.startswith("pinfold: ")
-    assert said.err.count("\n") == 1
+    result = standalone_cli(*arguments, code=2)
+    assert expected in result.err.replace("\n", " ")
+    assert result.out == ""
+    assert result.err.startswith("pinfold: ")
+    assert result.err.count("\n") == 1
 
 
-def test_an_error_is_an_object_with_json(bare: Cli) -> None:
-    said = bare("ls", "--json", "--endpoints", "tcp://127.0.0.1:1", "--timeout", "300ms", code=4)
-    assert json.loads(said.err) == {
+def test_json_flag_prints_errors_as_objects(standalone_cli: Cli) -> None:
+    result = standalone_cli(
+        "ls", "--json", "--endpoints", "tcp://127.0.0.1:1", "--timeout", "300ms", code=4
+    )
+    assert json.loads(result.err) == {
         "error": (
             "DeadlineReached; timed out waiting for tcp://127.0.0.1:1 (--endpoints), the "
             "operation had no effect; run `pinfold doctor` to diagnose"
@@ -107,38 +111,41 @@ def test_an_error_is_an_object_with_json(bare: Cli) -> None:
         "reason": "DeadlineReached",
         "exit_code": 4,
     }
-    assert "pass --output FILE" in json.loads(bare("get", NOBODY, "--json", code=2).err)["error"]
+    assert (
+        "pass --output FILE"
+        in json.loads(standalone_cli("get", MISSING_GROUP, "--json", code=2).err)["error"]
+    )
 
 
-def test_global_options_may_stand_before_or_after_the_command(bare: Cli) -> None:
-    before = bare("--json", "--timeout", "7s", "config", "show", "--origin").data
-    after = bare("config", "show", "--origin", "--json", "--timeout", "7s").data
+def test_global_options_work_before_or_after_the_command(standalone_cli: Cli) -> None:
+    before = standalone_cli("--json", "--timeout", "7s", "config", "show", "--origin").data
+    after = standalone_cli("config", "show", "--origin", "--json", "--timeout", "7s").data
     assert before == after
     assert {"key": "client.timeout", "value": "7s", "origin": "--timeout"} in after
 
 
-def test_config_show_is_a_file_that_config_reads(
-    bare: Cli, monkeypatch: pytest.MonkeyPatch
+def test_config_show_output_loads_as_a_config_file(
+    standalone_cli: Cli, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PINFOLD_NODE_DRAM", "3MiB")
-    shown = bare("config", "show", "--origin", "--set", "directory.eviction=lfu").out
+    shown = standalone_cli("config", "show", "--origin", "--set", "directory.eviction=lfu").out
     assert "# PINFOLD_NODE_DRAM" in shown
     assert "# --set directory.eviction" in shown
     Path("again.toml").write_text(shown)
     monkeypatch.delenv("PINFOLD_NODE_DRAM")
-    again = bare("--config", "again.toml", "config", "show", "--json").data
+    again = standalone_cli("--config", "again.toml", "config", "show", "--json").data
     assert {"key": "node.dram", "value": "3MiB"} in again
     assert {"key": "directory.eviction", "value": "lfu"} in again
 
 
-def test_doctor_says_one_sentence_for_each_thing_and_fails_for_what_fails(bare: Cli) -> None:
-    found = {line["what"]: line for line in bare("doctor", "--json").data["findings"]}
+def test_doctor_reports_findings_and_exits_1_on_failure(standalone_cli: Cli) -> None:
+    found = {line["what"]: line for line in standalone_cli("doctor", "--json").data["findings"]}
     assert found["python"]["verdict"] == found["clock"]["verdict"] == "ok"
     assert re.search(r"protocol \d+, records \d+, block files \d+$", found["pinfold"]["sentence"])
     assert set(EXTRAS) <= set(found)
     assert found["store"]["verdict"] == "warn"
     Path("file").write_text("x")
-    said = bare(
+    result = standalone_cli(
         "doctor",
         "--json",
         "--set",
@@ -147,24 +154,22 @@ def test_doctor_says_one_sentence_for_each_thing_and_fails_for_what_fails(bare: 
         "tcp://127.0.0.1:1",
         code=1,
     )
-    found = {line["what"]: line for line in said.data["findings"]}
+    found = {line["what"]: line for line in result.data["findings"]}
     assert found["store"]["verdict"] == "fail"
     assert "not a folder" in found["store"]["sentence"]
     assert found["directory"]["verdict"] == "fail"
     assert found["directory"]["sentence"].endswith("Connection refused")
-    assert "fail  config" in bare("doctor", "--set", "node.dram=much", code=1).out
+    assert "fail  config" in standalone_cli("doctor", "--set", "node.dram=much", code=1).out
 
 
-def test_help_and_version_need_nothing(bare: Cli) -> None:
-    assert bare("--version").out.startswith("0.")
-    shown = bare("--help").out
+def test_help_and_version_work_without_a_cluster(standalone_cli: Cli) -> None:
+    assert standalone_cli("--version").out.startswith("0.")
+    shown = standalone_cli("--help").out
     for command in ("up", "put", "watch", "explain", "doctor", "config"):
         assert f"\n  {command} " in shown
 
 
-def test_an_outcome_that_is_not_known_is_3_unless_nobody_was_reached_or_somebody_newer_is_there() -> (
-    None
-):
+def test_refusals_map_to_exit_codes() -> None:
     """The code is 3, unless no peer was reached (4) or the process was superseded (5)."""
     for reason in REFUSALS:
         code = exit_code(Refusal(reason), definite=False)
@@ -176,13 +181,13 @@ def test_an_outcome_that_is_not_known_is_3_unless_nobody_was_reached_or_somebody
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with small("n1", "n2") as running:
+    with make_small_cluster("n1", "n2") as running:
         yield running
 
 
 @pytest.fixture
 def cli(cluster: LocalCluster, capfd: pytest.CaptureFixture[str]) -> Cli:
-    return in_process(capfd, ("--config", str(cluster.config_file)))
+    return make_cli_runner(capfd, ("--config", str(cluster.config_file)))
 
 
 @pytest.fixture
@@ -192,20 +197,18 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def put(cli: Cli, file: Path, *more: str) -> str:
-    return cli("put", str(file), *more).out.strip()
+def put_file(cli: Cli, file: Path, *flags: str) -> str:
+    return cli("put", str(file), *flags).out.strip()
 
 
 @pytest.mark.processes
-def test_what_is_put_is_listed_located_described_and_got_back(
-    cli: Cli, file: Path, tmp_path: Path
-) -> None:
-    said = cli(
+def test_cli_put_can_be_listed_located_and_read_back(cli: Cli, file: Path, tmp_path: Path) -> None:
+    result = cli(
         "put", str(file), "--group-blocks", "2", "--model", "m1", "--request", "r1", "--json"
     ).data
-    groups = [line["group"] for line in said["groups"]]
-    assert said["bytes"] == 20_000
-    assert [line["bytes"] for line in said["groups"]] == [8_192, 8_192, 3_616]
+    groups = [line["group"] for line in result["groups"]]
+    assert result["bytes"] == 20_000
+    assert [line["bytes"] for line in result["groups"]] == [8_192, 8_192, 3_616]
     out = tmp_path / "out.bin"
     got = cli("get", *groups, "--output", str(out), "--json").data
     assert out.read_bytes() == file.read_bytes()
@@ -225,7 +228,7 @@ def test_what_is_put_is_listed_located_described_and_got_back(
 
 
 @pytest.mark.processes
-def test_bytes_go_through_pipes(cluster: LocalCluster, file: Path) -> None:
+def test_cli_put_and_get_work_through_pipes(cluster: LocalCluster, file: Path) -> None:
     command = [sys.executable, "-m", "pinfold", "--config", str(cluster.config_file)]
     with file.open("rb") as source:
         stored = subprocess.run(
@@ -244,51 +247,54 @@ def test_bytes_go_through_pipes(cluster: LocalCluster, file: Path) -> None:
 
 
 @pytest.mark.processes
-def test_what_is_not_there_is_6(cli: Cli, tmp_path: Path) -> None:
+def test_missing_group_or_node_exits_with_code_6(cli: Cli, tmp_path: Path) -> None:
     for command in ("stat", "evict", "pin", "ref"):
-        assert "UnknownGroup" in cli(command, NOBODY, code=6).err
+        assert "UnknownGroup" in cli(command, MISSING_GROUP, code=6).err
     out = tmp_path / "out.bin"
-    cli("get", NOBODY, "--output", str(out), code=6)
+    cli("get", MISSING_GROUP, "--output", str(out), code=6)
     assert list(tmp_path.iterdir()) == []
     assert "UnknownNode" in cli("drain", "nobody", code=6).err
     assert "UnknownNode" in cli("put", __file__, "--node", "nobody", code=6).err
     assert "UnknownNode" in cli("status", "--node", "nobody", code=6).err
-    cli("locate", NOBODY, code=6)
+    cli("locate", MISSING_GROUP, code=6)
     empty = tmp_path / "empty"
     empty.write_bytes(b"")
     assert "nothing to put" in cli("put", str(empty), code=2).err
 
 
 @pytest.mark.processes
-def test_commands_join_the_session_of_an_engine_and_its_next_life_takes_it_over(
+def test_cli_joins_a_named_session_and_new_engine_takes_over(
     cluster: LocalCluster, cli: Cli, file: Path
 ) -> None:
-    group = bytes.fromhex(put(cli, file, "--model", "engine"))
+    group = bytes.fromhex(put_file(cli, file, "--model", "engine"))
     with connect(cluster.endpoint, session_name="engine") as engine:
         first = str(engine.pin_cache(group).hold)
-        shell = cli("pin", group.hex(), "--session", "engine").out.strip()
+        cli_hold = cli("pin", group.hex(), "--session", "engine").out.strip()
         second = str(engine.pin_cache(group).hold)  # the session is still open
-        with connect(cluster.endpoint, session_name="engine") as heir:
-            heir.release_request("")
-            assert {str(line.hold) for line in heir.found_holds} == {first, shell, second}
+        with connect(cluster.endpoint, session_name="engine") as successor:
+            successor.release_request("")
+            assert {str(line.hold) for line in successor.found_holds} == {first, cli_hold, second}
             with pytest.raises(CallFailed, match="SessionEnded"):
                 engine.ref(group)
-            for line in heir.found_holds:
-                heir.unpin_cache(line.hold)
+            for line in successor.found_holds:
+                successor.unpin_cache(line.hold)
     cli("evict", group.hex())
 
 
 @pytest.mark.processes
-def test_a_named_session_keeps_a_pin_from_command_to_command(cli: Cli, file: Path) -> None:
-    group = put(cli, file, "--model", "pins", "--node", "n1")
+def test_named_session_keeps_pins_across_cli_commands(cli: Cli, file: Path) -> None:
+    group = put_file(cli, file, "--model", "pins", "--node", "n1")
     hold = cli("pin", group, "--session", "s1").out.strip()
-    said = cli("move", group, "n2", code=1).err
-    assert "Pinned" in said
-    assert hold in said
-    why = cli("explain", "move", group, "n2", "--json").data
-    assert (why["refusal"]["reason"], why["refusal"]["row"]) == ("Pinned", "LOCAL/MOVE/INCOMING")
-    assert hold in why["refusal"]["holder"]
-    assert any(step.endswith("no -> Pinned") for step in why["steps"])
+    error = cli("move", group, "n2", code=1).err
+    assert "Pinned" in error
+    assert hold in error
+    explanation = cli("explain", "move", group, "n2", "--json").data
+    assert (explanation["refusal"]["reason"], explanation["refusal"]["row"]) == (
+        "Pinned",
+        "LOCAL/MOVE/INCOMING",
+    )
+    assert hold in explanation["refusal"]["holder"]
+    assert any(step.endswith("no -> Pinned") for step in explanation["steps"])
     assert "Pinned" in cli("evict", group, code=1).err
     assert "UnknownHold" in cli("unpin", hold, "--session", "another", code=6).err
     assert cli("unpin", hold, "--session", "s1").out.strip() == group
@@ -302,23 +308,23 @@ def test_a_named_session_keeps_a_pin_from_command_to_command(cli: Cli, file: Pat
     cli("stat", group, code=6)
 
 
-def accepted(cli: Cli, *arguments: str) -> Said:
+def retry_until_accepted(cli: Cli, *arguments: str) -> CliResult:
     """Retry a command until it succeeds.
 
     Moves are rate-limited, and a copy that has just left a node may still be being freed there.
     """
 
-    def once() -> Said | None:
-        said = cli(*arguments, code=None)
-        return said if said.code == 0 else None
+    def attempt() -> CliResult | None:
+        result = cli(*arguments, code=None)
+        return result if result.code == 0 else None
 
-    found: Said = until(once, f"{arguments[0]} is accepted")
+    found: CliResult = wait_until(attempt, f"{arguments[0]} is accepted")
     return found
 
 
 @pytest.mark.processes
-def test_moves_replicas_and_a_store_and_back(cli: Cli, file: Path) -> None:
-    group = put(cli, file, "--model", "moves", "--node", "n1")
+def test_cli_moves_and_replicates_across_nodes_and_store(cli: Cli, file: Path) -> None:
+    group = put_file(cli, file, "--model", "moves", "--node", "n1")
     first = cli("move", group, "n2", "--json").data
     assert first["outcome"] == "done"
     record = cli("stat", group, "--json").data
@@ -326,10 +332,10 @@ def test_moves_replicas_and_a_store_and_back(cli: Cli, file: Path) -> None:
         (copy["node"], copy["role"]) for copy in record["copies"] if copy["role"] != "RETIRING"
     ] == [("n2", "AUTHORITATIVE")]
     assert "StaleMove" in cli("move", group, "--cancel", first["move"], code=None).err
-    made = accepted(cli, "replicate", group, "n1", "--json").data
+    made = retry_until_accepted(cli, "replicate", group, "n1", "--json").data
     assert made["outcome"] == "done"
     cli("replicate", group, "--drop", made["copy"])
-    accepted(cli, "move", group, "shared")
+    retry_until_accepted(cli, "move", group, "shared")
     assert cli("stat", group, "--json").data["state"] == "REMOTE"
     copy = file.with_name("copy")
     assert cli("get", group, "--output", str(copy), "--json").data["groups"][0]["node"] in (
@@ -337,14 +343,16 @@ def test_moves_replicas_and_a_store_and_back(cli: Cli, file: Path) -> None:
         "n2",
     )
     assert copy.read_bytes() == file.read_bytes()
-    accepted(cli, "move", group, "n1")
+    retry_until_accepted(cli, "move", group, "n1")
     assert cli("get", group).code == 0
     cli("evict", group)
 
 
 @pytest.mark.processes
-def test_drain_empties_a_node_and_status_tells(cluster: LocalCluster, cli: Cli, file: Path) -> None:
-    group = put(cli, file, "--model", "drains", "--node", "n1")
+def test_cli_drain_empties_a_node_and_shows_in_status(
+    cluster: LocalCluster, cli: Cli, file: Path
+) -> None:
+    group = put_file(cli, file, "--model", "drains", "--node", "n1")
     cli("pin", "--session", "stays", group)
     assert "n1 is still draining" in cli("drain", "n1", "--wait", "--timeout", "300ms", code=1).err
     release = [
@@ -375,10 +383,10 @@ def test_drain_empties_a_node_and_status_tells(cluster: LocalCluster, cli: Cli, 
 
 
 @pytest.mark.processes
-def test_watch_prints_what_is_there_and_what_changes(
+def test_watch_prints_initial_state_and_changes(
     cluster: LocalCluster, cli: Cli, file: Path
 ) -> None:
-    group = put(cli, file, "--model", "watched")
+    group = put_file(cli, file, "--model", "watched")
     lines = cli("watch", group, "--changes", "1", "--json").data
     assert lines["group"] == group
     command = [
@@ -405,10 +413,10 @@ def test_watch_prints_what_is_there_and_what_changes(
 
 
 @pytest.mark.processes
-def test_a_pin_without_a_session_lasts_until_ctrl_c(
+def test_cli_pin_without_a_session_lasts_until_ctrl_c(
     cluster: LocalCluster, cli: Cli, file: Path
 ) -> None:
-    group = put(cli, file, "--model", "foreground")
+    group = put_file(cli, file, "--model", "foreground")
     command = [
         sys.executable,
         "-m",
@@ -431,11 +439,11 @@ def test_a_pin_without_a_session_lasts_until_ctrl_c(
 
 
 @pytest.mark.processes
-def test_doctor_finds_a_cluster_that_is_well(cli: Cli, cluster: LocalCluster) -> None:
+def test_doctor_passes_on_a_healthy_cluster(cli: Cli, cluster: LocalCluster) -> None:
     port = cluster.endpoint.rpartition(":")[2]
     everywhere = (f"directory.bind=tcp://0.0.0.0:{port}", f"directory.advertise={cluster.endpoint}")
-    for more in ([], [f"--set={each}" for each in everywhere]):
-        found = {line["what"]: line for line in cli("doctor", "--json", *more).data["findings"]}
+    for flags in ([], [f"--set={each}" for each in everywhere]):
+        found = {line["what"]: line for line in cli("doctor", "--json", *flags).data["findings"]}
         assert (
             found["directory"]["verdict"]
             == found["store"]["verdict"]
@@ -446,7 +454,7 @@ def test_doctor_finds_a_cluster_that_is_well(cli: Cli, cluster: LocalCluster) ->
 
 
 @pytest.mark.processes
-def test_doctor_names_a_node_that_a_client_s_machine_can_t_reach(
+def test_doctor_names_nodes_unreachable_from_this_host(
     cli: Cli, cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(probe, "describe_connect_failure", lambda endpoint: "timed out")
@@ -459,25 +467,25 @@ def test_doctor_names_a_node_that_a_client_s_machine_can_t_reach(
 
 
 @pytest.mark.processes
-def test_doctor_names_a_node_whose_disk_is_away(cli: Cli, cluster: LocalCluster) -> None:
+def test_doctor_names_a_node_with_a_missing_disk(cli: Cli, cluster: LocalCluster) -> None:
     key, disk = Key("tests", "model", "1", Layout(), "on a disk", 1), cluster.data / "n1" / "ssd"
     with connect(cluster.endpoint) as cache:
         cache.put_cache(key, [bytes(4_096)], node="n1", tier=Tier.SSD)
-        away = disk.rename(disk.with_name("away"))
+        unmounted = disk.rename(disk.with_name("away"))
         try:
             with pytest.raises(CallFailed):
                 cache.get_cache(key)
-            until(
+            wait_until(
                 lambda: "n1 is stuck: reads of SSD fail" in cli("doctor").out,
                 "doctor reports the failing SSD",
             )
         finally:
-            away.rename(disk)
+            unmounted.rename(disk)
         cache.get_cache(key)
 
 
 @pytest.mark.processes
-def test_up_runs_a_cluster_until_it_is_asked_to_end() -> None:
+def test_up_restarts_nodes_and_stops_on_sigterm() -> None:
     command = [
         sys.executable,
         "-m",

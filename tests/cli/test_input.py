@@ -11,7 +11,7 @@ from pinfold.core.node.allocator import make_slot_pool
 from pinfold.loops.logs import Log
 from pinfold.settings import memory
 from pinfold.settings.sources import ConfigError, load
-from tests.support.processes import in_process, small
+from tests.support.processes import make_cli_runner, make_small_cluster
 
 HOSTILE = "[/é]\x1b]0;title\x07\nforged\x9b\u202e"
 
@@ -39,7 +39,7 @@ HOSTILE = "[/é]\x1b]0;title\x07\nforged\x9b\u202e"
         ("node.share", ["Off", " FALSE\r"], False),
     ],
 )
-def test_spellings(path, texts, value):
+def test_setting_accepts_equivalent_spellings(path, texts, value):
     for text in texts:
         assert load({path.upper().replace("_", "-"): text}).values[path] == value, text
 
@@ -62,26 +62,26 @@ def test_spellings(path, texts, value):
         ("stores", "s=one; s = two", "set twice"),
     ],
 )
-def test_refusals_name_the_cause(path, text, cause):
+def test_invalid_setting_error_names_the_cause(path, text, cause):
     with pytest.raises(ConfigError, match=cause):
         load({path: text})
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_saved_on_windows(tmp_path, encoding):
+def test_config_file_saved_on_windows_loads(tmp_path, encoding):
     (file := tmp_path / "a.toml").write_text(
         '[Directory]\r\nQuotas = "é = 1Mi"\r\nshards = "2"\r\n', encoding
     )
     assert load(file=file).settings.directory_config().quotas == (("é", 128),)
 
 
-def test_a_syntax_error_shows_invisible_characters(tmp_path):
+def test_toml_syntax_error_shows_invisible_characters(tmp_path):
     (file := tmp_path / "a.toml").write_text('[node]\ndram =\xa0"1G"\n')
     with pytest.raises(ConfigError, match=r"dram =\\xa0"):
         load(file=file)
 
 
-def test_the_directory_accepts_the_largest_node():
+def test_directory_accepts_the_largest_node_capacity():
     assert are_valid_counts(
         load({"node.ssd": "2Pi", "node.dram": "1Pi", "node.hbm": "1Pi"})
         .settings.node_config("")
@@ -92,9 +92,9 @@ def test_the_directory_accepts_the_largest_node():
     )
 
 
-def test_a_key_that_starts_with_a_hyphen_can_be_revoked(tmp_path, capfd):
+def test_key_with_a_leading_hyphen_can_be_revoked(tmp_path, capfd):
     cli, key = (
-        in_process(capfd, ("--set", f"keys.list={tmp_path}/allowed", "keys")),
+        make_cli_runner(capfd, ("--set", f"keys.list={tmp_path}/allowed", "keys")),
         "-h" + "A" * 41,
     )
     assert (
@@ -105,7 +105,7 @@ def test_a_key_that_starts_with_a_hyphen_can_be_revoked(tmp_path, capfd):
     assert cli("list").out == ""
 
 
-def test_log_lines_are_printable():
+def test_log_lines_escape_control_characters():
     for form in ("human", "json"):
         Log("node", form=form, stream=(stream := io.StringIO())).info(
             "event", tenant=HOSTILE, model="\x1b[2J"
@@ -117,13 +117,13 @@ def test_log_lines_are_printable():
 @pytest.mark.processes
 def test_ls_escapes_names_on_a_large_node(capfd):
     with (
-        small("n1", node__ssd="30.72TB") as cluster,
+        make_small_cluster("n1", node__ssd="30.72TB") as cluster,
         pinfold.connect(cluster.endpoint.removeprefix("tcp://")) as cache,
     ):
         cache.put_cache(
             pinfold.Key("t", HOSTILE, "1", pinfold.Layout(), "p", 1), [b"kv"], tier=pinfold.Tier.SSD
         )
-        cli = in_process(capfd, ("--endpoints", cluster.endpoint))
+        cli = make_cli_runner(capfd, ("--endpoints", cluster.endpoint))
         assert r"[/é]\u001b]0;title\u0007\nforged\u009b\u202e" in cli("ls").out
 
 
@@ -143,12 +143,12 @@ def test_nodes_and_doctor_respect_the_cgroup_limit(tmp_path, monkeypatch, capfd,
         (tmp_path / name).write_text(f"{text}\n")
     monkeypatch.setattr(memory, "ROOT", tmp_path)
     monkeypatch.chdir(tmp_path)
-    cli = in_process(
+    cli = make_cli_runner(
         capfd,
         ("--endpoints", "ipc://none", "--set", "directory.bind=ipc://none", "--timeout", "10ms"),
     )
-    why = "cgroup memory limit of 256MiB"
+    expected = "cgroup memory limit of 256MiB"
     assert memory.describe_memory_excess(2**27) == ""
-    assert why in cli("doctor", code=1).out
-    assert why in cli("node", "--name", "n1", "--dram", "200Mi", code=2).err
-    assert why in cli("up", "--dram", "100Mi", code=2).err
+    assert expected in cli("doctor", code=1).out
+    assert expected in cli("node", "--name", "n1", "--dram", "200Mi", code=2).err
+    assert expected in cli("up", "--dram", "100Mi", code=2).err

@@ -18,13 +18,13 @@ import pytest
 import pinfold
 from pinfold.client.advice import POLICIES, Costs, Worker, advise
 from pinfold.core.ids import GroupId, Key, Tier
-from tests.support.processes import small
+from tests.support.processes import make_small_cluster
 
 CHAIN = [GroupId(bytes([number]) * 16) for number in range(4)]
 COSTS = Costs(compute=10, near=1, far=2, disk=5)
 
 
-def best(
+def best_worker(
     workers: list[Worker],
     stored: dict[GroupId, tuple[str, Tier]],
     policy: str = "cost",
@@ -33,20 +33,24 @@ def best(
     return advise(CHAIN, workers, stored, policy=policy, costs=COSTS, number=number)[0].worker
 
 
-def test_a_request_goes_where_waiting_bringing_and_computing_take_least() -> None:
+def test_advice_minimizes_wait_transfer_and_compute_time() -> None:
     a, b = Worker("a", "n1", has=CHAIN[:2]), Worker("b", "n2")
     stored = dict.fromkeys(CHAIN[:3], ("n2", Tier.DRAM))
-    one, other = advise(CHAIN, [a, b], stored, costs=COSTS)
-    assert (one.worker, one.move_ms, one.compute_ms, one.computed) == ("a", 2, 10, 1)
-    assert (other.worker, other.move_ms, other.compute_ms, other.total_ms) == ("b", 3, 10, 13)
-    assert best([Worker("a", "n1", has=CHAIN[:2], waiting_ms=5), b], stored) == "b"
-    assert best([Worker("a", "n1", has=CHAIN[:2], waiting_ms=5), b], stored, "locality") == "a"
-    assert best([Worker("a", "n1", has=CHAIN, waiting_ms=5), b], stored, "least_loaded") == "b"
+    first, second = advise(CHAIN, [a, b], stored, costs=COSTS)
+    assert (first.worker, first.move_ms, first.compute_ms, first.computed) == ("a", 2, 10, 1)
+    assert (second.worker, second.move_ms, second.compute_ms, second.total_ms) == ("b", 3, 10, 13)
+    assert best_worker([Worker("a", "n1", has=CHAIN[:2], waiting_ms=5), b], stored) == "b"
+    assert (
+        best_worker([Worker("a", "n1", has=CHAIN[:2], waiting_ms=5), b], stored, "locality") == "a"
+    )
+    assert (
+        best_worker([Worker("a", "n1", has=CHAIN, waiting_ms=5), b], stored, "least_loaded") == "b"
+    )
     on_disk = dict.fromkeys(CHAIN, ("n2", Tier.SSD))
     assert advise(CHAIN, [b], on_disk, costs=COSTS)[0].move_ms == 20
 
 
-def test_what_follows_a_gap_has_to_be_computed() -> None:
+def test_advice_recomputes_chunks_after_a_gap() -> None:
     (found,) = advise(
         CHAIN, [Worker("a", has=[CHAIN[0], CHAIN[2]])], {CHAIN[3]: ("n1", Tier.DRAM)}, costs=COSTS
     )
@@ -54,41 +58,45 @@ def test_what_follows_a_gap_has_to_be_computed() -> None:
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_equals_have_their_turns_under_each_policy(policy: str) -> None:
+def test_every_policy_rotates_among_equal_workers(policy: str) -> None:
     workers = [Worker(name) for name in "abc"]
-    assert {best(workers, {}, policy, number) for number in range(9)} == set("abc")
-    assert {one.worker for one in advise(CHAIN, workers, {}, policy=policy, number=4)} == set("abc")
+    assert {best_worker(workers, {}, policy, number) for number in range(9)} == set("abc")
+    assert {advice.worker for advice in advise(CHAIN, workers, {}, policy=policy, number=4)} == set(
+        "abc"
+    )
 
 
-def test_two_choices_take_the_less_busy_of_two() -> None:
+def test_power_of_two_never_picks_the_busiest_worker() -> None:
     workers = [Worker(str(busy), waiting_ms=busy) for busy in range(8)]
-    chosen = [int(best(workers, {}, "power_of_two", number)) for number in range(200)]
+    chosen = [int(best_worker(workers, {}, "power_of_two", number)) for number in range(200)]
     assert set(chosen) == set(range(7)), "never the busiest, but not always the least busy"
 
 
-def test_an_unknown_policy_is_named() -> None:
+def test_unknown_advice_policy_lists_the_choices() -> None:
     with pytest.raises(ValueError, match="unknown policy 'fastest': choose one of cost, locality"):
         advise(CHAIN, [], {}, policy="fastest")
 
 
 @pytest.mark.processes
-def test_a_connection_knows_where_groups_are() -> None:
+def test_connection_advice_uses_group_locations() -> None:
     keys = [Key("t", "m", "r", pinfold.Layout(), str(number), 1) for number in range(3)]
-    with small("n1", "n2") as cluster, pinfold.connect(cluster.endpoint) as cache:
+    with make_small_cluster("n1", "n2") as cluster, pinfold.connect(cluster.endpoint) as cache:
         for key in keys[:2]:
             cache.put_cache(key, [b"x"], node="n2")
-        one, other = cache.advise(keys, [Worker("a", "n1"), Worker("b", "n2")], costs=COSTS)
-        assert (one.worker, one.total_ms, other.worker, other.total_ms) == ("b", 12, "a", 14)
+        first, second = cache.advise(keys, [Worker("a", "n1"), Worker("b", "n2")], costs=COSTS)
+        assert (first.worker, first.total_ms, second.worker, second.total_ms) == ("b", 12, "a", 14)
 
 
-class Engine(BaseHTTPRequestHandler):
+class FakeEngineHandler(BaseHTTPRequestHandler):
     """A fake engine that counts how many characters of each prompt it has seen before."""
 
     def do_POST(self) -> None:
         prompt = json.loads(self.rfile.read(int(self.headers["Content-Length"])))["prompt"]
         seen: set[str] = self.server.seen  # type: ignore[attr-defined]
-        known = next((end for end in range(len(prompt), 0, -256) if prompt[:end] in seen), 0)
-        self.server.cached += known  # type: ignore[attr-defined]
+        cached_length = next(
+            (end for end in range(len(prompt), 0, -256) if prompt[:end] in seen), 0
+        )
+        self.server.cached += cached_length  # type: ignore[attr-defined]
         seen.update(prompt[:end] for end in range(256, len(prompt) + 1, 256))
         self.send_response(200)
         self.end_headers()
@@ -99,7 +107,7 @@ class Engine(BaseHTTPRequestHandler):
 
 
 @contextmanager
-def serving(server: ThreadingHTTPServer) -> Iterator[str]:
+def serve_in_thread(server: ThreadingHTTPServer) -> Iterator[str]:
     thread = Thread(target=server.serve_forever, args=(0.02,))
     thread.start()
     try:
@@ -110,13 +118,13 @@ def serving(server: ThreadingHTTPServer) -> Iterator[str]:
         thread.join()
 
 
-def engine() -> ThreadingHTTPServer:
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Engine)
+def make_engine() -> ThreadingHTTPServer:
+    server = ThreadingHTTPServer(("127.0.0.1", 0), FakeEngineHandler)
     server.seen, server.cached = set(), 0  # type: ignore[attr-defined]
     return server
 
 
-def router() -> Any:
+def import_router_example() -> Any:
     spec = spec_from_file_location(
         "router_example", Path(__file__).parents[2] / "examples" / "router.py"
     )
@@ -127,51 +135,53 @@ def router() -> Any:
     return module
 
 
-def ask(url: str, prompt: str) -> bytes:
+def post_completion(url: str, prompt: str) -> bytes:
     with closing(HTTPConnection(url.removeprefix("http://"), timeout=20)) as connection:
         connection.request("POST", "/v1/completions", json.dumps({"prompt": prompt}))
-        answer = connection.getresponse()
-        assert answer.status == 200
-        return answer.read()
+        response = connection.getresponse()
+        assert response.status == 200
+        return response.read()
 
 
-def characters_from_caches(policy: str) -> int:
+def count_cached_characters(policy: str) -> int:
     """Return the cached characters after 7 conversations of 6 requests each, routed to two
     engines.
     """
-    one, other = engine(), engine()
+    engine_a, engine_b = make_engine(), make_engine()
     with (
-        serving(one) as first,
-        serving(other) as second,
-        serving(router().serve([first, second], policy=policy)) as url,
+        serve_in_thread(engine_a) as first,
+        serve_in_thread(engine_b) as second,
+        serve_in_thread(import_router_example().serve([first, second], policy=policy)) as url,
     ):
-        for turn in range(1, 7):
-            for talk in range(7):
-                assert ask(url, f"{talk}" * 512 * turn) == b"data: [DONE]"
-    return int(one.cached + other.cached)  # type: ignore[attr-defined]
+        for round_number in range(1, 7):
+            for conversation in range(7):
+                assert (
+                    post_completion(url, f"{conversation}" * 512 * round_number) == b"data: [DONE]"
+                )
+    return int(engine_a.cached + engine_b.cached)  # type: ignore[attr-defined]
 
 
-def test_the_router_sends_a_conversation_back_to_its_engine() -> None:
-    assert characters_from_caches("cost") > 1.2 * characters_from_caches("round_robin")
+def test_router_keeps_a_conversation_on_one_engine() -> None:
+    assert count_cached_characters("cost") > 1.2 * count_cached_characters("round_robin")
 
 
-def test_no_request_fails_when_an_engine_is_gone() -> None:
-    one, other = engine(), engine()
-    with serving(other) as second:
-        with serving(one) as first:
-            front = serving(router().serve([first, second]))
+def test_router_fails_over_when_an_engine_is_down() -> None:
+    engine_a, engine_b = make_engine(), make_engine()
+    with serve_in_thread(engine_b) as second:
+        with serve_in_thread(engine_a) as first:
+            front = serve_in_thread(import_router_example().serve([first, second]))
             url = front.__enter__()
-            assert [ask(url, "a" * 600), ask(url, "b" * 600)] == [b"data: [DONE]"] * 2
-        assert [ask(url, text * 600) for text in "abab"] == [b"data: [DONE]"] * 4
+            assert [post_completion(url, "a" * 600), post_completion(url, "b" * 600)] == [
+                b"data: [DONE]"
+            ] * 2
+        assert [post_completion(url, text * 600) for text in "abab"] == [b"data: [DONE]"] * 4
         front.__exit__(None, None, None)
 
 
 @pytest.mark.parametrize(
     "policy", ["cost", "locality", "least_loaded", "power_of_two", "round_robin"]
 )
-def test_gpu_memory_decides_between_running_moving_a_smaller_batch_and_refusing(
-    policy: str,
-) -> None:
+def test_free_gpu_memory_determines_the_advised_action(policy: str) -> None:
     """The possible actions are run, move, smaller_batch and refuse."""
     chain, costs = [GroupId(b"1"), GroupId(b"2")], Costs(group_tokens=10, token_bytes=1)
     workers = [
@@ -182,7 +192,7 @@ def test_gpu_memory_decides_between_running_moving_a_smaller_batch_and_refusing(
         advise(chain, workers, {}, policy=policy, costs=costs, decode_tokens=n, current="warm")[0]
         for n in (10, 11, 41, 81)
     ]
-    assert [(one.worker, one.action) for one in found[:3]] == [
+    assert [(advice.worker, advice.action) for advice in found[:3]] == [
         ("warm", "run"),
         ("roomy", "move"),
         ("warm", "smaller_batch"),
@@ -190,7 +200,7 @@ def test_gpu_memory_decides_between_running_moving_a_smaller_batch_and_refusing(
     assert (found[2].short_bytes, found[3].action) == (31, "refuse")
 
 
-def test_a_long_decode_outweighs_a_cached_prompt() -> None:
+def test_long_decode_outweighs_a_cached_prompt() -> None:
     chain = [GroupId(b"1")]
     workers = [Worker("warm", has=chain, token_ms=11), Worker("fast", token_ms=10)]
     assert [advise(chain, workers, {}, decode_tokens=n)[0].worker for n in (10, 100)] == [
@@ -199,7 +209,7 @@ def test_a_long_decode_outweighs_a_cached_prompt() -> None:
     ]
 
 
-def test_the_current_worker_is_given_by_name() -> None:
+def test_current_worker_must_be_given_by_name() -> None:
     worker: Any = Worker("w")
     with pytest.raises(TypeError, match="worker's name"):
         advise([], [worker], {}, current=worker)
@@ -207,6 +217,6 @@ def test_the_current_worker_is_given_by_name() -> None:
 
 @pytest.mark.parametrize("field", ["token_ms", "free_hbm_bytes", "hbm_bytes"])
 @pytest.mark.parametrize("value", ["8GiB", -1, float("nan")])
-def test_a_worker_refuses_invalid_numbers(field, value):
+def test_worker_rejects_invalid_numbers(field, value):
     with pytest.raises(ValueError, match=field):
         Worker("w", **{field: value})

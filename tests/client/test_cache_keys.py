@@ -30,7 +30,7 @@ MODEL = ("model", "revision")
         (lambda value: enum.Enum("Text", {"A": value}, type=str).A, int, iter),
     ],
 )
-def test_every_spelling_has_the_id_of_the_plain_key(text, number, pair):
+def test_equivalent_key_types_give_the_same_group_id(text, number, pair):
     shape, *ranges = [pair([number(a), number(b)]) for a, b in ((2, 8), (0, 32), (0, 4), (64, 128))]
     key = Key(
         *map(text, "tm1"),
@@ -46,8 +46,8 @@ def test_every_spelling_has_the_id_of_the_plain_key(text, number, pair):
     assert {key} == {PLAIN}
 
 
-def test_keys_results_and_errors_pickle():
-    def copied(value):
+def test_keys_results_and_errors_survive_pickling():
+    def pickle_round_trip(value):
         return pickle.loads(pickle.dumps(value))  # noqa: S301
 
     with pinfold.LocalCache("8MiB") as cache:
@@ -64,7 +64,7 @@ def test_keys_results_and_errors_pickle():
             cache.list_groups(),
             cache.locate([PLAIN]),
         ]
-    assert copied(results) == results
+    assert pickle_round_trip(results) == results
     with pytest.raises(pinfold.ConfigError) as invalid:
         pinfold.LocalCache("much")
     others = [
@@ -73,27 +73,27 @@ def test_keys_results_and_errors_pickle():
         InvariantViolation("CAP-1", "full"),
     ]
     for error in (miss, invalid.value, *others):
-        copy = copied(error)
+        copy = pickle_round_trip(error)
         assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), vars(error))
 
 
 def test_chains_share_exactly_their_common_prefix():
-    def chain(tokens, model=MODEL, **options):
+    def make_chain(tokens, model=MODEL, **options):
         return chain_keys(tokens, model, Layout(), 1, chunk_tokens=4, **options)
 
     tokens = list(range(14))
-    keys = chain(tokens)
+    keys = make_chain(tokens)
     assert [key.tokens for key in keys] == [(0, 4), (4, 8), (8, 12)]
     assert [key.root for key in keys] == ["", keys[0].prefix, keys[0].prefix]
-    assert chain(np.array([tokens], "int32")) == keys
-    assert set(chain([*tokens[:5], 99, *tokens[6:]])) & set(keys) == {keys[0]}
+    assert make_chain(np.array([tokens], "int32")) == keys
+    assert set(make_chain([*tokens[:5], 99, *tokens[6:]])) & set(keys) == {keys[0]}
     assert not {
-        *chain(tokens, salt="s"),
-        *chain(tokens, tenant="other"),
-        *chain(tokens, ("model", "next")),
+        *make_chain(tokens, salt="s"),
+        *make_chain(tokens, tenant="other"),
+        *make_chain(tokens, ("model", "next")),
     } & set(keys)
     identity = Identity("model", {}, lambda: Weights(*MODEL))
-    assert chain(tokens, identity) == chain(tokens, identity.name)
+    assert make_chain(tokens, identity) == make_chain(tokens, identity.name)
 
 
 @pytest.mark.parametrize(

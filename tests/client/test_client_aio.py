@@ -13,15 +13,15 @@ from pinfold.client import Connection, loop
 from pinfold.client.aio import AsyncConnection, Connecting, connect_async
 from pinfold.client.buffers import ReadTarget
 from pinfold.client.loop import CallFailed
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.evolve import evolve
 from pinfold.transport.base import MisuseError
-from tests.client.test_client_api import BLOCKS, KEY, MISSING, World, until
+from tests.client.test_client_api import BLOCKS, KEY, MISSING, ConnectionHarness, until
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fake_transport import QueueWire
 
 
-class AsyncWorld(World):
+class AsyncHarness(ConnectionHarness):
     def __init__(self) -> None:
         self.cluster = FakeCluster()
         self.wire = QueueWire(self.cluster)
@@ -30,10 +30,10 @@ class AsyncWorld(World):
         return connect_async("tcp://nowhere:1", make_wire=lambda identity: self.wire)
 
 
-def test_the_same_calls_for_asyncio() -> None:
-    async def story() -> None:
-        world = AsyncWorld()
-        async with world.connect() as cache:
+def test_async_client_puts_gets_and_pins() -> None:
+    async def scenario() -> None:
+        harness = AsyncHarness()
+        async with harness.connect() as cache:
             assert (await cache.put_cache(KEY, BLOCKS)).created
             both = await asyncio.gather(cache.get_cache(KEY), cache.get_cache(KEY))
             assert [bytes(block) for block in both[1].data] == [bytes(block) for block in BLOCKS]
@@ -41,16 +41,16 @@ def test_the_same_calls_for_asyncio() -> None:
             await cache.unpin_cache(pinned.hold)
             with pytest.raises(CallFailed, match="UnknownGroup"):
                 await cache.get_cache(MISSING)
-        assert world.wire.closed
-        assert not world.cluster.holds
+        assert harness.wire.closed
+        assert not harness.cluster.holds
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_a_task_that_is_cancelled_gives_back_what_it_may_have_taken() -> None:
-    async def story() -> None:
-        world = AsyncWorld()
-        async with world.connect() as cache:
+def test_cancelled_pin_task_leaks_no_hold() -> None:
+    async def scenario() -> None:
+        harness = AsyncHarness()
+        async with harness.connect() as cache:
             await cache.put_cache(KEY, BLOCKS)
             # Cancel at varying times, from before the command is sent until after its response
             # arrives.
@@ -63,91 +63,91 @@ def test_a_task_that_is_cancelled_gives_back_what_it_may_have_taken() -> None:
                 except asyncio.CancelledError:
                     continue
                 await cache.unpin_cache(pinned.hold)
-            await asyncio.to_thread(until, lambda: not world.cluster.holds)
+            await asyncio.to_thread(until, lambda: not harness.cluster.holds)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_a_connection_that_comes_after_its_task_was_cancelled_ends() -> None:
-    asked, go = threading.Event(), threading.Event()
-    world = AsyncWorld()
+def test_cancelled_async_connect_closes_the_late_connection() -> None:
+    connecting, proceed = threading.Event(), threading.Event()
+    harness = AsyncHarness()
 
-    def slowly(_: str) -> QueueWire:
-        asked.set()
-        go.wait(5)
-        return world.wire
+    def make_wire_slowly(_: str) -> QueueWire:
+        connecting.set()
+        proceed.wait(5)
+        return harness.wire
 
-    async def story() -> None:
-        task = asyncio.ensure_future(connect_async("tcp://nowhere:1", make_wire=slowly))
-        assert await asyncio.to_thread(asked.wait, 5)
+    async def scenario() -> None:
+        task = asyncio.ensure_future(connect_async("tcp://nowhere:1", make_wire=make_wire_slowly))
+        assert await asyncio.to_thread(connecting.wait, 5)
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        go.set()
+        proceed.set()
 
-    asyncio.run(story())
-    until(lambda: gc.collect() is not None and world.wire.closed)
+    asyncio.run(scenario())
+    until(lambda: gc.collect() is not None and harness.wire.closed)
 
 
-@pytest.mark.parametrize("at_hand", [True, False])
-def test_a_task_that_is_cancelled_ends_when_nobody_writes_into_its_buffer(
-    at_hand: bool, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("is_local", [True, False])
+def test_cancelled_read_waits_for_writes_to_its_buffer(
+    is_local: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Covers a copy from shared memory and a copy from a node's response."""
-    writes, go = threading.Event(), threading.Event()
+    copying, proceed = threading.Event(), threading.Event()
 
-    def slowly(*_: Any) -> None:
-        writes.set()
-        go.wait(5)
+    def blocking_copy(*_: Any) -> None:
+        copying.set()
+        proceed.wait(5)
 
-    async def story() -> None:
-        world = AsyncWorld()
-        async with world.connect() as cache:
+    async def scenario() -> None:
+        harness = AsyncHarness()
+        async with harness.connect() as cache:
             await cache.put_cache(KEY, BLOCKS)
-            if at_hand:
+            if is_local:
                 monkeypatch.setattr(loop.Loop, "shared_memory", {"node/n1": None})
-                monkeypatch.setattr(cache._local_reader, "read", slowly)
+                monkeypatch.setattr(cache._local_reader, "read", blocking_copy)
             else:
-                monkeypatch.setattr(ReadTarget, "copy_blocks", slowly)
+                monkeypatch.setattr(ReadTarget, "copy_blocks", blocking_copy)
             task = asyncio.create_task(cache.get_into(KEY, bytearray(11)))
-            assert await asyncio.to_thread(writes.wait, 5)
+            assert await asyncio.to_thread(copying.wait, 5)
             task.cancel()
             assert not (await asyncio.wait((task,), timeout=0.05))[0]
-            go.set()
+            proceed.set()
             with pytest.raises(asyncio.CancelledError):
                 await task
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_what_a_cancelled_task_s_work_fails_with_is_nobody_s_and_is_not_told() -> None:
-    reads, go, told = threading.Event(), threading.Event(), list[str]()
+def test_error_of_a_cancelled_task_is_not_logged() -> None:
+    reading, proceed, logged = threading.Event(), threading.Event(), list[str]()
 
-    def late() -> Iterator[bytes]:
-        reads.set()
-        go.wait(5)
+    def delayed_blocks() -> Iterator[bytes]:
+        reading.set()
+        proceed.wait(5)
         yield b"too few"
 
-    async def story() -> None:
+    async def scenario() -> None:
         asyncio.get_running_loop().set_exception_handler(
-            lambda _, context: told.append(context["message"])
+            lambda _, context: logged.append(context["message"])
         )
-        async with AsyncWorld().connect() as cache:
-            task = asyncio.create_task(cache.put_cache(KEY, late()))  # type: ignore[arg-type]
-            assert await asyncio.to_thread(reads.wait, 5)
+        async with AsyncHarness().connect() as cache:
+            task = asyncio.create_task(cache.put_cache(KEY, delayed_blocks()))  # type: ignore[arg-type]
+            assert await asyncio.to_thread(reading.wait, 5)
             task.cancel()
-            go.set()
+            proceed.set()
             with pytest.raises(asyncio.CancelledError):
                 await task
             del task
             gc.collect()
 
-    asyncio.run(story())
-    assert told == []
+    asyncio.run(scenario())
+    assert logged == []
 
 
-def test_streaming_write_and_view():
-    async def main(cache):
+def test_async_writer_streams_and_view_detects_eviction():
+    async def write_and_view(cache):
         async with await cache.begin(KEY, list(map(len, BLOCKS))) as writer:
             with pytest.raises(ValueError, match="were not written"):
                 await writer.seal()
@@ -164,70 +164,70 @@ def test_streaming_write_and_view():
             await cache.await_gone(KEY)
 
     with LocalCache("8MiB") as local, pytest.raises(CallFailed, match="while the view was open"):
-        asyncio.run(main(AsyncConnection(local._loop)))
+        asyncio.run(write_and_view(AsyncConnection(local._loop)))
 
 
-def test_both_connections_have_the_same_calls() -> None:
-    def names(kind: type) -> set[str]:
+def test_async_and_blocking_clients_have_the_same_methods() -> None:
+    def public_names(kind: type) -> set[str]:
         return {name for name in vars(kind) if not name.startswith("_")}
 
     # asyncio uses tasks instead of these methods.
     threads_only = {"fileno", "ended", "submit_put", "submit_get", "submit_get_into"}
-    assert names(Connection) == names(AsyncConnection) | threads_only
+    assert public_names(Connection) == public_names(AsyncConnection) | threads_only
 
 
-@pytest.mark.parametrize("small", [True, False])
-def test_many_end_together_when_nobody_writes_into_their_buffers(
-    small: bool, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("too_small", [True, False])
+def test_async_batch_read_waits_for_writes_to_its_buffers(
+    too_small: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Covers a batch in which one read fails, and a batch whose task is cancelled."""
-    writes, go, land = threading.Event(), threading.Event(), ReadTarget.copy_blocks
+    copying, proceed, copy_blocks = threading.Event(), threading.Event(), ReadTarget.copy_blocks
 
-    def slowly(target: ReadTarget, blocks: Any) -> Any:
-        writes.set()
-        go.wait(5)
-        return land(target, blocks)
+    def blocking_copy(target: ReadTarget, blocks: Any) -> Any:
+        copying.set()
+        proceed.wait(5)
+        return copy_blocks(target, blocks)
 
-    async def story() -> None:
-        async with AsyncWorld().connect() as cache:
+    async def scenario() -> None:
+        async with AsyncHarness().connect() as cache:
             other = evolve(KEY, prefix="another")
             await cache.put_many([(KEY, BLOCKS), (other, BLOCKS)])
-            monkeypatch.setattr(ReadTarget, "copy_blocks", slowly)
-            into = [(KEY, bytearray(1 if small else 11)), (other, bytearray(11))]
+            monkeypatch.setattr(ReadTarget, "copy_blocks", blocking_copy)
+            into = [(KEY, bytearray(1 if too_small else 11)), (other, bytearray(11))]
             task = asyncio.create_task(cache.get_into_many(into))
-            assert await asyncio.to_thread(writes.wait, 5)
-            if not small:
+            assert await asyncio.to_thread(copying.wait, 5)
+            if not too_small:
                 task.cancel()
             assert not (await asyncio.wait((task,), timeout=0.05))[0]
-            go.set()
-            with pytest.raises(ValueError if small else asyncio.CancelledError):
+            proceed.set()
+            with pytest.raises(ValueError if too_small else asyncio.CancelledError):
                 await task
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_of_many_that_are_cancelled_those_that_have_come_are_given_back() -> None:
-    async def story() -> None:
-        world = AsyncWorld()
-        async with world.connect() as cache:
+def test_cancelled_pin_many_releases_acquired_pins() -> None:
+    async def scenario() -> None:
+        harness = AsyncHarness()
+        async with harness.connect() as cache:
             await cache.put_cache(KEY, BLOCKS)
-            send = world.wire.send
-            here = asyncio.get_running_loop()
+            send = harness.wire.send
+            event_loop = asyncio.get_running_loop()
 
-            def apart(target: str, message: Any) -> None:
+            def drop_second_pin(target: str, message: Any) -> None:
                 """Drop the second pin, and cancel the task once the first pin has been answered."""
-                if isinstance(getattr(message, "body", None), c.Batch):
+                if isinstance(getattr(message, "body", None), commands.Batch):
                     raise MisuseError("one at a time")
                 if getattr(message, "sequence", 0) < 4:
                     send(target, message)
                 else:
-                    here.call_soon_threadsafe(here.call_later, 0.05, task.cancel)
+                    event_loop.call_soon_threadsafe(event_loop.call_later, 0.05, task.cancel)
 
-            world.wire.send = apart  # type: ignore[method-assign]
+            harness.wire.send = drop_second_pin  # type: ignore[method-assign]
             task = asyncio.create_task(cache.pin_many([KEY, KEY]))
             with pytest.raises(asyncio.CancelledError):
                 await task
-            world.wire.send = send  # type: ignore[method-assign]
-            await asyncio.to_thread(until, lambda: not world.cluster.holds)
+            harness.wire.send = send  # type: ignore[method-assign]
+            await asyncio.to_thread(until, lambda: not harness.cluster.holds)
 
-    asyncio.run(story())
+    asyncio.run(scenario())

@@ -13,7 +13,7 @@ SIZE = 256 << 10
 DATA = [[bytes([at]) * SIZE] for at in range(6)]
 
 
-def chain(name, length=6):
+def make_chain(name, length=6):
     return [pinfold.Key("t", "m", "r", pinfold.Layout(), f"{name}/{at}", 1) for at in range(length)]
 
 
@@ -25,13 +25,13 @@ def endpoint():
         yield cluster.endpoint
 
 
-def test_a_local_cache_finds_and_loads_up_to_the_first_gap():
-    keys = chain("local")
+def test_prefix_lookup_and_load_stop_at_the_first_gap():
+    keys = make_chain("local")
     with pinfold.LocalCache(dram="8MiB") as cache:
         assert cache.find_prefix(keys) == cache.find_prefix([]) == 0
         cache.store_chain(keys, DATA[:2])
         cache.store_chain(keys, DATA[3:], start=3)
-        assert cache.find_prefix(chain("local", 5_000), request="r") == 2
+        assert cache.find_prefix(make_chain("local", 5_000), request="r") == 2
         assert [bytes(got.data[0]) for got in cache.load_prefix(keys)] == [DATA[0][0], DATA[1][0]]
         assert cache.status().holds == 5
         cache.release_request("r")
@@ -42,9 +42,9 @@ def test_a_local_cache_finds_and_loads_up_to_the_first_gap():
 
 @pytest.mark.processes
 def test_asyncio_stores_and_loads_a_chain(endpoint):
-    keys, buffers = chain("asyncio"), [bytearray(SIZE) for _ in DATA]
+    keys, buffers = make_chain("asyncio"), [bytearray(SIZE) for _ in DATA]
 
-    async def main():
+    async def store_and_load():
         async with pinfold.connect_async(endpoint) as cache:
             await cache.store_chain(keys, DATA, priority=2)
             spec = (await cache.describe(keys[1])).spec
@@ -55,21 +55,21 @@ def test_asyncio_stores_and_loads_a_chain(endpoint):
                 spec.priority,
             )
 
-    assert asyncio.run(main()) == (6, 6, group_id(keys[0]), 2)
+    assert asyncio.run(store_and_load()) == (6, 6, group_id(keys[0]), 2)
     assert buffers == [blocks[0] for blocks in DATA]
 
 
 @pytest.mark.processes
-def test_a_plain_batch_stays_on_one_node(endpoint):
-    keys = chain("batch")
+def test_put_many_places_a_batch_on_one_node(endpoint):
+    keys = make_chain("batch")
     with pinfold.connect(endpoint) as cache:
         cache.put_many(zip(keys, DATA, strict=True))
         assert len({route.node for route in cache.locate_many(keys)}) == 1
 
 
 @pytest.mark.processes
-def test_chunks_are_linked_in_the_order_of_the_lookup(endpoint):
-    keys, engine = chain("engine"), Chunks(endpoint)
+def test_chunks_are_linked_in_lookup_order(endpoint):
+    keys, engine = make_chain("engine"), Chunks(endpoint)
     try:
         engine.find(keys, 0)
         assert all(engine.store([pair]) == [True] for pair in zip(keys, DATA, strict=True))

@@ -21,7 +21,7 @@ from pinfold.client.loop import CallFailed, ConnectionEnded
 from pinfold.core.client.calls import GotGroup
 from pinfold.core.ids import Key, Layout, group_id
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from tests.support.processes import until
+from tests.support.processes import wait_until
 
 pytestmark = pytest.mark.processes
 
@@ -53,7 +53,7 @@ def cache(cluster: LocalCluster) -> Iterator[Connection]:
         yield connection
 
 
-def test_put_get_pin_move_evict(cache: Connection) -> None:
+def test_group_can_be_put_read_pinned_moved_and_evicted(cache: Connection) -> None:
     key, blocks = make_key("lifecycle"), make_blocks("lifecycle")
     put = cache.put_cache(key, blocks, node="n1")
     assert put.created
@@ -76,7 +76,7 @@ def test_put_get_pin_move_evict(cache: Connection) -> None:
     assert caught.value.exit_code == 6
 
 
-def test_status_list_explain_and_a_nodes_own_word(cache: Connection) -> None:
+def test_status_stat_and_list_describe_the_cluster(cache: Connection) -> None:
     key = make_key("inspected")
     cache.put_cache(key, make_blocks("inspected"), request="r1", keep_pin=True)
     status = cache.status()
@@ -88,9 +88,7 @@ def test_status_list_explain_and_a_nodes_own_word(cache: Connection) -> None:
     assert cache.release_request("r1").released == 1
 
 
-def test_the_directory_is_killed_and_comes_back_and_callers_only_wait(
-    cluster: LocalCluster, cache: Connection
-) -> None:
+def test_calls_wait_through_a_directory_restart(cluster: LocalCluster, cache: Connection) -> None:
     key, blocks = make_key("restart"), make_blocks("restart")
     kept = cache.put_cache(key, blocks, keep_pin=True).hold
     assert kept is not None
@@ -105,8 +103,8 @@ def test_the_directory_is_killed_and_comes_back_and_callers_only_wait(
     assert cache.describe(key).holds == ()
 
 
-def test_a_large_group_goes_in_chunks_and_asyncio_reads_many_at_once(cluster: LocalCluster) -> None:
-    async def story() -> None:
+def test_large_groups_round_trip_in_chunks_concurrently(cluster: LocalCluster) -> None:
+    async def scenario() -> None:
         small = {"write_chunk_bytes": 16_384, "read_chunk_bytes": 16_384}
         async with await connect_async(cluster.endpoint, timeout_ms=20_000, **small) as cache:
             keys = [make_key(f"large {index}", 32) for index in range(4)]
@@ -118,10 +116,10 @@ def test_a_large_group_goes_in_chunks_and_asyncio_reads_many_at_once(cluster: Lo
             ):
                 assert [bytes(block) for block in got.data] == make_blocks(key.prefix, 32)
 
-    asyncio.run(story())
+    asyncio.run(scenario())
 
 
-def test_nobody_at_the_endpoint() -> None:
+def test_unreachable_endpoint_fails_with_exit_code_4() -> None:
     with connect("tcp://127.0.0.1:1", timeout_ms=300) as cache:
         with pytest.raises(CallFailed) as caught:
             cache.status()
@@ -130,15 +128,13 @@ def test_nobody_at_the_endpoint() -> None:
         cache.status()
 
 
-def test_groups_on_this_machine_are_read_without_their_node(
-    cluster: LocalCluster, cache: Connection
-) -> None:
+def test_shared_memory_reads_bypass_the_node(cluster: LocalCluster, cache: Connection) -> None:
     """Reads succeed while the node is paused."""
     key, blocks = make_key("local"), make_blocks("local")
     cache.put_cache(key, blocks, node="n1")
     buffer = bytearray(4096 * 3)
     with connect(cluster.endpoint) as other:
-        until(
+        wait_until(
             lambda: other.get_cache(key) and other._loop.shared_memory, "the node shares its memory"
         )
         cluster.pause("n1")
@@ -156,37 +152,35 @@ def test_groups_on_this_machine_are_read_without_their_node(
             cluster.resume("n1")
 
 
-def test_what_is_read_last_before_a_connection_ends_counts(
-    cluster: LocalCluster, cache: Connection
-) -> None:
+def test_shared_memory_hits_are_reported_on_close(cluster: LocalCluster, cache: Connection) -> None:
     key = make_key("read last")
     cache.put_cache(key, make_blocks("read last"), node="n1")
 
-    def hits() -> int:
+    def count_hits() -> int:
         return sum(
             (cluster.figures()["node/n1"] or {}).get(f"process.hits.{tier}", 0)
             for tier in ("DRAM", "SSD")
         )
 
-    before, read = hits(), 0
+    before, reads = count_hits(), 0
     with connect(cluster.endpoint) as other:
-        while not other._loop.shared_memory or read < 5:
+        while not other._loop.shared_memory or reads < 5:
             other.get_cache(key)
-            read += 1
+            reads += 1
         for _ in range(3):
             other.get_cache(key)
-    until(lambda: hits() >= before + read + 3, "every read is reported")
-    assert hits() == before + read + 3
+    wait_until(lambda: count_hits() >= before + reads + 3, "every read is reported")
+    assert count_hits() == before + reads + 3
 
 
-def test_what_this_client_had_evicted_is_not_read_any_more(
+def test_client_never_reads_a_group_that_it_evicted(
     cluster: LocalCluster, cache: Connection
 ) -> None:
     """Holds even though the paused node has not received the order to free the copy."""
     key = make_key("evicted local")
     cache.put_cache(key, make_blocks("evicted local"), node="n1")
     cache.get_cache(key)
-    until(lambda: cache._loop.shared_memory, "the node shares its memory")
+    wait_until(lambda: cache._loop.shared_memory, "the node shares its memory")
     cluster.pause("n1")
     try:
         cache.evict_cache(key)
@@ -196,36 +190,34 @@ def test_what_this_client_had_evicted_is_not_read_any_more(
         cluster.resume("n1")
 
 
-def mapped() -> int:
+def count_node_mappings() -> int:
     """Return how many mappings of node memory this process has."""
     return Path("/proc/self/maps").read_text().count("memfd:pinfold")
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
-def test_the_memory_of_a_node_goes_with_its_connection_though_nobody_reads_and_a_forked_child_has_none(
-    cluster: LocalCluster,
-) -> None:
+def test_close_unmaps_node_memory(cluster: LocalCluster) -> None:
     """A forked child has no mapping either.
 
     Mapped memory is never freed, and a restarted node allocates the same amount again.
     """
-    key, others = make_key("mapped"), mapped()
+    key, baseline = make_key("mapped"), count_node_mappings()
     with connect(cluster.endpoint) as cache:
         cache.put_cache(key, make_blocks("mapped"), node="n1")
-        until(
+        wait_until(
             lambda: cache.get_cache(key) and cache._loop.shared_memory, "the node shares its memory"
         )
         cache.get_cache(key)
-        assert mapped() > others
+        assert count_node_mappings() > baseline
         child = os.fork()
         if child == 0:
-            os._exit(mapped() > others)
+            os._exit(count_node_mappings() > baseline)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
         cache.close()
-        assert mapped() <= others
+        assert count_node_mappings() <= baseline
 
 
-READER = """
+READER_SCRIPT = """
 import sys, pinfold
 from tests.client.test_client_cluster import make_blocks, make_key
 with pinfold.connect(sys.argv[1]) as cache:
@@ -240,18 +232,18 @@ with pinfold.connect(sys.argv[1]) as cache:
 """
 
 
-def test_whoever_is_killed_the_other_one_goes_on_and_no_byte_is_wrong() -> None:
+def test_killing_a_reader_or_node_never_yields_wrong_bytes() -> None:
     """A reader that is killed during a read blocks no eviction.
 
     After the node is killed, the surviving reader stops reading its memory.
     """
     with ExitStack() as stack:
-        own = stack.enter_context(LocalCluster(ClusterOptions(nodes=("n1",), stores=())))
-        cache = stack.enter_context(connect(own.endpoint))
+        cluster = stack.enter_context(LocalCluster(ClusterOptions(nodes=("n1",), stores=())))
+        cache = stack.enter_context(connect(cluster.endpoint))
         key, blocks = make_key("shared"), make_blocks("shared")
 
-        def reader() -> tuple[subprocess.Popen[str], Callable[[], str]]:
-            command = [sys.executable, "-c", READER, own.endpoint]
+        def start_reader() -> tuple[subprocess.Popen[str], Callable[[], str]]:
+            command = [sys.executable, "-c", READER_SCRIPT, cluster.endpoint]
             process = stack.enter_context(
                 subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT)
             )
@@ -260,14 +252,14 @@ def test_whoever_is_killed_the_other_one_goes_on_and_no_byte_is_wrong() -> None:
             return process, process.stdout.readline
 
         cache.put_cache(key, blocks)
-        (one, one_says), (other, other_says) = reader(), reader()
-        assert (one_says(), other_says()) == ("reads\n", "reads\n")
+        (victim, read_victim_line), (survivor, read_survivor_line) = start_reader(), start_reader()
+        assert (read_victim_line(), read_survivor_line()) == ("reads\n", "reads\n")
         time.sleep(0.2)
-        one.kill()
+        victim.kill()
         cache.evict_cache(key)
         assert cache.await_gone(key).outcome == "gone", "the group's space is freed"
-        assert other_says() == "missing\n"
+        assert read_survivor_line() == "missing\n"
         cache.put_cache(key, blocks)
-        own.kill("n1")
-        assert other_says() == "missing\n"
-        assert other.poll() is None, "no byte was wrong"
+        cluster.kill("n1")
+        assert read_survivor_line() == "missing\n"
+        assert survivor.poll() is None, "no byte was wrong"

@@ -20,7 +20,7 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance
 from tests.support.cuda_double import IS_REAL, make_gpu
-from tests.support.processes import until
+from tests.support.processes import wait_until
 
 KV = torch.randn((3, 2, 4, 61, 32), generator=torch.Generator().manual_seed(0))
 """Three blocks, none of which ends on a slot boundary."""
@@ -38,152 +38,175 @@ def cache(gpu):
         yield cache
 
 
-def key(name):
+def make_key(name):
     return Key("t", "m", "1", Layout(KV.dtype, KV.shape[1:]), str(name), len(KV))
 
 
-def empty():
+def make_device_zeros():
     """Return a zeroed, non-contiguous device tensor with the shape of `KV`."""
     return torch.zeros((3, 2, 4, 80, 32), device="cuda")[:, :, :, :61]
 
 
-def computed(gpu):
+def make_pending_kv(gpu):
     """Return KV tensors whose last kernel is still queued on the current stream."""
-    ready, kv = empty().copy_(KV), empty()
+    ready, kv = make_device_zeros().copy_(KV), make_device_zeros()
     gpu.delay()
     return [(layer[0], layer[1]) for layer in kv.copy_(ready)]
 
 
-def is_filled(target):
+def matches_kv(target):
     """Compare `target` with `KV` on a new stream, which does not wait for queued work."""
     with torch.cuda.stream(torch.cuda.Stream()):
         return torch.equal(target.cpu(), KV)
 
 
-def load(cache, name):
+def load_and_verify(cache, name):
     """Load a group, check its contents, and return the tier that served it."""
-    target = empty()
-    got = cache.get_into(key(name), target)
-    assert is_filled(target)
+    target = make_device_zeros()
+    got = cache.get_into(make_key(name), target)
+    assert matches_kv(target)
     return got.tier
 
 
-def stream_into(cache, name, blocks):
-    with cache.begin(key(name), KV[0].nbytes, tier=Tier.HBM) as writer:
+def put_streaming(cache, name, blocks):
+    with cache.begin(make_key(name), KV[0].nbytes, tier=Tier.HBM) as writer:
         for index, block in enumerate(blocks):
             writer.write(index, block)
         writer.seal()
 
 
-def test_bus_crossings(gpu, cache):
-    def crossings(call):
+def test_only_dram_transfers_cross_the_gpu_bus(gpu, cache):
+    def count_bus_crossings(call):
         gpu.bus_bytes = gpu.pageable_bytes = 0
         call()
         assert gpu.pageable_bytes < KV.nbytes / 400
         return round(gpu.bus_bytes / KV.nbytes, 2)  # checksums take 8 bytes per slot
 
-    kv, targets = computed(gpu), [empty() for _ in range(3)]
-    assert crossings(lambda: cache.put_cache(key("hbm"), kv, tier=Tier.HBM)) == 0
-    assert crossings(lambda: cache.store_chain([key("chain")], [kv], tier=Tier.HBM)) == 0
-    assert crossings(lambda: cache.submit_put(key("future"), kv, tier=Tier.HBM).result()) == 0
-    assert crossings(lambda: stream_into(cache, "streamed", kv)) == 0
-    assert crossings(lambda: cache.put_cache(key("dram"), kv)) == 1
-    assert crossings(lambda: cache.get_into_many([(key("miss"), targets[0])])) == 0
-    assert crossings(lambda: cache.get_into(key("dram"), targets[0])) == 1
-    assert crossings(lambda: cache.get_into(key("hbm"), list(targets[1]))) == 0
-    assert crossings(lambda: wait([cache.submit_get_into(key("streamed"), targets[2])])) == 0
-    assert all(map(is_filled, targets))
+    kv, targets = make_pending_kv(gpu), [make_device_zeros() for _ in range(3)]
+    assert count_bus_crossings(lambda: cache.put_cache(make_key("hbm"), kv, tier=Tier.HBM)) == 0
+    assert (
+        count_bus_crossings(lambda: cache.store_chain([make_key("chain")], [kv], tier=Tier.HBM))
+        == 0
+    )
+    assert (
+        count_bus_crossings(
+            lambda: cache.submit_put(make_key("future"), kv, tier=Tier.HBM).result()
+        )
+        == 0
+    )
+    assert count_bus_crossings(lambda: put_streaming(cache, "streamed", kv)) == 0
+    assert count_bus_crossings(lambda: cache.put_cache(make_key("dram"), kv)) == 1
+    assert count_bus_crossings(lambda: cache.get_into_many([(make_key("miss"), targets[0])])) == 0
+    assert count_bus_crossings(lambda: cache.get_into(make_key("dram"), targets[0])) == 1
+    assert count_bus_crossings(lambda: cache.get_into(make_key("hbm"), list(targets[1]))) == 0
+    assert (
+        count_bus_crossings(lambda: wait([cache.submit_get_into(make_key("streamed"), targets[2])]))
+        == 0
+    )
+    assert all(map(matches_kv, targets))
 
 
 @pytest.mark.parametrize("tier", [Tier.HBM, Tier.DRAM])
-def test_copies_follow_the_callers_stream(gpu, cache, tier):
+def test_device_copies_follow_the_callers_stream(gpu, cache, tier):
     with torch.cuda.stream(stream := torch.cuda.Stream()), torch.inference_mode():
-        cache.put_cache(key(1), computed(gpu), tier=tier)
+        cache.put_cache(make_key(1), make_pending_kv(gpu), tier=tier)
         gpu.delay()
-        target = empty()
-        future = cache.submit_get_into(key(1), target)
+        target = make_device_zeros()
+        future = cache.submit_get_into(make_key(1), target)
     wait([future])
-    assert is_filled(target)
+    assert matches_kv(target)
     stream.synchronize()
-    assert is_filled(target), "the target's zeroing ran after the load"
-    assert b"".join(cache.get_cache(key(1)).data) == KV.numpy().tobytes()
+    assert matches_kv(target), "the target's zeroing ran after the load"
+    assert b"".join(cache.get_cache(make_key(1)).data) == KV.numpy().tobytes()
 
 
-def test_async_calls_use_the_stream_on_which_they_were_made(gpu, cache):
+def test_async_calls_use_the_callers_cuda_stream(gpu, cache):
     client = pinfold.AsyncConnection(cache._loop)
 
-    async def on_new_stream(call):
+    async def call_on_new_stream(call):
         with torch.cuda.stream(stream := torch.cuda.Stream()), torch.inference_mode():
             task = asyncio.create_task(call())
         await task
         stream.synchronize()
 
-    async def main():
-        await on_new_stream(lambda: client.put_cache(key(0), computed(gpu)))
-        await on_new_stream(lambda: client.put_many((key(1), computed(gpu)) for _ in range(1)))
-        await on_new_stream(lambda: client.store_chain([key(2)], chunks=[computed(gpu)]))
-        async with await client.begin(key(3), KV[0].nbytes) as writer:
+    async def scenario():
+        await call_on_new_stream(lambda: client.put_cache(make_key(0), make_pending_kv(gpu)))
+        await call_on_new_stream(
+            lambda: client.put_many((make_key(1), make_pending_kv(gpu)) for _ in range(1))
+        )
+        await call_on_new_stream(
+            lambda: client.store_chain([make_key(2)], chunks=[make_pending_kv(gpu)])
+        )
+        async with await client.begin(make_key(3), KV[0].nbytes) as writer:
             for index in range(3):
-                await on_new_stream(lambda index=index: writer.write(index, computed(gpu)[index]))
+                await call_on_new_stream(
+                    lambda index=index: writer.write(index, make_pending_kv(gpu)[index])
+                )
             await writer.seal()
-        await on_new_stream(lambda: client.get_into(key(0), target()))
-        await on_new_stream(lambda: client.get_into_many([(key(1), target())]))
-        await on_new_stream(lambda: client.load_prefix([key(2), key(3)], [target(), target()]))
+        await call_on_new_stream(lambda: client.get_into(make_key(0), make_target()))
+        await call_on_new_stream(lambda: client.get_into_many([(make_key(1), make_target())]))
+        await call_on_new_stream(
+            lambda: client.load_prefix([make_key(2), make_key(3)], [make_target(), make_target()])
+        )
 
-    def target():
+    def make_target():
         gpu.delay()
-        targets.append(empty())
+        targets.append(make_device_zeros())
         return targets[-1]
 
     targets = []
-    asyncio.run(main())
-    assert list(map(is_filled, targets)) == [True] * 4
+    asyncio.run(scenario())
+    assert list(map(matches_kv, targets)) == [True] * 4
 
 
-def test_slab_is_on_the_callers_device(gpu):
+def test_hbm_slab_is_on_the_callers_device(gpu):
     last = torch.cuda.device_count() - 1
     with torch.cuda.device(last), torch.inference_mode(), LocalCache("8MiB", hbm="2MiB") as cache:
         assert cache._loop.device.tier.device == torch.device("cuda", last)
-        cache.put_cache(key(1), computed(gpu), tier=Tier.HBM, timeout_ms=3_000)
-        assert load(cache, 1) is Tier.HBM
+        cache.put_cache(make_key(1), make_pending_kv(gpu), tier=Tier.HBM, timeout_ms=3_000)
+        assert load_and_verify(cache, 1) is Tier.HBM
 
 
-def test_slab_is_zeroed_before_the_first_copy(gpu):
+def test_hbm_slab_is_zeroed_before_the_first_copy(gpu):
     gpu.delay()
-    tier, one = HbmTier(8), make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
-    TierConformance.put(tier, one)
+    tier, sample = HbmTier(8), make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
+    TierConformance.put(tier, sample)
     torch.cuda.current_stream().synchronize()
-    TierConformance.assert_readable(tier, one)
+    TierConformance.assert_readable(tier, sample)
 
 
-def test_device_checksums_hold_through_demotion_and_restart(gpu, tmp_path):
+def test_device_checksums_survive_demotion_and_restart(gpu, tmp_path):
     with LocalCache("1MiB", "64MiB", tmp_path, hbm="1MiB") as cache:
-        kv = computed(gpu)
-        assert all(cache.put_cache(key(n), kv, tier=Tier.HBM).created for n in range(16))
-        assert {load(cache, n) for n in reversed(range(16))} == {Tier.HBM, Tier.DRAM, Tier.SSD}
+        kv = make_pending_kv(gpu)
+        assert all(cache.put_cache(make_key(n), kv, tier=Tier.HBM).created for n in range(16))
+        assert {load_and_verify(cache, n) for n in reversed(range(16))} == {
+            Tier.HBM,
+            Tier.DRAM,
+            Tier.SSD,
+        }
     with LocalCache("1MiB", "64MiB", tmp_path) as cache:
-        assert {load(cache, n) for n in range(16)} == {Tier.SSD}
+        assert {load_and_verify(cache, n) for n in range(16)} == {Tier.SSD}
 
 
-def test_group_larger_than_the_slab_goes_to_dram(gpu):
+def test_group_larger_than_the_hbm_slab_goes_to_dram(gpu):
     with LocalCache("8MiB", hbm="64KiB") as cache:
-        cache.put_cache(key(1), computed(gpu), tier=Tier.HBM)
-        assert load(cache, 1) is Tier.DRAM
+        cache.put_cache(make_key(1), make_pending_kv(gpu), tier=Tier.HBM)
+        assert load_and_verify(cache, 1) is Tier.DRAM
 
 
-def test_equal_bytes_can_be_put_again_for_another_tier(gpu, cache):
+def test_repeated_put_for_another_tier_is_idempotent(gpu, cache):
     for first, second in ((Tier.HBM, Tier.DRAM), (Tier.DRAM, Tier.HBM)):
-        cache.put_cache(key(first), computed(gpu), tier=first)
-        assert not cache.put_cache(key(first), list(KV), tier=second).created
+        cache.put_cache(make_key(first), make_pending_kv(gpu), tier=first)
+        assert not cache.put_cache(make_key(first), list(KV), tier=second).created
 
 
 @pytest.mark.parametrize("algorithm", ["", "xxh3"])
 def test_corrupt_device_memory_is_never_delivered(gpu, cache, algorithm):
-    cache.put_cache(key(1), computed(gpu), tier=Tier.HBM, checksum=algorithm)
-    assert load(cache, 1) is Tier.HBM
+    cache.put_cache(make_key(1), make_pending_kv(gpu), tier=Tier.HBM, checksum=algorithm)
+    assert load_and_verify(cache, 1) is Tier.HBM
     cache._loop.device.tier._slab[70_000:70_001].add_(1)
     with pytest.raises(pinfold.CallFailed, match="Corrupt"):
-        load(cache, 1)
+        load_and_verify(cache, 1)
 
 
 def test_device_checksum_detects_bit_flips_and_reordering():
@@ -203,7 +226,7 @@ def test_device_checksum_detects_bit_flips_and_reordering():
 
 
 @pytest.mark.processes
-def test_hbm_of_a_node_process_is_capacity_below_shared_memory():
+def test_node_process_uses_hbm_as_a_tier_below_dram():
     values = {
         "node.dram": "1MiB",
         "node.hbm": "8MiB",
@@ -215,56 +238,62 @@ def test_hbm_of_a_node_process_is_capacity_below_shared_memory():
         pinfold.connect(cluster.endpoint) as cache,
     ):
         for n in range(12):
-            cache.put_cache(key(n), list(KV))
-        assert [cache.get_cache(key(n)).tier for n in (11, 0)] == [Tier.DRAM, Tier.HBM]
-        until(lambda: cache.get_cache(key(0)).tier is Tier.DRAM, "promoted to shared memory")
+            cache.put_cache(make_key(n), list(KV))
+        assert [cache.get_cache(make_key(n)).tier for n in (11, 0)] == [Tier.DRAM, Tier.HBM]
+        wait_until(
+            lambda: cache.get_cache(make_key(0)).tier is Tier.DRAM, "promoted to shared memory"
+        )
 
 
-def test_evicted_group_is_a_miss(gpu, cache):
-    cache.put_cache(key(1), computed(gpu), tier=Tier.HBM)
-    cache.evict_cache(key(1))
-    assert cache.load_prefix([key(1)], [empty()]) == []
+def test_evicted_hbm_group_is_a_miss(gpu, cache):
+    cache.put_cache(make_key(1), make_pending_kv(gpu), tier=Tier.HBM)
+    cache.evict_cache(make_key(1))
+    assert cache.load_prefix([make_key(1)], [make_device_zeros()]) == []
 
 
 @injects_faults
-def test_graph_capture_does_not_lose_the_device(gpu):
-    tier, one = HbmTier(8), make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
-    TierConformance.put(tier, one)
+def test_cuda_graph_capture_does_not_disable_the_hbm_tier(gpu):
+    tier, sample = HbmTier(8), make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
+    TierConformance.put(tier, sample)
     with gpu.capture(), pytest.raises(pinfold.TierError, match="capturing"):
-        tier.load(one.instance, one.spec, (0,))
-    TierConformance.assert_readable(tier, one)
+        tier.load(sample.instance, sample.spec, (0,))
+    TierConformance.assert_readable(tier, sample)
 
 
 @injects_faults
-def test_event_is_queried_again_after_its_deadline(gpu):
-    tier, one = HbmTier(8, timeout_s=0), make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
-    TierConformance.put(tier, one)
-    TierConformance.assert_readable(tier, one)
+def test_cuda_event_is_queried_again_after_its_deadline(gpu):
+    tier, sample = HbmTier(8, timeout_s=0), make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
+    TierConformance.put(tier, sample)
+    TierConformance.assert_readable(tier, sample)
 
 
 @injects_faults
 def test_put_without_scratch_memory_takes_the_host_path(gpu, cache):
-    kv = computed(gpu)
+    kv = make_pending_kv(gpu)
     gpu.is_full = True
-    cache.put_cache(key(1), kv, tier=Tier.HBM)
+    cache.put_cache(make_key(1), kv, tier=Tier.HBM)
     gpu.is_full = False
-    assert load(cache, 1) is Tier.HBM
+    assert load_and_verify(cache, 1) is Tier.HBM
 
 
 @injects_faults
-def test_lost_tier_gets_no_promotions_or_puts(gpu, tmp_path, monkeypatch):
+def test_lost_hbm_tier_gets_no_promotions_or_puts(gpu, tmp_path, monkeypatch):
     with LocalCache("1MiB", "4MiB", tmp_path, hbm="8MiB") as cache:
-        cache.put_cache(key("cold"), list(KV), tier=Tier.SSD)
-        cache.put_many([(key(name), list(KV)) for name in ("read", "unread")], tier=Tier.HBM)
+        cache.put_cache(make_key("cold"), list(KV), tier=Tier.SSD)
+        cache.put_many([(make_key(name), list(KV)) for name in ("read", "unread")], tier=Tier.HBM)
         gpu.error = "CUDA error: an illegal memory access was encountered"
         with pytest.raises(pinfold.CallFailed):
-            cache.get_cache(key("read"))
-        until(lambda: cache.find_prefix([key("unread")]) == 0, "its contents are reported lost")
+            cache.get_cache(make_key("read"))
+        wait_until(
+            lambda: cache.find_prefix([make_key("unread")]) == 0, "its contents are reported lost"
+        )
         writes = []
         monkeypatch.setattr(HbmTier, "write", lambda *args: writes.append(args))
-        until(lambda: writes or cache.get_cache(key("cold")).tier is Tier.DRAM, "promoted")
-        assert writes == []
-        assert all(cache.put_cache(key(n), list(KV), tier=Tier.HBM).created for n in range(40)), (
-            "the puts exceed the capacity of the remaining tiers"
+        wait_until(
+            lambda: writes or cache.get_cache(make_key("cold")).tier is Tier.DRAM, "promoted"
         )
+        assert writes == []
+        assert all(
+            cache.put_cache(make_key(n), list(KV), tier=Tier.HBM).created for n in range(40)
+        ), "the puts exceed the capacity of the remaining tiers"
         assert writes == []

@@ -11,8 +11,8 @@ from pinfold.core.ids import group_id
 from pinfold.engines.chunks import Chunks, block_count
 from pinfold.engines.inventory import Entry, Inventory
 from pinfold.local import LocalCache
-from tests.support.engine_cluster import nobody_hears, share
-from tests.support.processes import until
+from tests.support.engine_cluster import raise_deadline_reached, share_cache
+from tests.support.processes import wait_until
 
 SIZE = 4_096
 KEYS = [Key("t", "m", "r", Layout(), str(number), 1) for number in range(4)]
@@ -25,84 +25,84 @@ def cache():
 
 
 @pytest.fixture
-def engine(cache, monkeypatch):
-    share(cache, monkeypatch)
+def make_engine(cache, monkeypatch):
+    share_cache(cache, monkeypatch)
     with ExitStack() as stack:
         yield lambda **options: stack.enter_context(closing(Chunks("the-endpoint", **options)))
 
 
-def filled(keys=KEYS):
+def random_chunks(keys=KEYS):
     """Pair each key with one block of random bytes."""
     return [(key, [os.urandom(SIZE)]) for key in keys]
 
 
-def test_a_chunk_above_64_mib_round_trips(engine):
+def test_chunk_above_64_mib_round_trips(make_engine):
     data = os.urandom(2**20 + 1) * 65
     key, target, chunks = (
         Key("t", "m", "r", Layout(), "p", block_count(len(data))),
         bytearray(len(data)),
-        engine(),
+        make_engine(),
     )
     assert chunks.store([(key, [data])]) == chunks.load([(key, [target])]) == [True]
     assert (target == data) is True
 
 
-def test_a_second_store_with_other_bytes_or_another_label_succeeds(engine):
-    assert engine(label="a").store(filled(KEYS[::2])) == [True] * 2
-    second = engine(label="b")
+def test_storing_a_chunk_again_with_other_bytes_succeeds(make_engine):
+    assert make_engine(label="a").store(random_chunks(KEYS[::2])) == [True] * 2
+    second = make_engine(label="b")
     assert (
-        second.store_missing(filled())
-        == second.store(filled())
-        == second.store_missing(filled())
+        second.store_missing(random_chunks())
+        == second.store(random_chunks())
+        == second.store_missing(random_chunks())
         == [True] * 4
     )
     assert second.take_counts() == {"stored": 2, "existed": 10}
     assert sys.getswitchinterval() <= 0.0005
 
 
-def test_nodes_are_contacted_before_the_first_load(engine, cache, monkeypatch):
+def test_nodes_are_contacted_before_the_first_load(make_engine, cache, monkeypatch):
     contacted = []
     monkeypatch.setattr(cache, "stat", contacted.append)
-    engine().store(filled())
+    make_engine().store(random_chunks())
     assert contacted == []
     for _ in range(2):
-        assert engine().find(KEYS, 0) == [True] * 4
-    until(lambda: len(contacted) == 2, "each engine has contacted the node once")
+        assert make_engine().find(KEYS, 0) == [True] * 4
+    wait_until(lambda: len(contacted) == 2, "each engine has contacted the node once")
 
 
-def test_hits_stay_pinned_within_the_limit_until_their_request_ends(engine, cache, monkeypatch):
-    chunks = engine(keep=f"{5 * SIZE}B")
-    chunks.store(filled())
+def test_hits_stay_pinned_up_to_the_limit_until_request_end(make_engine, cache, monkeypatch):
+    chunks = make_engine(keep=f"{5 * SIZE}B")
+    chunks.store(random_chunks())
     for request in ("r1", "r2"):
         chunks.begin(request)
         assert chunks.find(KEYS, 4 * SIZE, request) == [True] * 4
         assert cache.status().holds == 4
     with monkeypatch.context() as patch:
-        patch.setattr(cache, "release_request", nobody_hears)
+        patch.setattr(cache, "release_request", raise_deadline_reached)
         chunks.end("r1")
-        until(lambda: "DeadlineReached" in chunks.take_counts(), "the release has failed")
+        wait_until(lambda: "DeadlineReached" in chunks.take_counts(), "the release has failed")
     assert chunks.find(KEYS, 4 * SIZE, "r2") == [True] * 4
     assert cache.status().holds == 8
     chunks.end("r2")
-    until(lambda: cache.status().holds == 0, "both requests are released")
+    wait_until(lambda: cache.status().holds == 0, "both requests are released")
 
 
-def test_misses_do_not_count_against_the_pin_limit(engine, cache):
-    chunks = engine(keep=f"{5 * SIZE}B")
+def test_misses_do_not_count_against_the_pin_limit(make_engine, cache):
+    chunks = make_engine(keep=f"{5 * SIZE}B")
     for request in ("r1", "r2"):
         chunks.begin(request)
     assert chunks.find(KEYS, 4 * SIZE, "r1") == [False] * 4
-    chunks.store(filled())
+    chunks.store(random_chunks())
     assert chunks.find(KEYS, 4 * SIZE, "r2") == [True] * 4
     assert cache.status().holds == 4
 
 
-def test_an_outage_logs_one_warning_and_one_recovery(engine, cache, monkeypatch, caplog):
+def test_outage_logs_one_warning_and_one_recovery(make_engine, cache, monkeypatch, caplog):
     caplog.set_level("INFO", "pinfold.engines")
-    chunks = engine()
+    chunks = make_engine()
     for _ in range(3):
         with monkeypatch.context() as patch:
-            patch.setattr(cache, "locate_chain", nobody_hears)
+            patch.setattr(cache, "locate_chain", raise_deadline_reached)
             assert chunks.find(KEYS, 0) == chunks.find(KEYS, 0) == [False] * 4
         chunks.find(KEYS, 0)
     down, up = [line for line in caplog.messages if "the-endpoint" in line]
@@ -110,23 +110,23 @@ def test_an_outage_logs_one_warning_and_one_recovery(engine, cache, monkeypatch,
     assert "reachable again" in up
 
 
-def test_the_inventory_is_bounded_and_reports_removals(engine, cache, monkeypatch):
-    chunks, stored, removed = engine(), [], []
-    chunks.store(filled())
+def test_engine_inventory_is_bounded_and_reports_removals(make_engine, cache, monkeypatch):
+    chunks, stored, removed = make_engine(), [], []
+    chunks.store(random_chunks())
     entries = {number: Entry(group_id(key), SIZE) for number, key in enumerate(KEYS)}
     with closing(
         Inventory(
             chunks, 3, lambda names, _: stored.extend(names), lambda names, _: removed.extend(names)
         )
-    ) as known:
-        assert known.add(entries) == 4 * SIZE
-        stale = known.select([1])
-        assert known.add({1: entries[1]}) == 0
-        known.remove(stale)
+    ) as inventory:
+        assert inventory.add(entries) == 4 * SIZE
+        stale = inventory.select([1])
+        assert inventory.add({1: entries[1]}) == 0
+        inventory.remove(stale)
         with monkeypatch.context() as patch:
-            patch.setattr(cache, "locate", nobody_hears)
-            known.poll()
-        assert (stored, removed, len(known)) == ([0, 1, 2, 3], [0], 3)
+            patch.setattr(cache, "locate", raise_deadline_reached)
+            inventory.poll()
+        assert (stored, removed, len(inventory)) == ([0, 1, 2, 3], [0], 3)
         cache.evict_cache(KEYS[3])
-        known.poll()
+        inventory.poll()
         assert removed == [0, 3]

@@ -5,7 +5,7 @@ import pytest
 import pinfold
 
 
-def test_limits_take_units_and_refuse_what_is_unclear():
+def test_set_limits_parses_units_and_rejects_ambiguity():
     with pinfold.LocalCache() as cache:
         limits = cache.set_limits(
             "t", read_bytes_per_s=2e6, write_bytes_per_s="3 MiB/s", quota_bytes="1G"

@@ -38,7 +38,7 @@ def cache():
         yield cache
 
 
-def raw(tensor):
+def tensor_bytes(tensor):
     return (
         torch.empty(tensor.shape, dtype=tensor.dtype)
         .copy_(tensor.cpu())
@@ -49,7 +49,7 @@ def raw(tensor):
     )
 
 
-def random_view(rng, shape, dtype):
+def make_random_view(rng, shape, dtype):
     """Return a random tensor, its host copy, and a function that selects a `shape` view of
     either.
     """
@@ -69,7 +69,7 @@ def random_view(rng, shape, dtype):
     )
 
 
-def spelled(rng, blocks):
+def randomize_block_types(rng, blocks):
     """Return `blocks` as a list in a randomly chosen form: tensors, arrays or tuples of slices."""
     if (
         blocks.is_cpu
@@ -80,7 +80,7 @@ def spelled(rng, blocks):
     return [tuple(block) if block.ndim > 1 and rng.random() < 0.4 else block for block in blocks]
 
 
-def test_random_round_trips_are_exact_or_refused(monkeypatch):
+def test_random_tensor_round_trips_are_exact_or_refused(monkeypatch):
     make_gpu(monkeypatch)
     with LocalCache("32MiB", hbm="16MiB") as cache:
         for seed in range(200):
@@ -88,19 +88,23 @@ def test_random_round_trips_are_exact_or_refused(monkeypatch):
             dtype, shape = rng.choice(DTYPES), [rng.randint(1, 5) for _ in range(rng.randint(2, 4))]
             key = Key("t", "m", "1", Layout(dtype, shape[1:]), str(seed), shape[0])
             with torch.inference_mode(rng.random() < 0.5):
-                pool, host, select = random_view(rng, shape, dtype)
+                pool, host, select = make_random_view(rng, shape, dtype)
                 values = select(host)
                 cache.put_cache(
-                    key, spelled(rng, select(pool)), tier=rng.choice([Tier.HBM, Tier.DRAM])
+                    key,
+                    randomize_block_types(rng, select(pool)),
+                    tier=rng.choice([Tier.HBM, Tier.DRAM]),
                 )
-                assert b"".join(cache.get_cache(key).data) == raw(values), seed
+                assert b"".join(cache.get_cache(key).data) == tensor_bytes(values), seed
                 other = (
                     [shape[0], *rng.sample(shape[1:], len(shape) - 1)]
                     if rng.random() < 0.3
                     else shape
                 )
-                pool, expected, select = random_view(rng, other, dtype)
-                target = select(pool) if rng.random() < 0.4 else spelled(rng, select(pool))
+                pool, expected, select = make_random_view(rng, other, dtype)
+                target = (
+                    select(pool) if rng.random() < 0.4 else randomize_block_types(rng, select(pool))
+                )
                 if other == shape:
                     select(expected).copy_(values)
             if other == shape:
@@ -108,7 +112,7 @@ def test_random_round_trips_are_exact_or_refused(monkeypatch):
             else:
                 with pytest.raises(ValueError, match="but the key's layout specifies"):
                     cache.get_into(key, target)
-            assert raw(pool) == raw(expected), seed
+            assert tensor_bytes(pool) == tensor_bytes(expected), seed
 
 
 @pytest.mark.parametrize(
@@ -126,23 +130,23 @@ def test_random_round_trips_are_exact_or_refused(monkeypatch):
         (np.zeros(512, object), "Python objects"),
     ],
 )
-def test_unsuitable_target_is_refused(cache, target, message):
+def test_unsuitable_target_tensor_is_refused(cache, target, message):
     with pytest.raises(ValueError, match=message):
         cache.get_into(KEY, target)
 
 
-def test_shaped_target_needs_the_exact_size_if_the_layout_is_unknown(cache):
+def test_shaped_target_needs_exact_size_without_a_layout(cache):
     with pytest.raises(ValueError, match="the buffer has 16384"):
         cache.get_into(group_id(KEY), torch.zeros(2, 4, 64, 8))
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.uint8])
-def test_flat_target_may_be_larger_and_keeps_its_tail(cache, monkeypatch, device, dtype):
+def test_oversized_flat_buffer_keeps_its_tail(cache, monkeypatch, device, dtype):
     make_gpu(monkeypatch)
     target = torch.zeros(5_000, dtype=dtype, device=device)
     cache.get_into(KEY, target)
-    assert raw(target) == raw(KV).ljust(target.nbytes, b"\0")
+    assert tensor_bytes(target) == tensor_bytes(KV).ljust(target.nbytes, b"\0")
 
 
 def test_tensors_that_require_grad_are_accepted(cache):
@@ -154,9 +158,11 @@ def test_tensors_that_require_grad_are_accepted(cache):
 @pytest.mark.parametrize("is_shared", [True, False])
 @pytest.mark.parametrize("cancel", [True, False])
 def test_future_is_done_only_when_its_buffer_is_filled(cache, monkeypatch, is_shared, cancel):
-    copying, go, finish = Event(), Event(), ReadTarget.flush_staging
+    copying, proceed, finish = Event(), Event(), ReadTarget.flush_staging
     monkeypatch.setattr(
-        ReadTarget, "flush_staging", lambda target: (copying.set(), go.wait(30), finish(target))
+        ReadTarget,
+        "flush_staging",
+        lambda target: (copying.set(), proceed.wait(30), finish(target)),
     )
     if not is_shared:
         monkeypatch.setattr(type(cache._loop), "shared_memory", {})
@@ -165,7 +171,7 @@ def test_future_is_done_only_when_its_buffer_is_filled(cache, monkeypatch, is_sh
     assert copying.wait(10)
     assert not cancel or future.cancel()
     assert not future.done()
-    go.set()
+    proceed.set()
     assert wait([future], 30).done
     assert future.cancelled() == cancel
     assert torch.equal(target, KV)

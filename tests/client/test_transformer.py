@@ -16,14 +16,14 @@ from attrs import evolve
 from torch import Tensor
 
 import pinfold
-from benchmarks.toy import Toy
+from benchmarks.toy import ToyTransformer
 from pinfold.core.ids import Key, Layout, Tier
 from pinfold.local import LocalCache
-from tests.support.processes import until
+from tests.support.processes import wait_until
 
 DEVICE = os.environ.get("PINFOLD_DEVICE", "cpu")
 LAYERS, HEADS, DIM, VOCABULARY = 3, 4, 16, 97
-PREFIX, REST = list(range(5, 69)), [7, 11, 13]
+PREFIX, SUFFIX = list(range(5, 69)), [7, 11, 13]
 LAYOUT = Layout("float32", (2, HEADS, len(PREFIX), DIM))
 KEY = Key(
     "tenant",
@@ -38,35 +38,37 @@ KEY = Key(
 
 
 @pytest.fixture(scope="module")
-def toy() -> Toy:
-    return Toy(LAYERS, HEADS, DIM, VOCABULARY, DEVICE)
+def toy_model() -> ToyTransformer:
+    return ToyTransformer(LAYERS, HEADS, DIM, VOCABULARY, DEVICE)
 
 
-def stored(cache: Any, toy: Toy, tier: Tier = Tier.DRAM) -> None:
+def store_prefix(cache: Any, model: ToyTransformer, tier: Tier = Tier.DRAM) -> None:
     """Store the prefix's KV layer by layer, as an engine computes it."""
-    _, kept = toy(PREFIX)
-    with cache.begin(KEY, kept[0].nbytes, tier=tier) as writer:
-        for layer, both in enumerate(kept):
-            writer.write(layer, both)
+    _, layers = model(PREFIX)
+    with cache.begin(KEY, layers[0].nbytes, tier=tier) as writer:
+        for layer, kv in enumerate(layers):
+            writer.write(layer, kv)
         writer.seal()
 
 
-def fetched(cache: Any) -> list[Tensor]:
+def load_prefix(cache: Any) -> list[Tensor]:
     past = [torch.empty(LAYOUT.shape, device=DEVICE) for _ in range(LAYERS)]
     cache.get_into(KEY, past)
     return past
 
 
-def lies_in(cache: Any, *tiers: Tier) -> bool:
+def is_in_tier(cache: Any, *tiers: Tier) -> bool:
     return cache.get_cache(KEY, blocks=[0]).tier in tiers
 
 
-def test_logits_are_the_same_to_the_bit_wherever_the_kv_has_lain(toy: Toy, tmp_path: Path) -> None:
+def test_logits_are_bit_identical_from_every_tier(
+    toy_model: ToyTransformer, tmp_path: Path
+) -> None:
     """Covers DRAM, SSD, a reopened cache and the HBM tier."""
-    expected, _ = toy(REST, toy(PREFIX)[1])
+    expected, _ = toy_model(SUFFIX, toy_model(PREFIX)[1])
     with LocalCache("4MiB", "64MiB", tmp_path) as cache:
-        stored(cache, toy)
-        assert torch.equal(toy(REST, fetched(cache))[0], expected)
+        store_prefix(cache, toy_model)
+        assert torch.equal(toy_model(SUFFIX, load_prefix(cache))[0], expected)
         numbers = count()
 
         def is_on_disk() -> bool:
@@ -76,39 +78,39 @@ def test_logits_are_the_same_to_the_bit_wherever_the_kv_has_lain(toy: Toy, tmp_p
             cache.put_cache(Key("t", "m", "1", Layout(), str(next(numbers)), 1), [bytes(2**20)])
             return cache.locate([KEY], touch=False).routes[0].tier is Tier.SSD
 
-        until(is_on_disk, "the prefix is demoted to SSD")
-        assert torch.equal(toy(REST, fetched(cache))[0], expected)
+        wait_until(is_on_disk, "the prefix is demoted to SSD")
+        assert torch.equal(toy_model(SUFFIX, load_prefix(cache))[0], expected)
     with LocalCache("4MiB", "64MiB", tmp_path, hbm="4MiB", device=DEVICE) as cache:
-        assert torch.equal(toy(REST, fetched(cache))[0], expected)
+        assert torch.equal(toy_model(SUFFIX, load_prefix(cache))[0], expected)
         cache.evict_cache(KEY)
         cache.await_gone(KEY)
-        stored(cache, toy, Tier.HBM)
-        assert lies_in(cache, Tier.HBM)
-        assert torch.equal(toy(REST, fetched(cache))[0], expected)
+        store_prefix(cache, toy_model, Tier.HBM)
+        assert is_in_tier(cache, Tier.HBM)
+        assert torch.equal(toy_model(SUFFIX, load_prefix(cache))[0], expected)
 
 
-def test_one_flipped_byte_is_a_miss_and_never_wrong_kv(toy: Toy) -> None:
+def test_one_flipped_byte_is_a_miss_not_wrong_kv(toy_model: ToyTransformer) -> None:
     with LocalCache("4MiB") as cache:
-        stored(cache, toy)
+        store_prefix(cache, toy_model)
         tier = cache._loop._wire._storage_executor._tier_set.tiers[Tier.DRAM]  # type: ignore[attr-defined]
         tier._slab[5_000] ^= 1
         with pytest.raises(pinfold.CallFailed, match="Corrupt"):
-            fetched(cache)
+            load_prefix(cache)
 
 
-def test_a_tensor_that_is_not_what_the_key_says_is_refused(toy: Toy) -> None:
-    _, kept = toy(PREFIX)
+def test_tensor_that_mismatches_the_key_layout_is_refused(toy_model: ToyTransformer) -> None:
+    _, layers = toy_model(PREFIX)
     with LocalCache("4MiB") as cache:
-        for wrong, sentence in (
+        for wrong, message in (
             (
-                [each.half() for each in kept],
+                [each.half() for each in layers],
                 "has dtype float16, but the key's layout specifies float32",
             ),
-            ([each.reshape(2, HEADS, DIM, -1) for each in kept], "has shape"),
+            ([each.reshape(2, HEADS, DIM, -1) for each in layers], "has shape"),
         ):
-            with pytest.raises(ValueError, match=sentence):
+            with pytest.raises(ValueError, match=message):
                 cache.put_cache(KEY, wrong)
-        cache.put_cache(KEY, kept)
+        cache.put_cache(KEY, layers)
         with pytest.raises(ValueError, match="has dtype float64"):
             cache.get_into(KEY, [torch.empty(LAYOUT.shape, dtype=torch.float64)] * LAYERS)
         with pytest.raises(ValueError, match="its buffer has 10"):
@@ -118,9 +120,9 @@ def test_a_tensor_that_is_not_what_the_key_says_is_refused(toy: Toy) -> None:
         with pytest.raises(ValueError, match="has dtype float64"):
             cache.get_into(KEY, torch.empty((LAYERS, *LAYOUT.shape), dtype=torch.float64))
         with pytest.raises(ValueError, match=r"specifies uint8: use Layout\('float32'"):
-            cache.put_cache(evolve(KEY, layout=pinfold.Layout()), kept)
+            cache.put_cache(evolve(KEY, layout=pinfold.Layout()), layers)
         with pytest.raises(TypeError, match=r"requires a `pinfold.Key`, got 'hello'"):
-            cache.put_cache("hello", kept)  # type: ignore[arg-type]
+            cache.put_cache("hello", layers)  # type: ignore[arg-type]
         with pytest.raises(TypeError, match="16-byte group ID, got 'hello'"):
             cache.get_cache("hello")  # type: ignore[arg-type]
         assert pinfold.Layout(torch.float32, list(LAYOUT.shape)) == LAYOUT  # type: ignore[arg-type]

@@ -32,19 +32,19 @@ SIZES = {
 }
 
 
-def tiny(kind="llama", **config):
+def make_tiny_model(kind="llama", **config):
     library = import_module("transformers")  # imported late: it takes seconds
     torch.manual_seed(0)
     auto = library.AutoModelForSeq2SeqLM if kind == "t5" else library.AutoModelForCausalLM
     return auto.from_config(library.AutoConfig.for_model(kind, **SIZES | config)).to(DEVICE).eval()
 
 
-def wrap(model, cache, **options):
+def make_prefix_cache(model, cache, **options):
     return import_module("pinfold.engines.transformers").PrefixCache(model, cache, **options)
 
 
 @pytest.fixture(autouse=True)
-def one_thread():
+def single_torch_thread():
     before = torch.get_num_threads()
     torch.set_num_threads(1)
     yield
@@ -57,7 +57,7 @@ def cache():
         yield cache
 
 
-def hits(cached, prompt=PROMPT, tolerance=1e-4, **options):
+def count_hit_tokens(cached, prompt=PROMPT, tolerance=1e-4, **options):
     """Generate once, check that the output equals the plain model's, and return the cached
     tokens.
     """
@@ -70,7 +70,7 @@ def hits(cached, prompt=PROMPT, tolerance=1e-4, **options):
     return cached.cached_tokens
 
 
-def warnings(caplog):
+def engine_warnings(caplog):
     return [
         record.getMessage()
         for record in caplog.records
@@ -80,23 +80,23 @@ def warnings(caplog):
 
 @pytest.mark.parametrize("kind", ["llama", "gpt2", "qwen3", "bloom"])
 def test_longest_cached_prefix_is_loaded(cache, kind, caplog):
-    cached = wrap(tiny(kind), cache)
+    cached = make_prefix_cache(make_tiny_model(kind), cache)
     forked = torch.cat([PROMPT[:, :100], PROMPT[:, :100]], 1)
     prompts = PROMPT, PROMPT, PROMPT[:, :128], PROMPT[:, :10], forked, forked
-    assert [hits(cached, prompt) for prompt in prompts] == [0, 128, 127, 0, 64, 192]
+    assert [count_hit_tokens(cached, prompt) for prompt in prompts] == [0, 128, 127, 0, 64, 192]
     with torch.inference_mode():
-        assert hits(cached, do_sample=True, repetition_penalty=1.5) == 128
-    assert warnings(caplog) == []
+        assert count_hit_tokens(cached, do_sample=True, repetition_penalty=1.5) == 128
+    assert engine_warnings(caplog) == []
 
 
-def test_keys_and_values_of_different_shapes(cache):
-    model = tiny("deepseek_v3", num_key_value_heads=4, q_lora_rank=8, kv_lora_rank=8)
-    cached = wrap(model, cache)
-    assert [hits(cached), hits(cached)] == [0, 128]
+def test_keys_and_values_of_different_shapes_are_cached(cache):
+    model = make_tiny_model("deepseek_v3", num_key_value_heads=4, q_lora_rank=8, kv_lora_rank=8)
+    cached = make_prefix_cache(model, cache)
+    assert [count_hit_tokens(cached), count_hit_tokens(cached)] == [0, 128]
 
 
-def test_hit_computes_only_the_rest(cache, monkeypatch):
-    cached, lengths = wrap(tiny(), cache), []
+def test_prefix_hit_computes_only_the_suffix(cache, monkeypatch):
+    cached, lengths = make_prefix_cache(make_tiny_model(), cache), []
     embedding = cached.model.get_input_embeddings()
     monkeypatch.setattr(
         embedding, "forward", lambda ids: lengths.append(ids.shape[1]) or embedding.weight[ids]
@@ -107,10 +107,10 @@ def test_hit_computes_only_the_rest(cache, monkeypatch):
 
 
 @pytest.mark.parametrize("hbm", [0, "1MiB"])
-def test_prefix_survives_reopening(tmp_path, hbm):
+def test_cached_prefix_survives_reopening(tmp_path, hbm):
     for expected in (0, 128):
         with pinfold.LocalCache("4MiB", "16MiB", tmp_path, hbm=hbm, device=DEVICE) as cache:
-            assert hits(wrap(tiny(), cache)) == expected
+            assert count_hit_tokens(make_prefix_cache(make_tiny_model(), cache)) == expected
 
 
 @pytest.mark.processes
@@ -121,21 +121,28 @@ def test_cluster_shares_prefixes_and_its_outage_is_a_miss(caplog):
         endpoint = cluster.endpoint
         for tenant, expected in (("a", 0), ("a", 128), ("b", 0)):
             with pinfold.connect(endpoint) as cache:
-                assert hits(wrap(tiny(), cache, tenant=tenant)) == expected
+                assert (
+                    count_hit_tokens(make_prefix_cache(make_tiny_model(), cache, tenant=tenant))
+                    == expected
+                )
     with pinfold.connect(endpoint, timeout_ms=100) as cache:
-        cached = wrap(tiny(), cache, tenant="a")
-        assert [hits(cached), hits(cached)] == [0, 0]
-    assert len(warnings(caplog)) == 1
+        cached = make_prefix_cache(make_tiny_model(), cache, tenant="a")
+        assert [count_hit_tokens(cached), count_hit_tokens(cached)] == [0, 0]
+    assert len(engine_warnings(caplog)) == 1
 
 
 def test_chunk_lost_after_the_lookup_is_recomputed(cache, monkeypatch):
-    cached = wrap(tiny(), cache)
+    cached = make_prefix_cache(make_tiny_model(), cache)
     monkeypatch.setattr(cache, "find_prefix", len)
-    assert [hits(cached, PROMPT[:, :70]), hits(cached), hits(cached)] == [0, 64, 128]
+    assert [
+        count_hit_tokens(cached, PROMPT[:, :70]),
+        count_hit_tokens(cached),
+        count_hit_tokens(cached),
+    ] == [0, 64, 128]
 
 
-def test_changed_weights_miss(cache):
-    cached = wrap(tiny(), cache)
+def test_changed_weights_cause_a_cache_miss(cache):
+    cached = make_prefix_cache(make_tiny_model(), cache)
     weight = cached.model.model.layers[0].self_attn.k_proj.weight
     for change in (
         lambda: None,
@@ -145,39 +152,42 @@ def test_changed_weights_miss(cache):
         cached.model.double,
     ):
         change()
-        assert [hits(cached), hits(cached)] == [0, 128]
-    assert hits(wrap(tiny(rms_norm_eps=0.1), cache)) == 0
-    cached = wrap(tiny(), cache)
-    assert hits(cached) == 128
+        assert [count_hit_tokens(cached), count_hit_tokens(cached)] == [0, 128]
+    assert count_hit_tokens(make_prefix_cache(make_tiny_model(rms_norm_eps=0.1), cache)) == 0
+    cached = make_prefix_cache(make_tiny_model(), cache)
+    assert count_hit_tokens(cached) == 128
     with torch.autocast(DEVICE, torch.bfloat16):
-        assert [hits(cached, tolerance=0.1, max_new_tokens=1) for _ in range(2)] == [0, 128]
+        assert [count_hit_tokens(cached, tolerance=0.1, max_new_tokens=1) for _ in range(2)] == [
+            0,
+            128,
+        ]
 
 
-def test_each_adapter_has_its_own_prefixes(cache):
+def test_each_lora_adapter_has_its_own_prefixes(cache):
     peft = import_module("peft")
     config = peft.LoraConfig(
         task_type="CAUSAL_LM", target_modules=["k_proj", "v_proj"], init_lora_weights=False
     )
-    model = peft.get_peft_model(tiny(), config)
+    model = peft.get_peft_model(make_tiny_model(), config)
     model.add_adapter("other", config)
-    cached = wrap(model.eval(), cache)
+    cached = make_prefix_cache(model.eval(), cache)
     for name, expected in (("default", 0), ("other", 0), ("default", 128), ("other", 128)):
         model.set_adapter(name)
-        assert hits(cached) == expected
+        assert count_hit_tokens(cached) == expected
     with model.disable_adapter():
-        assert [hits(cached), hits(cached)] == [0, 128]
+        assert [count_hit_tokens(cached), count_hit_tokens(cached)] == [0, 128]
     model.merge_adapter()
-    assert [hits(cached), hits(cached)] == [0, 128]
+    assert [count_hit_tokens(cached), count_hit_tokens(cached)] == [0, 128]
 
 
 @pytest.mark.parametrize(
     ("name", "fault", "test"),
     [
-        ("SWITCHES", (), test_each_adapter_has_its_own_prefixes),
-        ("_make_change_stamp", id, test_changed_weights_miss),
+        ("SWITCHES", (), test_each_lora_adapter_has_its_own_prefixes),
+        ("_make_change_stamp", id, test_changed_weights_cause_a_cache_miss),
     ],
 )
-def test_incomplete_fingerprint_is_caught(cache, monkeypatch, name, fault, test):
+def test_incomplete_weight_fingerprint_is_caught(cache, monkeypatch, name, fault, test):
     monkeypatch.setattr(import_module("pinfold.engines.live_weights"), name, fault)
     with pytest.raises(AssertionError):
         test(cache)
@@ -218,18 +228,18 @@ def test_readme_example_hits_on_its_second_run(tmp_path, monkeypatch, capsys):
     ids="-".join,
 )
 def test_unsupported_call_runs_uncached_with_one_warning(cache, options, caplog):
-    cached = wrap(tiny(), cache)
-    assert [hits(cached), hits(cached, **options), hits(cached, **options), hits(cached)] == [
-        0,
-        0,
-        0,
-        128,
-    ]
-    assert len(warnings(caplog)) == 1
+    cached = make_prefix_cache(make_tiny_model(), cache)
+    assert [
+        count_hit_tokens(cached),
+        count_hit_tokens(cached, **options),
+        count_hit_tokens(cached, **options),
+        count_hit_tokens(cached),
+    ] == [0, 0, 0, 128]
+    assert len(engine_warnings(caplog)) == 1
 
 
-def steered():
-    model = tiny()
+def make_hooked_model():
+    model = make_tiny_model()
     model.model.layers[0].mlp.register_forward_hook(lambda _module, _inputs, output: output + 1)
     return model
 
@@ -237,32 +247,32 @@ def steered():
 @pytest.mark.parametrize(
     ("make", "reason"),
     [
-        (lambda: tiny("mistral", sliding_window=16), "full attention"),
-        (lambda: tiny("mamba"), "full attention"),
+        (lambda: make_tiny_model("mistral", sliding_window=16), "full attention"),
+        (lambda: make_tiny_model("mamba"), "full attention"),
         (
-            lambda: tiny("t5", decoder_start_token_id=0, d_ff=8, num_decoder_layers=2),
+            lambda: make_tiny_model("t5", decoder_start_token_id=0, d_ff=8, num_decoder_layers=2),
             "decoder-only",
         ),
-        (lambda: tiny().train(), "training"),
+        (lambda: make_tiny_model().train(), "training"),
         (
-            lambda: tiny(rope_parameters={"rope_type": "dynamic", "factor": 2.0}),
+            lambda: make_tiny_model(rope_parameters={"rope_type": "dynamic", "factor": 2.0}),
             "rest of the prompt",
         ),
-        (steered, "hooks"),
+        (make_hooked_model, "hooks"),
     ],
 )
 def test_unsupported_model_runs_uncached_with_one_warning(cache, make, reason, caplog):
-    cached = wrap(make(), cache)
-    assert [hits(cached), hits(cached)] == [0, 0]
-    (warning,) = warnings(caplog)
+    cached = make_prefix_cache(make(), cache)
+    assert [count_hit_tokens(cached), count_hit_tokens(cached)] == [0, 0]
+    (warning,) = engine_warnings(caplog)
     assert reason in warning
 
 
-def test_invalid_arguments_are_refused(cache):
+def test_invalid_prefix_cache_arguments_are_refused(cache):
     for model, target, options in (
         ("gpt2", cache, {}),
-        (tiny(), "folder", {}),
-        (tiny(), cache, {"chunk_tokens": 0}),
+        (make_tiny_model(), "folder", {}),
+        (make_tiny_model(), cache, {"chunk_tokens": 0}),
     ):
         with pytest.raises((TypeError, ValueError), match="must be"):
-            wrap(model, target, **options)
+            make_prefix_cache(model, target, **options)

@@ -21,7 +21,7 @@ GROUPS = 6
 VALUES = {"node.dram": "8MiB", "node.ssd": "64MiB", "node.share": "false"}
 
 
-def group(number):
+def make_group(number):
     """Return the key and the blocks of a test group."""
     key = pinfold.Key(
         f"tenant-{number % 2}", "model", "revision", pinfold.Layout(), f"prefix-{number}", 2
@@ -29,7 +29,7 @@ def group(number):
     return key, [bytes([number, block]) * (1_000 << number) for block in range(2)]
 
 
-def record_client(cluster):
+def record_client_frames(cluster):
     """Return the frames that a client sends for one call of each common kind.
 
     Each message is paired with the role of its receiver.
@@ -40,7 +40,7 @@ def record_client(cluster):
 
     sent = []
 
-    class Recorder(ClientWire):
+    class RecordingWire(ClientWire):
         def send(self, target, message):
             envelope, payload = compose(message, self.name, store=self.store_id, limits=self.limits)
             frames = [parcel([envelope]), *map(owned, labelled(payload, 1))]
@@ -52,20 +52,20 @@ def record_client(cluster):
             )
             super().send(target, message)
 
-    with pinfold.connect(cluster.endpoint, make_wire=Recorder, attempt_ms=5_000) as cache:
-        key = group(4)[0]
+    with pinfold.connect(cluster.endpoint, make_wire=RecordingWire, attempt_ms=5_000) as cache:
+        key = make_group(4)[0]
         cache.stat(cache.status().nodes[0].address)
         cache.pin_prefix([key], request="r")
-        cache.pin_many([key, group(0)[0]], request="r")
+        cache.pin_many([key, make_group(0)[0]], request="r")
         cache.ref(key, request="r")
         cache.describe(key)
         cache.list_groups()
         cache.locate([key])
         cache.get_cache(key)
         cache.release_request("r")
-        cache.put_cache(*group(GROUPS))
-        cache.get_cache(group(GROUPS)[0])
-        cache.evict_cache(group(GROUPS)[0], wait=True)
+        cache.put_cache(*make_group(GROUPS))
+        cache.get_cache(make_group(GROUPS)[0])
+        cache.evict_cache(make_group(GROUPS)[0], wait=True)
     return sent
 
 
@@ -75,21 +75,21 @@ def main(archive):
         with LocalCluster(ClusterOptions(("n1",), data, VALUES)) as cluster:
             with pinfold.connect(cluster.endpoint, session_name="kept", lease_ms=60_000) as cache:
                 for number in range(GROUPS):
-                    key, blocks = group(number)
+                    key, blocks = make_group(number)
                     cache.put_cache(key, blocks, tier=Tier.SSD if number % 3 == 1 else Tier.DRAM)
                     if number % 3 == 2:
                         cache.await_settled(key, cache.move_cache(key, "shared").move)
-                cache.pin_cache(group(1)[0])
-            (data / "client.json").write_text(json.dumps(record_client(cluster)))
+                cache.pin_cache(make_group(1)[0])
+            (data / "client.json").write_text(json.dumps(record_client_frames(cluster)))
         with LmdbStore(data / "directory", RECORD_TYPES, readonly=True, versions=FORMAT) as store:
             store.backup(data / "backup")
         with tarfile.open(archive, "w:gz") as tar:
             for path in sorted(data.iterdir()):
                 if path.name not in ("logs", "run") and path.suffix != ".toml":
-                    tar.add(path, path.name, filter=anonymous)
+                    tar.add(path, path.name, filter=strip_owner)
 
 
-def anonymous(member):
+def strip_owner(member):
     """Remove the owner's IDs and names from an archive member."""
     member.uid = member.gid = 0
     member.uname = member.gname = ""

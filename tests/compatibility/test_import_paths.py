@@ -16,7 +16,7 @@ ENGINES = {"lmcache", "sglang", "transformers", "vllm"}
 
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("old", RELEASED)
-def test_old_path_is_the_same_module(old):
+def test_old_import_path_gives_the_same_module(old):
     if ENGINES & set(old.split(".")):  # `tests/engines` imports the adapters
         assert resolve_path(old) == old
         path = Path(import_module("pinfold").__file__).parents[1] / old.replace(".", "/")
@@ -29,14 +29,16 @@ def test_old_path_is_the_same_module(old):
     assert module.__spec__.name == resolve_path(old)
 
 
-def test_old_name_imports_from_a_renamed_package():
+def test_old_module_name_imports_from_renamed_package():
     code = (
         "from pinfold.job import keeper; from pinfold.chaos.explorer import search;"
         "print(keeper.__name__, search.__name__)"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert done.stdout == "pinfold.workloads.hold_checker pinfold.verify.checker.search\n"
+    result = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
+    assert result.stdout == "pinfold.workloads.hold_checker pinfold.verify.checker.search\n"
 
 
-def test_missing_module_of_a_renamed_package_is_not_found():
+def test_missing_module_in_renamed_package_is_not_found():
     assert find_spec("pinfold.chaos.missing") is None

@@ -31,12 +31,12 @@ from pinfold.transport.codec import (
 from pinfold.transport.envelope import Hello
 from pinfold.transport.queues import PART_HEADER_BYTES
 from pinfold.transport.zmq import ServerWire
-from tests.compatibility.record import GROUPS, VALUES, group
-from tests.support.zmq_harness import raw_dealer, run
+from tests.compatibility.record import GROUPS, VALUES, make_group
+from tests.support.zmq_harness import connect_raw_dealer, poll_until
 
 
 @pytest.fixture
-def data(tmp_path):
+def released_data(tmp_path):
     subprocess.run(
         ["tar", "-xf", Path(__file__).with_name("0eaf924.tar.gz"), "-C", tmp_path], check=True
     )
@@ -49,9 +49,9 @@ def data(tmp_path):
     return tmp_path
 
 
-def record_versions(data):
+def read_record_versions(folder):
     with (
-        lmdb.open(str(data / "directory"), lib_version=0, readonly=True) as env,
+        lmdb.open(str(folder / "directory"), lib_version=0, readonly=True) as env,
         env.begin() as transaction,
     ):
         return {
@@ -59,13 +59,13 @@ def record_versions(data):
         }
 
 
-def load(data, **options):
-    with LmdbStore(data / "directory", RECORD_TYPES, versions=FORMAT, **options) as store:
+def load_tables(folder, **options):
+    with LmdbStore(folder / "directory", RECORD_TYPES, versions=FORMAT, **options) as store:
         return store.load()
 
 
 @pytest.mark.parametrize("source", ["metadata", "backup"])
-def test_released_data_opens_whole(data, source):
+def test_released_data_is_fully_readable(released_data, source):
     if source == "backup":
         subprocess.run(
             [
@@ -73,29 +73,29 @@ def test_released_data_opens_whole(data, source):
                 "-m",
                 "pinfold",
                 "restore",
-                data / "backup",
+                released_data / "backup",
                 "--data",
-                data / "directory",
+                released_data / "directory",
             ],
             check=True,
         )
     with (
-        LocalCluster(ClusterOptions(("n1",), data, VALUES)) as cluster,
+        LocalCluster(ClusterOptions(("n1",), released_data, VALUES)) as cluster,
         pinfold.connect(cluster.endpoint) as cache,
     ):
-        for key, blocks in map(group, range(GROUPS)):
+        for key, blocks in map(make_group, range(GROUPS)):
             assert list(map(bytes, cache.get_cache(key).data)) == blocks
-        assert len(cache.describe(group(1)[0]).holds) == (source == "metadata")
+        assert len(cache.describe(make_group(1)[0]).holds) == (source == "metadata")
 
 
-def test_a_store_is_migrated_by_its_writer_and_not_by_a_reader(data):
-    before = load(data, readonly=True)
-    assert record_versions(data) == {6}
-    assert load(data) == before
-    assert record_versions(data) == {FORMAT}
+def test_store_is_migrated_by_writer_not_by_reader(released_data):
+    before = load_tables(released_data, readonly=True)
+    assert read_record_versions(released_data) == {6}
+    assert load_tables(released_data) == before
+    assert read_record_versions(released_data) == {FORMAT}
 
 
-KILLED = """
+CRASH_DURING_MIGRATION = """
 import os, sys
 from pinfold.backends.metadata.lmdb import Database, LmdbStore
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
@@ -111,73 +111,78 @@ LmdbStore(sys.argv[1], RECORD_TYPES, versions=FORMAT)
 """
 
 
-def test_a_crash_during_the_migration_leaves_the_old_store(data):
-    before = load(data, readonly=True)
+def test_crash_during_migration_keeps_old_store(released_data):
+    before = load_tables(released_data, readonly=True)
     assert (
-        subprocess.run([sys.executable, "-c", KILLED, data / "directory"], check=False).returncode
+        subprocess.run(
+            [sys.executable, "-c", CRASH_DURING_MIGRATION, released_data / "directory"], check=False
+        ).returncode
         == 9
     )
-    assert record_versions(data) == {6}
-    assert load(data) == before
+    assert read_record_versions(released_data) == {6}
+    assert load_tables(released_data) == before
 
 
-def responses(dealer):
+def receive_responses(dealer):
     """Yield a server's decoded responses, and check that each is byte-exact protocol 8."""
     dealer.setsockopt(zmq.RCVTIMEO, 20_000)
     while True:
         frame = dealer.recv()
         assert frame.startswith(b"PF\x08\0")
         for raw in split_batch(frame):
-            got = decode_envelope(raw)
-            parts = [dealer.recv() for _ in got.groups]
+            envelope = decode_envelope(raw)
+            parts = [dealer.recv() for _ in envelope.groups]
             assert all(part.startswith(b"PP\x08") for part in parts)
-            attach_payload(got, [part[PART_HEADER_BYTES:] for part in parts])
+            attach_payload(envelope, [part[PART_HEADER_BYTES:] for part in parts])
             assert (
                 encode_envelope(
-                    got.message,
-                    got.source,
-                    store=got.store,
+                    envelope.message,
+                    envelope.source,
+                    store=envelope.store,
                     limits=LIMITS,
-                    number=got.number,
+                    number=envelope.number,
                     version=8,
                 )[0]
                 == raw
             )
-            yield getattr(got.message, "answer", got.message)
+            yield getattr(envelope.message, "answer", envelope.message)
 
 
-def test_a_recorded_protocol_8_client_is_served(data):
-    got, read = {}, []
-    with LocalCluster(ClusterOptions(("n1",), data, VALUES)) as cluster, ExitStack() as stack:
+def test_recorded_protocol_8_client_is_served(released_data):
+    responses_by_type, blocks_read = {}, []
+    with (
+        LocalCluster(ClusterOptions(("n1",), released_data, VALUES)) as cluster,
+        ExitStack() as stack,
+    ):
         dealers = {
-            "directory": raw_dealer(stack, cluster.endpoint),
-            "node": raw_dealer(stack, cluster.nodes["n1"].endpoint),
+            "directory": connect_raw_dealer(stack, cluster.endpoint),
+            "node": connect_raw_dealer(stack, cluster.nodes["n1"].endpoint),
         }
-        streams = {role: responses(dealer) for role, dealer in dealers.items()}
-        for role, (head, *parts) in json.loads((data / "client.json").read_text()):
+        streams = {role: receive_responses(dealer) for role, dealer in dealers.items()}
+        for role, (head, *parts) in json.loads((released_data / "client.json").read_text()):
             envelope = msgspec.msgpack.decode(split_batch(bytes.fromhex(head))[0])
             tag, fields = envelope[5]
             # Replace the recorded IDs with those that this cluster has assigned.
             if tag in ("Command", "CloseSession"):
-                fields[1 if tag == "Command" else 2] = got["SessionOpened"].session
-            if tag in ("Write", "Read") and "Created" in got:
-                fields[2] = got["Created"].copy
+                fields[1 if tag == "Command" else 2] = responses_by_type["SessionOpened"].session
+            if tag in ("Write", "Read") and "Created" in responses_by_type:
+                fields[2] = responses_by_type["Created"].copy
             for _ in range(1_000):  # a write can overtake its reservation
                 for frame in (
                     pack_batch([msgspec.msgpack.encode(envelope)], 8),
                     *map(bytes.fromhex, parts),
                 ):
                     dealers[role].send(frame)
-                answer = next(streams[role])
-                if tag != "Write" or not hasattr(answer, "refusal"):
+                response = next(streams[role])
+                if tag != "Write" or not hasattr(response, "refusal"):
                     break
-            assert not hasattr(answer, "refusal"), tag
-            got[type(answer).__name__] = answer
+            assert not hasattr(response, "refusal"), tag
+            responses_by_type[type(response).__name__] = response
             if tag == "Write":
                 assert next(streams["directory"]).outcome == "readable"
             if tag == "Read":
-                read.append(list(map(bytes, answer.data)))
-    assert read == [group(4)[1], group(GROUPS)[1]]
+                blocks_read.append(list(map(bytes, response.data)))
+    assert blocks_read == [make_group(4)[1], make_group(GROUPS)[1]]
     assert {
         "StatusReport",
         "NodeStatus",
@@ -186,31 +191,31 @@ def test_a_recorded_protocol_8_client_is_served(data):
         "Described",
         "Listed",
         "SessionClosed",
-    } < set(got)
+    } < set(responses_by_type)
 
 
-def test_a_protocol_8_client_is_welcomed_in_its_own_version():
+def test_protocol_8_client_is_welcomed_in_its_version():
     with ServerWire() as server, ExitStack() as stack:
-        dealer = raw_dealer(stack, server.address)
+        dealer = connect_raw_dealer(stack, server.address)
         dealer.send(encode_message(Hello("client/old", "1"), "client/old", version=8)[0])
-        run(server, until=lambda _: dealer.poll(0))
-        assert next(responses(dealer)).nonce == "1"
+        poll_until(server, until=lambda _: dealer.poll(0))
+        assert next(receive_responses(dealer)).nonce == "1"
 
 
-def test_a_protocol_8_server_is_refused_by_name():
+def test_protocol_8_server_is_rejected_as_wrong_version():
     with ServerWire() as server, ExitStack() as stack:
-        dealer = raw_dealer(stack, server.address)
+        dealer = connect_raw_dealer(stack, server.address)
         dealer.send(encode_message(Hello(server.address, "1"), server.address, version=8)[0])
-        run(server, until=lambda _: dealer.poll(0))
+        poll_until(server, until=lambda _: dealer.poll(0))
         assert decode_message([dealer.recv()])[1].reason == "WrongVersion"
 
 
-def test_every_call_names_a_version_mismatch():
-    with zmq.Context() as context, context.socket(zmq.ROUTER) as newer:
-        port = newer.bind_to_random_port("tcp://127.0.0.1")
+def test_every_call_reports_protocol_version_mismatch():
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as newer_server:
+        port = newer_server.bind_to_random_port("tcp://127.0.0.1")
         with pinfold.connect(f"tcp://127.0.0.1:{port}") as cache:
-            first = cache.submit_get(group(0)[0])
-            newer.send_multipart([newer.recv_multipart()[0], b"PF\x63\0"])
+            first = cache.submit_get(make_group(0)[0])
+            newer_server.send_multipart([newer_server.recv_multipart()[0], b"PF\x63\0"])
             assert "protocol version 99" in str(first.exception())
             for _ in range(3):
                 with pytest.raises(pinfold.CallFailed, match="protocol version 99"):

@@ -13,7 +13,7 @@ from pinfold.processes.cluster import ClusterOptions, LocalCluster
 
 pytestmark = pytest.mark.processes
 ROOT = Path(__file__).parents[2]
-ENGINE = """
+CLIENT_SCRIPT = """
 import itertools, select, sys, pinfold
 
 def group(number):
@@ -41,10 +41,10 @@ with pinfold.connect(sys.argv[1], timeout_ms=60_000, lease_ms=120_000) as cache:
 
 
 @contextmanager
-def python(tree, *words):
+def start_python(tree, *args):
     """Run a Python process that imports pinfold from the source tree `tree`."""
     command, environment = (
-        [sys.executable, "-P", *map(str, words)],
+        [sys.executable, "-P", *map(str, args)],
         {**os.environ, "PYTHONPATH": str(tree)},
     )
     with subprocess.Popen(
@@ -56,7 +56,7 @@ def python(tree, *words):
             process.terminate()
 
 
-def test_a_loaded_cluster_of_0eaf924_upgrades_under_its_client(tmp_path):
+def test_release_0_2_cluster_upgrades_under_load(tmp_path):
     archive = subprocess.run(
         ["git", "archive", "0eaf924"], cwd=ROOT, capture_output=True, check=False
     )
@@ -77,20 +77,23 @@ def test_a_loaded_cluster_of_0eaf924_upgrades_under_its_client(tmp_path):
         "--data",
         tmp_path / "data",
     )
-    with python(tmp_path, *up) as old:
+    with start_python(tmp_path, *up) as old:
         endpoint = json.loads(old.stdout.readline())["endpoint"]
-        with python(tmp_path, "-c", ENGINE, endpoint) as engine:
+        with start_python(tmp_path, "-c", CLIENT_SCRIPT, endpoint) as engine:
             assert engine.stdout.readline() == "loaded\n"
             old.terminate()
             assert old.wait() == 0
-            with python(ROOT, *up, "--bind", endpoint) as new:
+            with start_python(ROOT, *up, "--bind", endpoint) as new:
                 assert json.loads(new.stdout.readline())["endpoint"] == endpoint
                 assert engine.communicate("", timeout=120)[0] == "kept\n"
 
 
-def test_servers_restart_one_at_a_time_under_a_client():
+def test_rolling_restart_keeps_client_data_and_pins():
     options = ClusterOptions(("n1", "n2"), values={"node.dram": "8MiB"})
-    with LocalCluster(options) as cluster, python(ROOT, "-c", ENGINE, cluster.endpoint) as engine:
+    with (
+        LocalCluster(options) as cluster,
+        start_python(ROOT, "-c", CLIENT_SCRIPT, cluster.endpoint) as engine,
+    ):
         assert engine.stdout.readline() == "loaded\n"
         for name in ("n1", "directory", "n2"):
             assert cluster.terminate(name) == 0

@@ -24,10 +24,10 @@ from pinfold.workloads.generator import GroupTemplate, generate_requests, make_g
 
 CLIENT = Peer("client/a")
 N1 = NodeName("n1")
-FAMILY = GroupTemplate()
+TEMPLATE = GroupTemplate()
 
 
-def cluster_with_groups() -> tuple[EmbeddedCluster, list[GroupId]]:
+def make_cluster_with_groups() -> tuple[EmbeddedCluster, list[GroupId]]:
     """Return a cluster with one node, three groups and no holds, and the groups' IDs."""
     cluster = EmbeddedCluster(EmbeddedConfig())
     cluster.settle()
@@ -35,72 +35,76 @@ def cluster_with_groups() -> tuple[EmbeddedCluster, list[GroupId]]:
     found = next(
         found
         for request in generate_requests(1, 50)
-        if len(found := make_groups(request, 2, FAMILY)) >= 3
+        if len(found := make_groups(request, 2, TEMPLATE)) >= 3
     )[:3]
-    for member in found:
-        spec = Spec(member.group, member.key, member.sizes)
-        assert isinstance(cluster.call(CLIENT, PutGroup(spec, member.hash_ids)), Done)
+    for group in found:
+        spec = Spec(group.group, group.key, group.sizes)
+        assert isinstance(cluster.call(CLIENT, PutGroup(spec, group.hash_ids)), Done)
     cluster.advance(2_000)
-    return cluster, [member.group for member in found]
+    return cluster, [group.group for group in found]
 
 
-def inventory(cluster: EmbeddedCluster) -> list[InventoryEntry]:
+def node_inventory(cluster: EmbeddedCluster) -> list[InventoryEntry]:
     return list(cluster.node("n1").inventory())
 
 
-def kinds(
+def audit_finding_kinds(
     state: DirectoryState, entries: list[InventoryEntry], cluster: EmbeddedCluster
 ) -> list[str]:
     found: list[Finding] = audit_cluster(state, {N1: entries}, cluster.config.directory)
     return [finding.kind for finding in found]
 
 
-def test_at_rest_there_is_nothing_to_find() -> None:
-    cluster, _ = cluster_with_groups()
-    assert kinds(cluster.state, inventory(cluster), cluster) == []
+def test_audit_of_quiescent_cluster_finds_nothing() -> None:
+    cluster, _ = make_cluster_with_groups()
+    assert audit_finding_kinds(cluster.state, node_inventory(cluster), cluster) == []
 
 
-def test_a_copy_that_no_record_has_is_an_orphan() -> None:
-    cluster, _ = cluster_with_groups()
-    entries = inventory(cluster)
+def test_audit_reports_unrecorded_copy_as_orphan() -> None:
+    cluster, _ = make_cluster_with_groups()
+    entries = node_inventory(cluster)
     orphan = evolve(entries[0], copy=CopyId(0, 999, 0))
-    assert kinds(cluster.state, [*entries, orphan], cluster) == ["orphan_copy"]
+    assert audit_finding_kinds(cluster.state, [*entries, orphan], cluster) == ["orphan_copy"]
 
 
-def test_a_copy_that_its_node_lacks_is_missing() -> None:
-    cluster, _ = cluster_with_groups()
-    assert kinds(cluster.state, inventory(cluster)[1:], cluster) == ["missing_copy"]
+def test_audit_reports_copy_missing_from_its_node() -> None:
+    cluster, _ = make_cluster_with_groups()
+    assert audit_finding_kinds(cluster.state, node_inventory(cluster)[1:], cluster) == [
+        "missing_copy"
+    ]
 
 
 @pytest.mark.parametrize(
     "change", [{"manifest": b"x" * 16}, {"condition": Condition.RESERVED}, {"slots": 1}]
 )
-def test_other_bytes_than_the_record_says_are_a_violation(change: dict[str, object]) -> None:
-    cluster, _ = cluster_with_groups()
-    first, *rest = inventory(cluster)
-    assert kinds(cluster.state, [evolve(first, **change), *rest], cluster) == ["violation"]
+def test_audit_reports_copy_that_differs_from_record(change: dict[str, object]) -> None:
+    cluster, _ = make_cluster_with_groups()
+    first, *others = node_inventory(cluster)
+    assert audit_finding_kinds(cluster.state, [evolve(first, **change), *others], cluster) == [
+        "violation"
+    ]
 
 
-def test_a_hold_at_the_end_is_a_leak() -> None:
-    cluster, groups = cluster_with_groups()
+def test_audit_reports_remaining_holds_as_leaks() -> None:
+    cluster, groups = make_cluster_with_groups()
     pinned = cluster.call(CLIENT, Do(PinPrefix(tuple(groups), "r")))
     assert isinstance(pinned, Done)
     assert isinstance(pinned.value, PrefixPinned)
-    assert kinds(cluster.state, inventory(cluster), cluster) == ["leaked_hold"] * 3
+    assert (
+        audit_finding_kinds(cluster.state, node_inventory(cluster), cluster) == ["leaked_hold"] * 3
+    )
 
 
-def test_a_record_that_breaks_an_invariant_ends_the_audit() -> None:
-    cluster, groups = cluster_with_groups()
+def test_audit_raises_on_record_that_breaks_invariant() -> None:
+    cluster, groups = make_cluster_with_groups()
     state = cluster.state.copy()
     state.groups[groups[0]] = evolve(state.groups[groups[0]], manifest=b"")
     with pytest.raises(InvariantViolation):
-        audit_cluster(state, {N1: inventory(cluster)}, cluster.config.directory)
+        audit_cluster(state, {N1: node_inventory(cluster)}, cluster.config.directory)
 
 
-def test_a_cluster_is_at_rest_when_nobody_has_a_session_and_nothing_is_under_way(
-    tmp_path: Path,
-) -> None:
-    cluster, groups = cluster_with_groups()
+def test_sessions_and_absent_copies_count_as_unsettled(tmp_path: Path) -> None:
+    cluster, groups = make_cluster_with_groups()
     assert any("session" in line for line in list_unsettled(cluster.state, {}))
     cluster.remove_client(CLIENT)
     cluster.advance(30_000)
@@ -112,44 +116,44 @@ def test_a_cluster_is_at_rest_when_nobody_has_a_session_and_nothing_is_under_way
     ] * len(groups)
 
 
-def test_a_reader_of_records_makes_no_store_where_there_is_none(tmp_path: Path) -> None:
+def test_loading_missing_store_does_not_create_it(tmp_path: Path) -> None:
     with pytest.raises(StoreMissing):
         load_stored_state(tmp_path / "none")
     assert not (tmp_path / "none").exists()
 
 
 def put_object(folder: Path, copy: CopyId, *, publish: bool = True) -> None:
-    member = make_groups(next(generate_requests(1, 1)), 2, FAMILY)[0]
-    spec = Spec(member.group, member.key, member.sizes)
-    data = tuple(make_payload(member.group, block, 4_096) for block in range(member.key.blocks))
-    sums = compute_checksums("crc32", data)
+    group = make_groups(next(generate_requests(1, 1)), 2, TEMPLATE)[0]
+    spec = Spec(group.group, group.key, group.sizes)
+    data = tuple(make_payload(group.group, block, 4_096) for block in range(group.key.blocks))
+    checksums = compute_checksums("crc32", data)
     store = RemoteDirectoryStore(folder)
     instance = Instance(copy, Tier.REMOTE_SSD, (), NodeName("shared"))
-    store.write(instance, spec, tuple(range(len(data))), sums, data)
+    store.write(instance, spec, tuple(range(len(data))), checksums, data)
     if publish:
-        store.verify(instance, spec, manifest_hash(spec.checksum, spec.sizes, sums))
+        store.verify(instance, spec, manifest_hash(spec.checksum, spec.sizes, checksums))
     store.close()
 
 
-def test_objects_of_a_store_are_read_and_what_is_damaged_is_a_violation(tmp_path: Path) -> None:
+def test_store_scan_lists_objects_and_reports_damage(tmp_path: Path) -> None:
     put_object(tmp_path, CopyId(0, 5, 0))
     put_object(tmp_path, CopyId(0, 6, 0), publish=False)
-    entries, bad = scan_shared_store(tmp_path)
+    entries, findings = scan_shared_store(tmp_path)
     assert [(entry.copy.revision, entry.condition) for entry in entries] == [
         (5, Condition.VERIFIED),
         (6, Condition.RESERVED),
     ]
-    assert bad == []
+    assert findings == []
     [file] = [file for file in tmp_path.iterdir() if ".5." in file.name]
     damaged = bytearray(file.read_bytes())
     damaged[-1] ^= 1
     file.write_bytes(damaged)
-    _, bad = scan_shared_store(tmp_path)
-    assert [finding.kind for finding in bad] == ["violation"]
+    _, findings = scan_shared_store(tmp_path)
+    assert [finding.kind for finding in findings] == ["violation"]
 
 
-def test_an_object_that_no_record_has_is_not_rest(tmp_path: Path) -> None:
-    cluster, _ = cluster_with_groups()
+def test_orphaned_store_object_counts_as_unsettled(tmp_path: Path) -> None:
+    cluster, _ = make_cluster_with_groups()
     cluster.remove_client(CLIENT)
     cluster.advance(30_000)
     put_object(tmp_path, CopyId(0, 999, 0))
@@ -158,11 +162,11 @@ def test_an_object_that_no_record_has_is_not_rest(tmp_path: Path) -> None:
     ]
 
 
-def test_locate_and_records_agree() -> None:
-    cluster, groups = cluster_with_groups()
+def test_locate_routes_match_node_inventory() -> None:
+    cluster, groups = make_cluster_with_groups()
     located = cluster.call(CLIENT, Ask(Locate(Peer(""), "", tuple(groups))))
     assert isinstance(located, Done)
     assert isinstance(located.value, Located)
     assert [route.copy for route in located.value.routes] == [
-        entry.copy for entry in inventory(cluster)
+        entry.copy for entry in node_inventory(cluster)
     ]

@@ -19,7 +19,7 @@ SIZES = (16 * KIB, 16 * KIB, 16 * KIB, 600 * KIB, 600 * KIB, 16 * MIB)
 CAPACITY = 2**30 // SLOT_BYTES
 
 
-def put(cluster: EmbeddedCluster, number: int, size: int) -> Any:
+def put_sized_group(cluster: EmbeddedCluster, number: int, size: int) -> Any:
     """Put a group of up to four blocks, without payloads."""
     blocks = 1 + number % 4 if size < 16 * MIB else 1
     key = Key("t", "m", "1", Layout(), str(number), blocks)
@@ -30,54 +30,52 @@ def put(cluster: EmbeddedCluster, number: int, size: int) -> Any:
     )
 
 
-def churn(puts: int) -> tuple[list[str], float]:
+def run_mixed_puts(puts: int) -> tuple[list[str], float]:
     """Put groups of all sizes into one full node.
 
     Return the rejected orders and failed puts, and the node's average fill ratio.
     """
     refused: list[str] = []
-    whole = copy_jobs._reject_order
+    reject_order = copy_jobs._reject_order
 
-    def fail(turn: Any, body: Any, reason: Any) -> None:
+    def record_rejection(ctx: Any, body: Any, reason: Any) -> None:
         refused.append(
-            f"{reason.name} of {body.spec.slots} slots, {turn.state.slots[Tier.DRAM].free_slots} "
+            f"{reason.name} of {body.spec.slots} slots, {ctx.state.slots[Tier.DRAM].free_slots} "
             "were free"
         )
-        whole(turn, body, reason)
+        reject_order(ctx, body, reason)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(copy_jobs, "_reject_order", fail)
+        patch.setattr(copy_jobs, "_reject_order", record_rejection)
         cluster = Cluster(
             tiers=((Tier.DRAM, CAPACITY),),
             directory={"high": 1_000, "low": 950},
             cluster={"checks": False, "with_bytes": False, "group_slots": 16 * MIB // SLOT_BYTES},
         )
-        chance, filled = Random(1), []
+        rng, fill_ratios = Random(1), []
         for number in range(puts):
-            done = put(cluster, number, chance.choice(SIZES))
-            if not isinstance(done, Done):
-                refused.append(str(done))
+            reply = put_sized_group(cluster, number, rng.choice(SIZES))
+            if not isinstance(reply, Done):
+                refused.append(str(reply))
             if number > puts // 2:
-                filled.append(cluster.node("n1").state.slots[Tier.DRAM].used / CAPACITY)
+                fill_ratios.append(cluster.node("n1").state.slots[Tier.DRAM].used / CAPACITY)
         cluster.check()
         assert cluster.findings() == []
-    return refused, sum(filled) / len(filled)
+    return refused, sum(fill_ratios) / len(fill_ratios)
 
 
-def test_a_node_is_filled_by_all_sizes_and_keeps_its_word() -> None:
-    refused, filled = churn(3_000)
+def test_mixed_sizes_fill_node_without_rejections() -> None:
+    refused, fill_ratio = run_mixed_puts(3_000)
     assert refused == []
-    assert filled >= 0.85
+    assert fill_ratio >= 0.85
 
 
-def test_if_each_group_had_to_lie_in_one_piece_it_would_not(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    take = allocator.allocate_slots
+def test_contiguous_allocation_would_reject_orders(monkeypatch: pytest.MonkeyPatch) -> None:
+    allocate = allocator.allocate_slots
 
-    def in_one_piece(slots: Any, count: int) -> Any:
-        taken = take(slots, count)
-        return taken if taken is None or len(taken[1]) < 2 else None
+    def allocate_contiguous(slots: Any, count: int) -> Any:
+        allocation = allocate(slots, count)
+        return allocation if allocation is None or len(allocation[1]) < 2 else None
 
-    monkeypatch.setattr("pinfold.core.node.context.allocate_slots", in_one_piece)
-    assert churn(1_000)[0]
+    monkeypatch.setattr("pinfold.core.node.context.allocate_slots", allocate_contiguous)
+    assert run_mixed_puts(1_000)[0]

@@ -3,18 +3,18 @@
 from pinfold.core.client.calls import CancelCall, Done
 from pinfold.core.reports import Condition
 from pinfold.embedded import DIRECTORY
-from tests.cases.embedded_world import BLOCK, Cluster, put_of
+from tests.cases.embedded_world import BLOCK, Cluster, make_put
 
 NODE = "node/n1"
 
 
-def test_a_write_of_several_parts_is_repeated_after_its_end() -> None:
+def test_multipart_write_can_be_retried_after_sealing() -> None:
     """All of the node's messages are lost: responses to the writer and reports to the directory."""
     cluster = Cluster("n1")
-    writer = cluster.client("b", write_chunk_bytes=BLOCK)
-    for listener in (writer, DIRECTORY):
-        cluster.wire.cut(NODE, listener, one_way=True)
-    cluster.begin(writer, "put", put_of("G"))
+    writer = cluster.connect_client("b", write_chunk_bytes=BLOCK)
+    for receiver in (writer, DIRECTORY):
+        cluster.wire.cut(NODE, receiver, one_way=True)
+    cluster.start_call(writer, "put", make_put("G"))
     cluster.settle()
     assert [copy.condition for copy in cluster.node("n1").state.copies.values()] == [
         Condition.VERIFIED
@@ -23,21 +23,21 @@ def test_a_write_of_several_parts_is_repeated_after_its_end() -> None:
     cluster.advance(2_000)
     cluster.wire.heal_all()
     cluster.advance(2_000)
-    assert isinstance(cluster.reply(writer, "put"), Done)
+    assert isinstance(cluster.reply_to(writer, "put"), Done)
     assert cluster.get("G") == ""
-    cluster.rest()
+    cluster.settle_and_audit()
 
 
-def test_a_put_that_is_cancelled_before_its_node_has_heard_of_it_is_in_nobodys_way() -> None:
+def test_put_cancelled_before_reserve_blocks_no_writer() -> None:
     """The writer gets its grant and cancels before the `Reserve` order reaches the node."""
     cluster = Cluster("n1")
-    other = cluster.client("b")
+    other = cluster.connect_client("b")
     cluster.put("first")  # opens the session
     cluster.wire.hold(DIRECTORY, NODE, cluster.now + 50)
-    cluster.begin("client/a", "put", put_of("G"), timeout_ms=30_000)
+    cluster.start_call("client/a", "put", make_put("G"), timeout_ms=30_000)
     cluster.settle()
     cluster.tell("client/a", CancelCall("put"))
     begun = cluster.now
     cluster.put("G", other)
     assert cluster.now - begun < 1_000
-    cluster.rest()
+    cluster.settle_and_audit()

@@ -19,9 +19,7 @@ COPIES = 1_000
 
 
 @pytest.mark.parametrize("groups", [COPIES, 10])
-def test_each_copy_is_listed_at_most_three_times_and_one_inventory_is_in_flight(
-    monkeypatch, groups
-):
+def test_rebuild_lists_each_copy_at_most_three_times(monkeypatch, groups):
     """Each copy is listed at most three times, and at most one inventory is in flight."""
     monkeypatch.setattr(adoption, "IDENTIFY_PAGE_MAX", 100)
     directory = Directory(DirectoryConfig(), Directory.blank("store"))

@@ -13,17 +13,25 @@ import pytest
 from pinfold.core.errors import InvariantViolation
 from pinfold.verify.checker.check import check_world
 from pinfold.verify.checker.play import IMPOSSIBLE
-from pinfold.verify.checker.play import VERBS as EXPLORER_VERBS
+from pinfold.verify.checker.play import VERBS as CHECKER_VERBS
 from pinfold.verify.checker.world_file import load_world
 from pinfold.verify.mutants import MUTANTS, planted
-from tests.support.transcript import VERBS, Block, Story, compare, parse, replay, unparse
+from tests.support.transcript import (
+    VERBS,
+    TranscriptBlock,
+    TranscriptRunner,
+    check_transcript,
+    format_transcript,
+    parse_transcript,
+    replay_transcript,
+)
 
 FOLDER = Path(__file__).parents[1] / "scenarios"
-FOUND = sorted((FOLDER / "explorer").glob("*.txt"))
+COUNTEREXAMPLES = sorted((FOLDER / "explorer").glob("*.txt"))
 """The model checker's counterexamples, each named after the mutant that it exposes."""
-FILES = [*sorted(FOLDER.glob("*.txt")), *FOUND]
+FILES = [*sorted(FOLDER.glob("*.txt")), *COUNTEREXAMPLES]
 
-TOLD = {
+REQUIRED_TRANSCRIPTS = {
     "move_happy",
     "move_aborts",
     "source_lost_before",
@@ -42,25 +50,25 @@ TOLD = {
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
 @pytest.mark.usefixtures("mutant")
-def test_the_story_is_still_told_word_for_word(path: Path, record: bool) -> None:
+def test_transcript_replays_unchanged(path: Path, record: bool) -> None:
     """With `--mutant NAME`, the mutant is applied first, and its transcript then fails here."""
-    compare(path, record)
+    check_transcript(path, record)
 
 
-@pytest.mark.parametrize("path", FOUND, ids=lambda path: path.stem)
-def test_the_story_of_a_seeded_fault_breaks_where_the_fault_is(path: Path) -> None:
+@pytest.mark.parametrize("path", COUNTEREXAMPLES, ids=lambda path: path.stem)
+def test_counterexample_fails_under_its_mutant(path: Path) -> None:
     """Replay each counterexample under its mutant, without a search, and expect a violation."""
     text = path.read_text(encoding="utf-8")
     invariant = re.search(r"^# (?:SAFETY: ([A-Z]+-\d)|(?:DEADLOCK|LIVENESS): )", text, re.MULTILINE)
     assert invariant is not None, "the second line must name the violated property"
-    with planted(path.stem), pytest.raises(InvariantViolation) as broken:
-        replay(text)
-    assert broken.value.invariant == (invariant[1] or "LIVE-1")
+    with planted(path.stem), pytest.raises(InvariantViolation) as violation:
+        replay_transcript(text)
+    assert violation.value.invariant == (invariant[1] or "LIVE-1")
 
 
-def test_each_seeded_fault_has_its_story() -> None:
+def test_every_mutant_has_a_counterexample() -> None:
     missing = {name for name, mutant in MUTANTS.items() if mutant.family != "loop"} - {
-        path.stem for path in FOUND
+        path.stem for path in COUNTEREXAMPLES
     }
     assert not missing, (
         "pinfold check --world W --mutant M --scenario tests/scenarios/explorer/M.txt"
@@ -70,46 +78,50 @@ def test_each_seeded_fault_has_its_story() -> None:
 @pytest.mark.parametrize(
     "mutant", ["two_owners", "exits_are_not_noticed", "orders_are_not_repeated"]
 )
-def test_the_explorer_writes_a_story_that_passes_and_breaks_with_the_fault(mutant: str) -> None:
+def test_model_checker_reproduces_stored_counterexample(mutant: str) -> None:
     """Search for an invariant violation, a deadlock and a livelock, and check each transcript.
 
     The transcript passes without the mutant, fails with it, and equals the stored file.
     """
     path = FOLDER / "explorer" / f"{mutant}.txt"
-    kept = path.read_text(encoding="utf-8")
+    stored = path.read_text(encoding="utf-8")
     world = next(
         block.script[0].split()[1]
-        for block in parse(kept)
+        for block in parse_transcript(stored)
         if block.script[0].startswith("explore ")
     )
     text = check_world(load_world(world), mutant=mutant).scenario
-    assert unparse(replay(text)) == text
+    assert format_transcript(replay_transcript(text)) == text
     with planted(mutant), pytest.raises(InvariantViolation):
-        replay(text)
-    assert text == kept
+        replay_transcript(text)
+    assert text == stored
 
 
-def test_a_step_that_cannot_happen_is_said_and_changes_nothing() -> None:
-    story = Story()
+def test_impossible_scenario_step_is_reported_and_skipped() -> None:
+    scenario = TranscriptRunner()
     for line in ("explore move", "deliver n1 Free", "b fly", "b move g n2 #1"):
-        story.do(line.split())
-    assert story.take() == [IMPOSSIBLE, IMPOSSIBLE, "  send directory: Move(g, target=n2) #1"]
+        scenario.execute_line(line.split())
+    assert scenario.take_output() == [
+        IMPOSSIBLE,
+        IMPOSSIBLE,
+        "  send directory: Move(g, target=n2) #1",
+    ]
 
 
-def test_what_must_be_told_is_told() -> None:
-    assert {path.stem for path in FILES} >= TOLD
+def test_required_transcripts_exist() -> None:
+    assert {path.stem for path in FILES} >= REQUIRED_TRANSCRIPTS
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_each_story_says_what_it_is_about_and_ends_at_rest(path: Path) -> None:
+def test_transcript_has_title_and_ends_quiescent(path: Path) -> None:
     text = path.read_text(encoding="utf-8")
     assert text.startswith("# ")
-    blocks = parse(text)
+    blocks = parse_transcript(text)
     assert blocks[-1].script[-1] == "rest"
     assert blocks[-1].output[-1] == "at rest"
 
 
-LITTLE = """\
+SMALL_TRANSCRIPT = """\
 # A little one.
 
 world n1=4
@@ -120,62 +132,62 @@ A LOCAL e4 [A.1 AUTHORITATIVE at n1]
 """
 
 
-def test_a_transcript_reads_back_as_it_was_written() -> None:
-    assert unparse(parse(LITTLE)) == LITTLE
-    assert parse(LITTLE)[1] == Block(
+def test_transcript_parsing_round_trips() -> None:
+    assert format_transcript(parse_transcript(SMALL_TRANSCRIPT)) == SMALL_TRANSCRIPT
+    assert parse_transcript(SMALL_TRANSCRIPT)[1] == TranscriptBlock(
         ["world n1=4", "put A n1", "show A"], ["A LOCAL e4 [A.1 AUTHORITATIVE at n1]"]
     )
 
 
-def test_a_changed_word_fails_and_recording_mends_it(tmp_path: Path) -> None:
+def test_changed_transcript_fails_until_rerecorded(tmp_path: Path) -> None:
     path = tmp_path / "little.txt"
-    path.write_text(LITTLE.replace("AUTHORITATIVE", "REPLICA"))
+    path.write_text(SMALL_TRANSCRIPT.replace("AUTHORITATIVE", "REPLICA"))
     with pytest.raises(AssertionError, match=r"little\.txt: if the change is meant"):
-        compare(path, record=False)
-    compare(path, record=True)
-    assert path.read_text() == LITTLE
-    compare(path, record=False)
+        check_transcript(path, record=False)
+    check_transcript(path, record=True)
+    assert path.read_text() == SMALL_TRANSCRIPT
+    check_transcript(path, record=False)
 
 
-def test_two_runs_say_the_same() -> None:
+def test_transcript_replay_is_deterministic() -> None:
     text = (FOLDER / "drain.txt").read_text(encoding="utf-8")
-    assert unparse(replay(text)) == unparse(replay(text))
+    assert format_transcript(replay_transcript(text)) == format_transcript(replay_transcript(text))
 
 
-def test_what_a_script_asks_for_in_vain_is_an_error_and_not_silence() -> None:
-    story = Story()
-    story.do(["world", "n1=4"])
-    for words in (
+def test_scenario_step_without_a_match_raises() -> None:
+    scenario = TranscriptRunner()
+    scenario.execute_line(["world", "n1=4"])
+    for args in (
         ["deliver", "Fetch"],
         ["finish", "n1", "LoadBlocks"],
         ["drop", "Free"],
         ["repeat", "CopyDone"],
     ):
-        with pytest.raises(AssertionError, match=r"nothing under way|no such work"):
-            story.do(words)
+        with pytest.raises(AssertionError, match=r"no message in flight|no such work"):
+            scenario.execute_line(args)
 
 
-def test_a_violated_invariant_ends_the_story() -> None:
-    story = Story()
+def test_invariant_violation_stops_scenario() -> None:
+    scenario = TranscriptRunner()
     for line in ("world n1=4 n2=4", "put A n1"):
-        story.do(line.split())
-    state = story.world.directory.state
+        scenario.execute_line(line.split())
+    state = scenario.world.directory.state
     state.used["n1"] = 3
     with pytest.raises(InvariantViolation, match="CAP-1"):
-        story.do(["a", "Pin", "A"])
+        scenario.execute_line(["a", "Pin", "A"])
 
 
-def test_bytes_that_were_damaged_are_never_read_as_good() -> None:
+def test_corrupt_data_is_refused_in_scenario() -> None:
     """BYTES-1 with real data: the read detects the corruption, and the copy is reported lost."""
-    story = Story()
+    scenario = TranscriptRunner()
     for line in ("world n1=4", "put A n1", "damage n1", "b read A.1", "run", "show A"):
-        story.do(line.split())
-    said = story.take()
-    assert any("CopyLost copy=A.1 reason=CORRUPT" in line for line in said)
-    assert any("refused Corrupt" in line for line in said)
-    assert not any(line.startswith("  reply b: Blocks") for line in said)
+        scenario.execute_line(line.split())
+    output = scenario.take_output()
+    assert any("CopyLost copy=A.1 reason=CORRUPT" in line for line in output)
+    assert any("refused Corrupt" in line for line in output)
+    assert not any(line.startswith("  reply b: Blocks") for line in output)
 
 
-def test_every_verb_is_in_the_manual() -> None:
+def test_every_scenario_verb_is_documented() -> None:
     manual = (FOLDER.parent.parent / "specs" / "scenarios.md").read_text(encoding="utf-8")
-    assert {verb for verb in (*VERBS, *EXPLORER_VERBS) if f"`{verb}" not in manual} == set()
+    assert {verb for verb in (*VERBS, *CHECKER_VERBS) if f"`{verb}" not in manual} == set()

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from attrs import evolve
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.answers import Refused
 from pinfold.core.directory.recovery import restoration
 from pinfold.core.errors import InvariantViolation, WorldError
@@ -19,12 +19,12 @@ from pinfold.core.ids import (
     shard_of,
     shard_of_session,
 )
-from tests.support.directory_harness import CLIENT, World, spec_of
+from tests.support.directory_harness import CLIENT, DirectoryHarness, make_spec
 
 KEY = Key("tenant", "llama", "1", Layout(), "first", 4)
 
 
-def test_the_groups_of_a_chain_lie_in_one_shard_and_chains_in_all() -> None:
+def test_chain_shares_a_shard_and_chains_spread_evenly() -> None:
     later = [
         evolve(KEY, prefix=f"later {n}", root="first", model=f"m{n}", layers=(n, n + 1))
         for n in range(50)
@@ -37,35 +37,40 @@ def test_the_groups_of_a_chain_lie_in_one_shard_and_chains_in_all() -> None:
     assert 0.8 * 500 < min(counts.values()) <= max(counts.values()) < 1.2 * 500
 
 
-def test_the_first_group_of_a_chain_has_one_key_however_its_root_is_said() -> None:
+def test_explicit_root_does_not_change_first_key() -> None:
     assert Key("tenant", "llama", "1", Layout(), "first", 4, root="first") == KEY
 
 
-def test_who_lists_one_shard_after_the_other_has_all_groups_in_order() -> None:
+def test_shards_partition_group_ids_in_sorted_order() -> None:
     ids = sorted(group_id(evolve(KEY, prefix=str(n))) for n in range(100))
     shards = [shard_of(group, 7) for group in ids]
     assert shards == sorted(shards)
 
 
-def test_a_directory_refuses_what_belongs_to_another_shard_and_says_so() -> None:
-    world = World(shard=1, shards=2)
+def test_directory_refuses_ids_of_another_shard() -> None:
+    world = DirectoryHarness(shard=1, shards=2)
     assert shard_of_session(world.session) == 1
-    name = next(name for name in "ABCDEFGH" if shard_of(spec_of(name).group, 2) == 1)
-    hold = world.do(c.Create(spec_of(name))).hold
-    other = next(name for name in "ABCDEFGH" if shard_of(spec_of(name).group, 2) == 0)
-    assert world.refused(c.Create(spec_of(other)), "WrongShard").check == "own_shard"
+    name = next(name for name in "ABCDEFGH" if shard_of(make_spec(name).group, 2) == 1)
+    hold = world.execute(commands.Create(make_spec(name))).hold
+    other = next(name for name in "ABCDEFGH" if shard_of(make_spec(name).group, 2) == 0)
+    assert (
+        world.expect_refusal(commands.Create(make_spec(other)), "WrongShard").check == "own_shard"
+    )
 
     foreign = SessionId(world.session & 2**51 - 1)  # the same revision, but in shard 0
-    world.refused(c.Unpin(HoldId(foreign, hold.sequence, 0)), "WrongShard")
-    world.refused(c.Unpin(hold), "WrongShard", foreign)
-    for call in (c.KeepAlive(CLIENT, "k", foreign), c.CloseSession(CLIENT, "k", foreign)):
-        answer = world.ask(call)
-        assert isinstance(answer, Refused)
-        assert answer.refusal.reason == "WrongShard"
+    world.expect_refusal(commands.Unpin(HoldId(foreign, hold.sequence, 0)), "WrongShard")
+    world.expect_refusal(commands.Unpin(hold), "WrongShard", foreign)
+    for call in (
+        commands.KeepAlive(CLIENT, "k", foreign),
+        commands.CloseSession(CLIENT, "k", foreign),
+    ):
+        response = world.send_request(call)
+        assert isinstance(response, Refused)
+        assert response.refusal.reason == "WrongShard"
     assert hold in world.state.holds
 
 
-def test_no_revision_runs_into_the_shard_of_a_session() -> None:
+def test_revision_cannot_overflow_into_shard_bits() -> None:
     assert shard_of_session(session_id(4_095, 2**51 - 1)) == 4_095
     with pytest.raises(InvariantViolation, match="EPOCH-1"):
         session_id(0, 2**51)

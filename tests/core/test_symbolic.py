@@ -36,7 +36,7 @@ from pinfold.core.ids import (
 from pinfold.core.node import allocator
 from pinfold.core.plain import PlainError, pack, unpack
 from pinfold.core.reports import Condition, InventoryEntry
-from tests.support.node_harness import slots_in, spec_of
+from tests.support.node_harness import make_spec, slot_numbers
 
 PATHS = 60
 """The number of symbolic examples per property."""
@@ -44,27 +44,27 @@ PATHS = 60
 MS = st.integers(0, 2**40)
 SMALL = st.integers(0, 1_000)
 BURST = st.integers(1, 100_000)
-SPEC = spec_of("A", 1)
+SPEC = make_spec("A", 1)
 
 Property = Callable[..., None]
 STRATEGIES: dict[Property, dict[str, st.SearchStrategy[Any]]] = {}
 """The Hypothesis strategies for each property's arguments."""
 
 
-def over(**strategies: st.SearchStrategy[Any]) -> Callable[[Property], Property]:
+def for_all(**strategies: st.SearchStrategy[Any]) -> Callable[[Property], Property]:
     """Return a decorator that registers a property with the strategies for its arguments."""
 
-    def note(wanted: Property) -> Property:
-        STRATEGIES[wanted] = strategies
-        return wanted
+    def register(prop: Property) -> Property:
+        STRATEGIES[prop] = strategies
+        return prop
 
-    return note
+    return register
 
 
-@over(
+@for_all(
     level=st.integers(0, 10**8), at=MS, now=MS, later=MS, per_s=st.integers(0, 10**6), burst=BURST
 )
-def a_bucket_fills_up_to_its_burst_and_never_runs_out(
+def check_bucket_level_is_monotonic_and_bounded(
     level: int, at: int, now: int, later: int, per_s: int, burst: int
 ) -> None:
     assume(level <= burst * 1000 and now <= later)
@@ -76,10 +76,8 @@ def a_bucket_fills_up_to_its_burst_and_never_runs_out(
     assert level <= full_now <= full_later <= burst * 1000
 
 
-@over(level=st.integers(0, 10**8), at=MS, now=MS, per_s=st.integers(1, 10**6), burst=BURST)
-def the_wait_that_a_bucket_tells_is_exact(
-    level: int, at: int, now: int, per_s: int, burst: int
-) -> None:
+@for_all(level=st.integers(0, 10**8), at=MS, now=MS, per_s=st.integers(1, 10**6), burst=BURST)
+def check_bucket_wait_is_exact(level: int, at: int, now: int, per_s: int, burst: int) -> None:
     assume(level <= burst * 1000 and at <= now)
     bucket, wait = pacing.take_token(pacing.TokenBucket(level, at), now, per_s, burst)
     if wait == 0:
@@ -93,22 +91,22 @@ def the_wait_that_a_bucket_tells_is_exact(
         )
 
 
-@over(
+@for_all(
     seed=st.integers(0, 2**64 - 1),
     attempt=SMALL,
     base=st.integers(0, 10_000),
     most=st.integers(0, 100_000),
 )
-def a_pause_is_at_least_a_millisecond_and_within_its_bound(
-    seed: int, attempt: int, base: int, most: int
-) -> None:
+def check_backoff_is_within_bounds(seed: int, attempt: int, base: int, most: int) -> None:
     _, pause = pacing.compute_backoff_ms(seed, attempt, base, most)
     assert 1 <= pause <= max(1, most)
     assert pause <= max(1, base * 2 ** min(attempt, 32))
 
 
-@over(used=SMALL, capacity=SMALL, needed=SMALL, low=st.integers(0, 1000), high=st.integers(0, 1000))
-def freeing_stops_at_the_low_mark_or_where_the_need_fits(
+@for_all(
+    used=SMALL, capacity=SMALL, needed=SMALL, low=st.integers(0, 1000), high=st.integers(0, 1000)
+)
+def check_eviction_stops_at_watermark_or_fit(
     used: int, capacity: int, needed: int, low: int, high: int
 ) -> None:
     assume(low <= high and used <= capacity)
@@ -123,77 +121,88 @@ def freeing_stops_at_the_low_mark_or_where_the_need_fits(
         assert used + needed <= capacity or needed > capacity
 
 
-@over(size=SMALL, accessed=MS, now=MS, later=MS, priority=SMALL)
-def what_is_colder_goes_first_and_priority_keeps(
+@for_all(size=SMALL, accessed=MS, now=MS, later=MS, priority=SMALL)
+def check_score_rises_with_age_and_falls_with_priority(
     size: int, accessed: int, now: int, later: int, priority: int
 ) -> None:
     assume(now <= later)
-    one = policies.Candidate(GroupId(b"g"), size, 0, accessed, priority=priority)
+    candidate = policies.Candidate(GroupId(b"g"), size, 0, accessed, priority=priority)
     weights = policies.Weights()
-    score = policies.eviction_score(one, now, weights)
-    assert score <= policies.eviction_score(one, later, weights)
-    assert score > policies.eviction_score(evolve(one, priority=priority + 1), now, weights)
+    score = policies.eviction_score(candidate, now, weights)
+    assert score <= policies.eviction_score(candidate, later, weights)
+    assert score > policies.eviction_score(evolve(candidate, priority=priority + 1), now, weights)
 
 
-@over(
+@for_all(
     sizes=st.lists(st.integers(1, 9), min_size=1, max_size=3),
     touched=st.permutations([0, 1, 2]),
     need=st.integers(-1, 40),
 )
-def victims_are_as_few_as_the_order_allows(
+def check_victims_are_shortest_lru_prefix(
     sizes: list[int], touched: Sequence[int], need: int
 ) -> None:
     candidates = [
         policies.Candidate(GroupId(bytes([i])), size, touched[i]) for i, size in enumerate(sizes)
     ]
     victims = policies.pick_victims(candidates, need, policies.lru, policies.Weights(), 0)
-    order = [one.group for one in sorted(candidates, key=lambda one: one.last_touch)]
+    order = [
+        candidate.group
+        for candidate in sorted(candidates, key=lambda candidate: candidate.last_touch)
+    ]
     assert victims == order[: len(victims)]
     freed = [sizes[group[0]] for group in victims]
     assert sum(freed) >= need or len(victims) == len(sizes)
     assert not freed or sum(freed[:-1]) < need
 
 
-@over(
+@for_all(
     used=st.tuples(SMALL, SMALL, SMALL),
     capacity=st.tuples(SMALL, SMALL, SMALL),
     need=SMALL,
     number=MS,
 )
-def a_place_has_room_and_there_is_one_if_any_has(
+def check_placement_finds_a_node_with_space(
     used: tuple[int, ...], capacity: tuple[int, ...], need: int, number: int
 ) -> None:
     views = [policies.PlaceView(NodeName(f"n{i}"), capacity[i], used[i]) for i in range(3)]
-    with_room = {f"n{i}" for i in range(3) if used[i] + need <= capacity[i]}
+    with_space = {f"n{i}" for i in range(3) if used[i] + need <= capacity[i]}
     for policy in policies.PLACEMENTS.values():
         chosen = policies.place_copy(views, need, policy, NodeName("n1"), number)
-        assert (chosen in with_room) if with_room else chosen is None
-        assert chosen == "n1" or "n1" not in with_room
+        assert (chosen in with_space) if with_space else chosen is None
+        assert chosen == "n1" or "n1" not in with_space
 
 
-@over(capacity=st.integers(0, 70), first=st.integers(0, 70), second=st.integers(0, 70))
-def slots_are_given_once_and_come_back(capacity: int, first: int, second: int) -> None:
+@for_all(capacity=st.integers(0, 70), first=st.integers(0, 70), second=st.integers(0, 70))
+def check_slots_are_allocated_once_and_released(capacity: int, first: int, second: int) -> None:
     slots = allocator.make_slot_pool(capacity)
-    one = allocator.allocate_slots(slots, first)
-    assert (one is None) == (first > capacity)
-    if one is None:
+    first_allocation = allocator.allocate_slots(slots, first)
+    assert (first_allocation is None) == (first > capacity)
+    if first_allocation is None:
         return
-    two = allocator.allocate_slots(one[0], second)
-    assert (two is None) == (first + second > capacity)
-    if two is not None:
-        assert not set(slots_in(one[1])) & set(slots_in(two[1]))
+    second_allocation = allocator.allocate_slots(first_allocation[0], second)
+    assert (second_allocation is None) == (first + second > capacity)
+    if second_allocation is not None:
+        assert not set(slot_numbers(first_allocation[1])) & set(slot_numbers(second_allocation[1]))
         assert (
-            two[0].free_slots
+            second_allocation[0].free_slots
             == capacity - first - second
-            == sum([page.bit_count() for page in two[0].free_bitmap])
+            == sum([page.bit_count() for page in second_allocation[0].free_bitmap])
         )
-        bad = allocator.quarantine_slots(two[0], two[1])
-        assert (bad.free_slots, bad.quarantined) == (two[0].free_slots, second)
-        assert allocator.release_slots(allocator.lift_quarantine(bad, two[1]), one[1]) == slots
+        quarantined = allocator.quarantine_slots(second_allocation[0], second_allocation[1])
+        assert (quarantined.free_slots, quarantined.quarantined) == (
+            second_allocation[0].free_slots,
+            second,
+        )
+        assert (
+            allocator.release_slots(
+                allocator.lift_quarantine(quarantined, second_allocation[1]), first_allocation[1]
+            )
+            == slots
+        )
 
 
-@over(failures=SMALL, opened=SMALL, at=MS, until=MS, now=MS)
-def a_breaker_holds_back_no_longer_than_its_longest_pause(
+@for_all(failures=SMALL, opened=SMALL, at=MS, until=MS, now=MS)
+def check_breaker_pause_is_bounded(
     failures: int, opened: int, at: int, until: int, now: int
 ) -> None:
     limits = pacing.BreakerLimits()
@@ -203,7 +212,7 @@ def a_breaker_holds_back_no_longer_than_its_longest_pause(
     assert pacing.breaker_phase(after, now + limits.pause_max_ms) != "open"
 
 
-@over(
+@for_all(
     state=st.sampled_from(State),
     role=st.sampled_from(Role),
     revision=SMALL,
@@ -219,7 +228,7 @@ def a_breaker_holds_back_no_longer_than_its_longest_pause(
     gone=st.booleans(),
     leaving=st.booleans(),
 )
-def a_row_ends_where_its_table_says_and_nothing_goes_back(
+def check_transition_matches_table_and_is_monotonic(
     state: State,
     role: Role,
     revision: int,
@@ -248,36 +257,36 @@ def a_row_ends_where_its_table_says_and_nothing_goes_back(
     copy = Copy(
         CopyId(0, copy_revision, 0), NodeName("n"), store, Tier.DRAM, role, 1, absent=absent
     )
-    known = transitions.Facts(
+    facts = transitions.Facts(
         revision + 1, readable=readable, others=others, pins=pins, refs=refs, gone=gone
     )
-    for (_, _, its_role), row in TABLE.items():
+    for (_, _, table_role), transition in TABLE.items():
         if (
-            row.state is state
-            and its_role == role
-            and all(check.predicate(group, copy, known) for check in row.checks)
+            transition.state is state
+            and table_role == role
+            and all(check.predicate(group, copy, facts) for check in transition.checks)
         ):
-            after, kept = row.body(group, copy, known)
-            assert after.state in row.next_states
+            after, kept = transition.body(group, copy, facts)
+            assert after.state in transition.next_states
             assert after.epoch in (revision, revision + 1)
             assert after.version >= 7
             assert after.state is state or after.epoch == revision + 1
             assert kept is None or kept.id == copy.id
 
 
-@over(first=st.integers(0, 255), second=st.integers(0, 255), shards=st.integers(1, 4_096))
-def a_group_has_one_shard_within_range(first: int, second: int, shards: int) -> None:
+@for_all(first=st.integers(0, 255), second=st.integers(0, 255), shards=st.integers(1, 4_096))
+def check_group_shard_is_in_range(first: int, second: int, shards: int) -> None:
     assert 0 <= shard_of(GroupId(bytes((first, second))), shards) < shards
 
 
-@over(shard=st.integers(0, 4_095), revision=st.integers(0, 2**51 - 1))
-def a_session_names_its_shard(shard: int, revision: int) -> None:
+@for_all(shard=st.integers(0, 4_095), revision=st.integers(0, 2**51 - 1))
+def check_session_id_encodes_its_shard(shard: int, revision: int) -> None:
     session = session_id(shard, revision)
     assert (shard_of_session(session), session & 2**51 - 1) == (shard, revision)
     assert session < 2**63
 
 
-@over(
+@for_all(
     shard=SMALL,
     revision=st.integers(0, 2**63 - 1),
     ordinal=SMALL,
@@ -285,7 +294,7 @@ def a_session_names_its_shard(shard: int, revision: int) -> None:
     epoch=st.integers(0, 2**63 - 1),
     allow=st.booleans(),
 )
-def what_is_packed_comes_out_the_same(
+def check_packing_round_trips(
     shard: int, revision: int, ordinal: int, condition: Condition, epoch: int, allow: bool
 ) -> None:
     entry = InventoryEntry(CopyId(shard, revision, ordinal), condition, b"m", Tier.DRAM, ordinal)
@@ -294,14 +303,14 @@ def what_is_packed_comes_out_the_same(
         assert unpack(type(message), pack(message)) == message
 
 
-@over(
+@for_all(
     plain=st.recursive(
         st.one_of(st.integers(), st.booleans(), st.text(max_size=2)),
         lambda inner: st.lists(inner, max_size=4),
         max_leaves=5,
     )
 )
-def what_is_no_message_is_refused_as_such(plain: Any) -> None:
+def check_unpack_validates_arbitrary_input(plain: Any) -> None:
     try:
         found = unpack(CopyId, plain)
     except PlainError:
@@ -310,22 +319,22 @@ def what_is_no_message_is_refused_as_such(plain: Any) -> None:
     assert all(type(number) is int for number in found)
 
 
-@over(left=st.tuples(SMALL, SMALL, SMALL), right=st.tuples(SMALL, SMALL, SMALL))
-def different_copies_read_differently(
+@for_all(left=st.tuples(SMALL, SMALL, SMALL), right=st.tuples(SMALL, SMALL, SMALL))
+def check_copy_id_strings_are_unique(
     left: tuple[int, int, int], right: tuple[int, int, int]
 ) -> None:
     assert (str(CopyId(*left)) == str(CopyId(*right))) == (left == right)
 
 
-def random_form(wanted: Property, **changes: Any) -> Callable[[], None]:
+def make_hypothesis_test(prop: Property, **changes: Any) -> Callable[[], None]:
     """Wrap a property as a Hypothesis test, by default with the profile's random examples."""
-    return settings(**changes)(given(**STRATEGIES[wanted])(wanted))
+    return settings(**changes)(given(**STRATEGIES[prop])(prop))
 
 
-def symbolic_form(wanted: Property) -> Callable[[], None]:
+def make_symbolic_test(prop: Property) -> Callable[[], None]:
     checks = [HealthCheck.too_slow, HealthCheck.filter_too_much, HealthCheck.data_too_large]
-    return random_form(
-        wanted,
+    return make_hypothesis_test(
+        prop,
         backend="crosshair",
         max_examples=PATHS,
         database=None,
@@ -335,30 +344,28 @@ def symbolic_form(wanted: Property) -> Callable[[], None]:
 
 
 @pytest.mark.parametrize("wanted", STRATEGIES, ids=lambda wanted: wanted.__name__)
-def test_random_examples(wanted: Property) -> None:
-    random_form(wanted)()
+def test_property_holds_for_random_examples(wanted: Property) -> None:
+    make_hypothesis_test(wanted)()
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("wanted", STRATEGIES, ids=lambda wanted: wanted.__name__)
-def test_symbolic_examples(wanted: Property) -> None:
-    symbolic_form(wanted)()
+def test_property_holds_for_symbolic_examples(wanted: Property) -> None:
+    make_symbolic_test(wanted)()
 
 
 @pytest.mark.nightly
-def test_the_symbolic_backend_finds_what_random_examples_miss(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_symbolic_backend_finds_rare_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     """A bug that overfills a bucket at one rate in a million passes `PATHS` random examples, and
     fails as many symbolic ones.
     """
-    right = pacing.bucket_level
+    real_bucket_level = pacing.bucket_level
 
-    def wrong(bucket: pacing.TokenBucket, now: int, per_s: int, burst: int) -> int:
-        return right(bucket, now, per_s, burst) + (per_s * 7 == 3_456_789)
+    def buggy_bucket_level(bucket: pacing.TokenBucket, now: int, per_s: int, burst: int) -> int:
+        return real_bucket_level(bucket, now, per_s, burst) + (per_s * 7 == 3_456_789)
 
-    monkeypatch.setattr(pacing, "bucket_level", wrong)
-    wanted = a_bucket_fills_up_to_its_burst_and_never_runs_out
-    random_form(wanted, max_examples=PATHS)()
+    monkeypatch.setattr(pacing, "bucket_level", buggy_bucket_level)
+    prop = check_bucket_level_is_monotonic_and_bounded
+    make_hypothesis_test(prop, max_examples=PATHS)()
     with pytest.raises(AssertionError):
-        symbolic_form(wanted)()
+        make_symbolic_test(prop)()

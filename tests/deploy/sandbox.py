@@ -29,7 +29,7 @@ def set_read_only(path, value):
     )
 
 
-def allow_only(families):
+def restrict_address_families(families):
     seccomp = ctypes.CDLL("libseccomp.so.2")
     seccomp.seccomp_init.restype = ctypes.c_void_p
     rules, call = (
@@ -46,23 +46,25 @@ def allow_only(families):
 
 
 def main(unit, root, *command):
-    def setting(name):
+    def read_setting(name):
         return " ".join(re.findall(rf"^{name}=(.*)$", unit, re.MULTILINE)).split()
 
     assert (
-        setting("ProtectSystem"),
-        setting("NoNewPrivileges"),
-        setting("CapabilityBoundingSet"),
+        read_setting("ProtectSystem"),
+        read_setting("NoNewPrivileges"),
+        read_setting("CapabilityBoundingSet"),
     ) == (["strict"], ["yes"], [])
-    writable = [f"{root}/var/lib/{name}" for name in setting("StateDirectory")]
-    writable += [root + path.removeprefix("-") for path in setting("ReadWritePaths")]
+    writable = [f"{root}/var/lib/{name}" for name in read_setting("StateDirectory")]
+    writable += [root + path.removeprefix("-") for path in read_setting("ReadWritePaths")]
     for path in writable:
         os.makedirs(path, exist_ok=True)
         subprocess.run(["mount", "--bind", path, path], check=True)
     set_read_only("/", True)
     for path in writable:
         set_read_only(path, False)
-    allow_only({getattr(socket, name) for name in setting("RestrictAddressFamilies")})
+    restrict_address_families(
+        {getattr(socket, name) for name in read_setting("RestrictAddressFamilies")}
+    )
     os.execvp(
         "setpriv", ["setpriv", "--no-new-privs", "--bounding-set=-all", "--inh-caps=-all", *command]
     )

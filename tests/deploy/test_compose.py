@@ -18,52 +18,54 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.deploy.test_deploy import DEPLOY, asked, tool
-from tests.support.processes import PINFOLD, below, network, until
+from tests.deploy.test_deploy import DEPLOY, dashboard_queries, require_tool
+from tests.support.processes import PINFOLD, prefix_paths, random_loopback_subnet, wait_until
 
 COMPOSE = yaml.safe_load((DEPLOY / "compose.yml").read_text())
 SERVICES: dict[str, dict[str, Any]] = COMPOSE["services"]
 
 
-def mounts(service: str) -> dict[str, str]:
+def service_mounts(service: str) -> dict[str, str]:
     """Return a service's volumes, as a map from container path to source."""
     split = (mount.split(":") for mount in SERVICES[service].get("volumes", ()))
-    return {place: source for source, place, *_ in split}
+    return {mount_path: source for source, mount_path, *_ in split}
 
 
-class Machine:
+class ComposeHost:
     """Stands in for all containers, with one folder and one private loopback address."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.address = f"{network()}.1"
+        self.address = f"{random_loopback_subnet()}.1"
         for service in SERVICES:
-            for place, source in mounts(service).items():
-                here = Path(self.moved(place))
+            for mount_path, source in service_mounts(service).items():
+                local_path = Path(self.localize(mount_path))
                 if not source.startswith("./"):
-                    here.mkdir(parents=True, exist_ok=True)
+                    local_path.mkdir(parents=True, exist_ok=True)
                     continue
-                here.parent.mkdir(parents=True, exist_ok=True)
-                patient = self.moved((DEPLOY / source).read_text())
-                here.write_text(re.sub(r"for: \d+m", "for: 0s", patient).replace("15s", "1s"))
+                local_path.parent.mkdir(parents=True, exist_ok=True)
+                config_text = self.localize((DEPLOY / source).read_text())
+                local_path.write_text(
+                    re.sub(r"for: \d+m", "for: 0s", config_text).replace("15s", "1s")
+                )
 
-    def moved(self, text: str) -> str:
+    def localize(self, text: str) -> str:
         """Rewrite the absolute paths and loopback addresses in `text` to this host's."""
-        return below(self.folder, text).replace("127.0.0.1", self.address)
+        return prefix_paths(self.folder, text).replace("127.0.0.1", self.address)
 
-    def environment(self, service: str) -> dict[str, str]:
+    def service_environment(self, service: str) -> dict[str, str]:
         return os.environ | {
-            name: self.moved(value)
+            name: self.localize(value)
             for name, value in SERVICES[service].get("environment", {}).items()
         }
 
     @contextmanager
-    def runs(self, service: str) -> Iterator[subprocess.Popen[bytes]]:
-        program = PINFOLD if SERVICES[service]["image"] == "pinfold" else tool(service)
-        command = [program, *shlex.split(self.moved(SERVICES[service]["command"]))]
+    def run_service(self, service: str) -> Iterator[subprocess.Popen[bytes]]:
+        program = PINFOLD if SERVICES[service]["image"] == "pinfold" else require_tool(service)
+        command = [program, *shlex.split(self.localize(SERVICES[service]["command"]))]
         with (self.folder / f"{service}.log").open("w") as log:
             process = subprocess.Popen(
-                command, stdout=log, stderr=log, env=self.environment(service)
+                command, stdout=log, stderr=log, env=self.service_environment(service)
             )
         try:
             yield process
@@ -72,52 +74,55 @@ class Machine:
             process.wait(30)
 
     @property
-    def prometheus(self) -> str:
-        (where,) = re.findall(
-            r"listen-address=(\S+)", self.moved(SERVICES["prometheus"]["command"])
+    def prometheus_url(self) -> str:
+        (address,) = re.findall(
+            r"listen-address=(\S+)", self.localize(SERVICES["prometheus"]["command"])
         )
-        return f"http://{where}"
+        return f"http://{address}"
 
-    def asked(self, expression: str) -> list[dict[str, Any]]:
+    def query_prometheus(self, expression: str) -> list[dict[str, Any]]:
         """Return the result of a Prometheus query, or [] while Prometheus is not up yet."""
         query = urllib.parse.urlencode({"query": expression})
         try:
             with urllib.request.urlopen(
-                f"{self.prometheus}/api/v1/query?{query}", timeout=5
-            ) as answer:
-                found: list[dict[str, Any]] = json.load(answer)["data"]["result"]
+                f"{self.prometheus_url}/api/v1/query?{query}", timeout=5
+            ) as response:
+                found: list[dict[str, Any]] = json.load(response)["data"]["result"]
                 return found
         except OSError:
             return []
 
-    def ringing(self) -> set[str]:
-        return {each["metric"]["alertname"] for each in self.asked('ALERTS{alertstate="firing"}')}
+    def firing_alerts(self) -> set[str]:
+        return {
+            each["metric"]["alertname"]
+            for each in self.query_prometheus('ALERTS{alertstate="firing"}')
+        }
 
 
-def test_what_is_built_and_mounted_is_there() -> None:
-    made = (DEPLOY / "Containerfile").read_text()
-    assert f'ENTRYPOINT ["/opt/pinfold/bin/{PINFOLD.name}"]' in made
+def test_compose_entrypoint_and_mounts_exist() -> None:
+    containerfile = (DEPLOY / "Containerfile").read_text()
+    assert f'ENTRYPOINT ["/opt/pinfold/bin/{PINFOLD.name}"]' in containerfile
     for service in SERVICES:
-        for place, source in mounts(service).items():
+        for mount_path, source in service_mounts(service).items():
             if source.startswith("./"):
                 assert (DEPLOY / source).is_file()
             else:
                 assert source in COMPOSE["volumes"]
             if SERVICES[service]["image"] == "pinfold":
-                assert place in made, "otherwise a new volume belongs to root"
+                assert mount_path in containerfile, "otherwise a new volume belongs to root"
 
 
-def test_the_image_is_built_once_and_never_pulled():
-    ours = {
+def test_compose_image_is_built_once_and_never_pulled():
+    policies = {
         name: ("build" in each, each["pull_policy"])
         for name, each in SERVICES.items()
         if each["image"] == "pinfold"
     }
-    assert ours.pop("keys") == (True, "build")
-    assert set(ours.values()) == {(False, "never")}
+    assert policies.pop("keys") == (True, "build")
+    assert set(policies.values()) == {(False, "never")}
 
 
-def test_compose_takes_it() -> None:
+def test_docker_compose_accepts_the_file() -> None:
     found = shutil.which("docker-compose")
     if found is None:
         pytest.skip("docker-compose is not installed")
@@ -126,62 +131,66 @@ def test_compose_takes_it() -> None:
     )
 
 
-def test_grafana_finds_prometheus_and_the_dashboard() -> None:
+def test_grafana_provisioning_finds_prometheus_and_dashboard() -> None:
     """Grafana is not available here, so this checks the format that its documentation specifies."""
-    there = {
-        place: yaml.safe_load((DEPLOY / source).read_text())
-        for place, source in mounts("grafana").items()
+    files = {
+        mount_path: yaml.safe_load((DEPLOY / source).read_text())
+        for mount_path, source in service_mounts("grafana").items()
     }
-    (source,) = there["/etc/grafana/provisioning/datasources/pinfold.yml"]["datasources"]
+    (source,) = files["/etc/grafana/provisioning/datasources/pinfold.yml"]["datasources"]
     assert source.keys() <= {"name", "type", "access", "url", "isDefault", "jsonData"}
     assert (
         f"--web.listen-address={source['url'].removeprefix('http://')}"
         in SERVICES["prometheus"]["command"]
     )
-    (provider,) = there["/etc/grafana/provisioning/dashboards/pinfold.yml"]["providers"]
+    (provider,) = files["/etc/grafana/provisioning/dashboards/pinfold.yml"]["providers"]
     assert provider.keys() <= {"name", "type", "options"}
-    (shown,) = (
-        page for place, page in there.items() if place.startswith(f"{provider['options']['path']}/")
+    (dashboard,) = (
+        page
+        for mount_path, page in files.items()
+        if mount_path.startswith(f"{provider['options']['path']}/")
     )
-    chosen, _ = shown["templating"]["list"]
-    assert (chosen["type"], chosen["query"]) == ("datasource", source["type"])
+    variable, _ = dashboard["templating"]["list"]
+    assert (variable["type"], variable["query"]) == ("datasource", source["type"])
 
 
 @pytest.mark.processes
-def test_metrics_arrive_each_panel_is_answered_and_alarms_ring_when_a_node_is_killed(
-    tmp_path: Path,
-) -> None:
+def test_compose_stack_fires_alerts_when_a_node_is_killed(tmp_path: Path) -> None:
     """Uses the shipped files, with shorter alert delays and scrape intervals.
 
     Also checks that Prometheus accepts the query of every dashboard panel.
     """
-    tool("prometheus")
-    machine = Machine(tmp_path)
-    with machine.runs("keys") as keys:
+    require_tool("prometheus")
+    host = ComposeHost(tmp_path)
+    with host.run_service("keys") as keys:
         assert keys.wait(60) == 0, (tmp_path / "keys.log").read_text()
     with (
-        machine.runs("directory") as directory,
-        machine.runs("n1") as n1,
-        machine.runs("n2") as n2,
-        machine.runs("prometheus"),
+        host.run_service("directory") as directory,
+        host.run_service("n1") as n1,
+        host.run_service("n2") as n2,
+        host.run_service("prometheus"),
     ):
-        until(
-            lambda: len(machine.asked("pinfold_ready == 1")) == 3,
+        wait_until(
+            lambda: len(host.query_prometheus("pinfold_ready == 1")) == 3,
             "Prometheus sees all processes ready",
         )
         (tmp_path / "file").write_bytes(bytes(10_000))
-        for words in (["put", tmp_path / "file"], ["ls"], ["status"]):
+        for args in (["put", tmp_path / "file"], ["ls"], ["status"]):
             subprocess.run(
-                [PINFOLD, *words], env=machine.environment("directory"), timeout=60, check=True
+                [PINFOLD, *args], env=host.service_environment("directory"), timeout=60, check=True
             )
-        until(lambda: machine.asked("pinfold_groups == 1"), "Prometheus sees the group")
-        until(lambda: machine.ringing() == set(), "no alert fires")
+        wait_until(
+            lambda: host.query_prometheus("pinfold_groups == 1"), "Prometheus sees the group"
+        )
+        wait_until(lambda: host.firing_alerts() == set(), "no alert fires")
         n2.kill()
-        until(lambda: machine.ringing() == {"PinfoldDown", "PinfoldNodeAway"}, "both alerts fire")
-        for expression in asked():
+        wait_until(
+            lambda: host.firing_alerts() == {"PinfoldDown", "PinfoldNodeAway"}, "both alerts fire"
+        )
+        for expression in dashboard_queries():
             query = urllib.parse.urlencode({"query": expression})
             with urllib.request.urlopen(
-                f"{machine.prometheus}/api/v1/query?{query}", timeout=5
+                f"{host.prometheus_url}/api/v1/query?{query}", timeout=5
             ) as response:
                 assert json.load(response)["status"] == "success", expression
         for process in (n1, directory):

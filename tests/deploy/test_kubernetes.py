@@ -19,32 +19,32 @@ import yaml
 from pinfold.settings import NODE_DEFAULTS
 from pinfold.settings.units import parse_duration_ms
 from tests.deploy.test_deploy import DEPLOY
-from tests.support.processes import PINFOLD, below, network, until
+from tests.support.processes import PINFOLD, prefix_paths, random_loopback_subnet, wait_until
 
 FILES = sorted((DEPLOY / "kubernetes").iterdir())
-THINGS = [thing for file in FILES for thing in yaml.safe_load_all(file.read_text())]
+MANIFESTS = [manifest for file in FILES for manifest in yaml.safe_load_all(file.read_text())]
 PODS = {
-    thing["metadata"]["name"]: thing["spec"]["template"]["spec"]
-    for thing in THINGS
-    if thing["kind"] == "StatefulSet"
+    manifest["metadata"]["name"]: manifest["spec"]["template"]["spec"]
+    for manifest in MANIFESTS
+    if manifest["kind"] == "StatefulSet"
 }
 NODES = ("pinfold-node-0", "pinfold-node-1")
 
 
-def test_their_schemas_take_them() -> None:
+def test_manifests_match_the_kubernetes_schemas() -> None:
     validate = pytest.importorskip(
         "kubernetes_validate", reason="not installed: pip install kubernetes-validate"
     )
-    for thing in THINGS:
-        validate.validate(thing, "1.34", strict=True)
+    for manifest in MANIFESTS:
+        validate.validate(manifest, "1.34", strict=True)
 
 
-def test_a_node_has_the_time_to_be_emptied_and_to_write_down_the_rest() -> None:
+def test_node_grace_period_covers_drain_and_flush() -> None:
     pod = PODS["pinfold-node"]
     (flag,) = [
-        word
-        for word in pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
-        if "timeout" in word
+        arg
+        for arg in pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+        if "timeout" in arg
     ]
     assert (
         pod["terminationGracePeriodSeconds"] * 1_000
@@ -53,7 +53,7 @@ def test_a_node_has_the_time_to_be_emptied_and_to_write_down_the_rest() -> None:
 
 
 @pytest.mark.parametrize("name", PODS)
-def test_what_is_named_is_there(name: str) -> None:
+def test_pod_ports_services_and_mounts_are_consistent(name: str) -> None:
     (container,) = PODS[name]["containers"]
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
     assert {
@@ -61,37 +61,38 @@ def test_what_is_named_is_there(name: str) -> None:
     } <= ports.keys()
     for flag in ("--bind", "--metrics"):
         assert any(
-            word.startswith(flag) and word.endswith(f":{port}")
-            for word in container["args"]
+            arg.startswith(flag) and arg.endswith(f":{port}")
+            for arg in container["args"]
             for port in ports.values()
         )
     (service,) = (
-        thing["spec"]
-        for thing in THINGS
-        if thing["kind"] == "Service" and thing["metadata"]["name"] == name
+        manifest["spec"]
+        for manifest in MANIFESTS
+        if manifest["kind"] == "Service" and manifest["metadata"]["name"] == name
     )
     assert service["selector"] == {"app": name}
     assert [port["port"] for port in service["ports"]] == [ports["pinfold"]]
     assert {mount["name"] for mount in container["volumeMounts"]} == {"keys", "data"}
 
 
-def test_prometheus_finds_the_metrics_of_each_pod() -> None:
+def test_prometheus_scrapes_the_metrics_port_of_each_pod() -> None:
     """Debian's promtool lacks Kubernetes support, so the test reads the configuration itself."""
-    alone, here = (
+    standalone, kubernetes = (
         yaml.safe_load((DEPLOY / name).read_text())
         for name in ("prometheus.yml", "prometheus-kubernetes.yml")
     )
-    (own,), (job,) = alone["scrape_configs"], here["scrape_configs"]
-    assert (here["rule_files"], job["job_name"]) == (alone["rule_files"], own["job_name"]), (
-        "the alerts refer to this job name"
-    )
-    of_pod, of_port = (re.compile(rule["regex"]) for rule in job["relabel_configs"])
+    (standalone_job,), (job,) = standalone["scrape_configs"], kubernetes["scrape_configs"]
+    assert (kubernetes["rule_files"], job["job_name"]) == (
+        standalone["rule_files"],
+        standalone_job["job_name"],
+    ), "the alerts refer to this job name"
+    pod_pattern, port_pattern = (re.compile(rule["regex"]) for rule in job["relabel_configs"])
     for name, pod in PODS.items():
-        assert of_pod.fullmatch(name)
+        assert pod_pattern.fullmatch(name)
         assert [
             port["containerPort"]
             for port in pod["containers"][0]["ports"]
-            if of_port.fullmatch(port["name"])
+            if port_pattern.fullmatch(port["name"])
         ] == [9400]
 
 
@@ -101,31 +102,37 @@ class Pod:
     `names` maps the name of every pod to its address.
     """
 
-    def __init__(self, name: str, of: str, folder: Path, names: dict[str, str]) -> None:
-        (self.container,) = PODS[of]["containers"]
+    def __init__(self, name: str, stateful_set: str, folder: Path, names: dict[str, str]) -> None:
+        (self.container,) = PODS[stateful_set]["containers"]
         self.name, self.folder, self.names = name, folder / name, names
         self.environment = os.environ | {"PATH": f"{PINFOLD.parent}:{os.environ['PATH']}"}
         for variable in self.container["env"]:
             fields = {"metadata.name": name, "status.podIP": names[name]}
             value = variable.get("value") or fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
-            self.environment[variable["name"]] = self.moved(value)
+            self.environment[variable["name"]] = self.localize(value)
         secrets = {
-            volume["name"]: volume["secret"] for volume in PODS[of]["volumes"] if "secret" in volume
+            volume["name"]: volume["secret"]
+            for volume in PODS[stateful_set]["volumes"]
+            if "secret" in volume
         }
         for mount in self.container["volumeMounts"]:
-            there, part = (
-                Path(self.moved(mount["mountPath"])),
+            mount_path, sub_path = (
+                Path(self.localize(mount["mountPath"])),
                 mount.get("subPath", mount.get("subPathExpr")),
             )
-            (there if part is None else there.parent).mkdir(parents=True, exist_ok=True)
-            if part is not None:
-                there.write_bytes((folder / "keys" / self.moved(part)).read_bytes())
+            (mount_path if sub_path is None else mount_path.parent).mkdir(
+                parents=True, exist_ok=True
+            )
+            if sub_path is not None:
+                mount_path.write_bytes((folder / "keys" / self.localize(sub_path)).read_bytes())
             for item in secrets.get(mount["name"], {}).get("items", ()):
-                (there / item["path"]).write_bytes((folder / "keys" / item["key"]).read_bytes())
+                (mount_path / item["path"]).write_bytes(
+                    (folder / "keys" / item["key"]).read_bytes()
+                )
         for key in self.folder.rglob("*.key"):
             key.chmod(0o440)  # the mode of a secret volume
 
-    def moved(self, text: str) -> str:
+    def localize(self, text: str) -> str:
         """Expand variables, paths and the directory's service name.
 
         Pod names do not resolve before postStart ends.
@@ -135,33 +142,31 @@ class Pod:
         )
         text = text.replace("//pinfold-directory:", f"//{self.names['pinfold-directory']}:")
         assert not re.search(r"tcp://(?!127\.)", text)
-        return below(self.folder, text)
+        return prefix_paths(self.folder, text)
 
     @contextmanager
-    def runs(self, *more: str) -> Iterator[subprocess.Popen[bytes]]:
-        command = [PINFOLD, *map(self.moved, self.container["args"]), *more]
+    def run_container(self, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
+        command = [PINFOLD, *map(self.localize, self.container["args"]), *flags]
         with subprocess.Popen(command, env=self.environment) as process:
             try:
                 yield process
             finally:
                 process.kill()
 
-    def does(self, *command: str) -> str:
+    def exec_command(self, *command: str) -> str:
         """Run a command as `kubectl exec` or a lifecycle hook would, and return its output."""
         return subprocess.run(
             command, env=self.environment, capture_output=True, text=True, timeout=60, check=True
         ).stdout
 
-    def hook(self, name: str) -> str:
-        return self.does(*self.container["lifecycle"][name]["exec"]["command"])
+    def run_hook(self, name: str) -> str:
+        return self.exec_command(*self.container["lifecycle"][name]["exec"]["command"])
 
 
 @pytest.mark.processes
-def test_a_node_is_emptied_before_it_stops_and_is_used_again_when_it_is_back(
-    tmp_path: Path,
-) -> None:
-    ours = network()
-    names = {name: f"{ours}.{at}" for at, name in enumerate(("pinfold-directory", *NODES), 1)}
+def test_pod_hooks_drain_a_node_and_restore_it_on_restart(tmp_path: Path) -> None:
+    subnet = random_loopback_subnet()
+    names = {name: f"{subnet}.{at}" for at, name in enumerate(("pinfold-directory", *NODES), 1)}
     address = f"tcp://{names['pinfold-directory']}:7400"
     cluster = (
         "keys",
@@ -177,28 +182,33 @@ def test_a_node_is_emptied_before_it_stops_and_is_used_again_when_it_is_back(
     nodes = {name: Pod(name, "pinfold-node", tmp_path, names) for name in NODES}
     first = nodes[NODES[0]]
 
-    def status() -> dict[str, Any]:
+    def node_statuses() -> dict[str, Any]:
         return {
             line["node"]: line
-            for line in json.loads(directory.does("pinfold", "status", "--json"))["nodes"]
+            for line in json.loads(directory.exec_command("pinfold", "status", "--json"))["nodes"]
         }
 
-    with directory.runs(), ExitStack() as stack:
-        one, _ = [
-            stack.enter_context(node.runs("--dram=16MiB", "--ssd=64MiB")) for node in nodes.values()
+    with directory.run_container(), ExitStack() as stack:
+        first_process, _ = [
+            stack.enter_context(node.run_container("--dram=16MiB", "--ssd=64MiB"))
+            for node in nodes.values()
         ]
         for node in nodes.values():
-            assert "used again" in node.hook("postStart")
+            assert "used again" in node.run_hook("postStart")
         (tmp_path / "file").write_bytes(bytes(range(256)) * 400)
         (group,) = json.loads(
-            directory.does("pinfold", "put", str(tmp_path / "file"), "--node", first.name, "--json")
+            directory.exec_command(
+                "pinfold", "put", str(tmp_path / "file"), "--node", first.name, "--json"
+            )
         )["groups"]
-        assert "drained, 1 copies" in first.hook("preStop")
-        one.terminate()
-        assert one.wait(60) == 0
-        directory.does("pinfold", "get", group["group"], "--output", str(tmp_path / "back"))
+        assert "drained, 1 copies" in first.run_hook("preStop")
+        first_process.terminate()
+        assert first_process.wait(60) == 0
+        directory.exec_command("pinfold", "get", group["group"], "--output", str(tmp_path / "back"))
         assert (tmp_path / "back").read_bytes() == (tmp_path / "file").read_bytes()
-        with first.runs("--dram=16MiB", "--ssd=64MiB"):
-            first.hook("postStart")
-            until(lambda: status()[first.name]["ready"], "the node accepts groups again")
-            assert not status()[first.name]["draining"]
+        with first.run_container("--dram=16MiB", "--ssd=64MiB"):
+            first.run_hook("postStart")
+            wait_until(
+                lambda: node_statuses()[first.name]["ready"], "the node accepts groups again"
+            )
+            assert not node_statuses()[first.name]["draining"]

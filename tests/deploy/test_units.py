@@ -19,26 +19,26 @@ from pathlib import Path
 import pytest
 
 from pinfold.processes.probe import find_free_port
-from tests.support.processes import PINFOLD, below, until
+from tests.support.processes import PINFOLD, prefix_paths, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 UNITS = ROOT / "deploy" / "systemd"
 
 
 @pytest.fixture(autouse=True)
-def installed(tmp_path: Path) -> None:
+def install_pinfold(tmp_path: Path) -> None:
     """Link the pinfold command at its installed path below `tmp_path`."""
-    there = tmp_path / "opt" / "pinfold" / "bin"
-    there.mkdir(parents=True)
-    (there / "pinfold").symlink_to(PINFOLD)
+    bin_folder = tmp_path / "opt" / "pinfold" / "bin"
+    bin_folder.mkdir(parents=True)
+    (bin_folder / "pinfold").symlink_to(PINFOLD)
 
 
-def test_systemd_takes_the_units(tmp_path: Path) -> None:
+def test_systemd_analyze_accepts_the_units(tmp_path: Path) -> None:
     found = shutil.which("systemd-analyze")
     if found is None:
         pytest.skip("systemd is not installed")
     for unit in UNITS.iterdir():
-        (tmp_path / unit.name).write_text(below(tmp_path, unit.read_text()))
+        (tmp_path / unit.name).write_text(prefix_paths(tmp_path, unit.read_text()))
     done = subprocess.run(
         [found, "verify", *tmp_path.glob("*.service")],
         capture_output=True,
@@ -50,12 +50,12 @@ def test_systemd_takes_the_units(tmp_path: Path) -> None:
 
 
 @contextmanager
-def started(unit: str, name: str, folder: Path) -> Iterator[Callable[[], str]]:
+def start_unit(unit: str, name: str, folder: Path) -> Iterator[Callable[[], str]]:
     """Start a unit's process as systemd does. Yield a function that returns its next
     notification.
     """
     (command,) = re.findall(
-        r"^ExecStart=(.*)$", below(folder, (UNITS / unit).read_text()), re.MULTILINE
+        r"^ExecStart=(.*)$", prefix_paths(folder, (UNITS / unit).read_text()), re.MULTILINE
     )
     text = (UNITS / unit).read_text().replace("%i", name)
     sandbox = [
@@ -69,9 +69,9 @@ def started(unit: str, name: str, folder: Path) -> Iterator[Callable[[], str]]:
     if subprocess.run("unshare -rm true", shell=True, check=False).returncode:
         print("user namespaces are unavailable: running the unit without its sandbox")
         sandbox = []
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
-        heard.bind(str(folder / f"{unit}.notify"))
-        heard.settimeout(60)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notify_socket:
+        notify_socket.bind(str(folder / f"{unit}.notify"))
+        notify_socket.settimeout(60)
         environment = os.environ | {
             "NOTIFY_SOCKET": str(folder / f"{unit}.notify"),
             "WATCHDOG_USEC": "200000",
@@ -80,7 +80,7 @@ def started(unit: str, name: str, folder: Path) -> Iterator[Callable[[], str]]:
             sandbox + shlex.split(command.replace("%i", name)), env=environment
         ) as process:
             try:
-                yield lambda: heard.recv(100).decode()
+                yield lambda: notify_socket.recv(100).decode()
                 process.terminate()
                 assert process.wait(60) == 0
             finally:
@@ -88,18 +88,18 @@ def started(unit: str, name: str, folder: Path) -> Iterator[Callable[[], str]]:
 
 
 @pytest.mark.processes
-def test_what_the_units_start_is_a_cluster(tmp_path: Path) -> None:
+def test_systemd_units_start_a_working_cluster(tmp_path: Path) -> None:
     folder, address = tmp_path / "etc" / "pinfold", f"tcp://127.0.0.1:{find_free_port()}"
 
-    def pinfold(*words: str | Path) -> str:
+    def run_pinfold(*args: str | Path) -> str:
         return subprocess.run(
-            [PINFOLD, *words], stdout=subprocess.PIPE, text=True, timeout=60, check=True
+            [PINFOLD, *args], stdout=subprocess.PIPE, text=True, timeout=60, check=True
         ).stdout
 
     settings = (f"directory.bind={address}", "node.dram=1MiB", "node.ssd=1MiB")
     # Peers may use another name than the advertised one.
     address = address.replace("127.0.0.1", "localhost")
-    pinfold(
+    run_pinfold(
         "keys",
         "cluster",
         folder,
@@ -112,15 +112,19 @@ def test_what_the_units_start_is_a_cluster(tmp_path: Path) -> None:
     config, store = folder / "pinfold.toml", tmp_path / "mnt" / "shared"
     store.mkdir(parents=True)
     config.write_text(f'{config.read_text()}[stores.shared]\npath = "{store}"\n')
-    with started("pinfold-node@.service", "n1", tmp_path) as hear_node:
-        assert {hear_node(), hear_node(), hear_node()} == {"WATCHDOG=1"}, (
+    with start_unit("pinfold-node@.service", "n1", tmp_path) as node_notification:
+        assert {node_notification(), node_notification(), node_notification()} == {"WATCHDOG=1"}, (
             "the node is alive, but not ready without a directory"
         )
-        with started("pinfold-directory.service", "", tmp_path) as hear:
-            assert {hear(), hear(), hear()} == {"READY=1", "WATCHDOG=1"}
-            until(lambda: hear_node() == "READY=1", "the node is registered")
-            said = json.loads(
-                pinfold(
+        with start_unit("pinfold-directory.service", "", tmp_path) as directory_notification:
+            assert {
+                directory_notification(),
+                directory_notification(),
+                directory_notification(),
+            } == {"READY=1", "WATCHDOG=1"}
+            wait_until(lambda: node_notification() == "READY=1", "the node is registered")
+            status = json.loads(
+                run_pinfold(
                     "--config",
                     folder / "pinfold.toml",
                     "--key",
@@ -129,9 +133,12 @@ def test_what_the_units_start_is_a_cluster(tmp_path: Path) -> None:
                     "--json",
                 )
             )
-            assert [line["node"] for line in said["nodes"] if line["alive"]] == ["n1", "shared"]
+            assert [line["node"] for line in status["nodes"] if line["alive"]] == ["n1", "shared"]
             admin = ("--config", config, "--key", folder / "admin.key")
-            pinfold(
-                *admin, "move", pinfold(*admin, "put", config, "--tier", "ssd").strip(), "shared"
+            run_pinfold(
+                *admin,
+                "move",
+                run_pinfold(*admin, "put", config, "--tier", "ssd").strip(),
+                "shared",
             )
             assert len(list(store.glob("*.blocks"))) == 1

@@ -38,7 +38,7 @@ class Engine:
     def ask(self, prompt, lora=None, salt=None, params=None, tokens=8, settle=True):
         """Generate greedily from `prompt`. Return the cached token count and the output."""
         extra = params and {"kv_transfer_params": params}
-        how = SamplingParams(
+        sampling = SamplingParams(
             temperature=0,
             max_tokens=tokens,
             ignore_eos=True,
@@ -47,29 +47,31 @@ class Engine:
             extra_args=extra,
         )
         request = {"prompt_token_ids": prompt} | ({"cache_salt": salt} if salt else {})
-        [got] = self.llm.generate(
+        [output] = self.llm.generate(
             [request],
-            how,
+            sampling,
             use_tqdm=False,
             lora_request=lora and LoRARequest("adapter", 1, str(lora)),
         )
         if settle:
             self.settle()
         return {
-            "cached": got.num_cached_tokens,
-            "tokens": list(got.outputs[0].token_ids),
-            "params": got.kv_transfer_params,
-            "logprobs": [next(iter(place.values())).logprob for place in got.outputs[0].logprobs],
+            "cached": output.num_cached_tokens,
+            "tokens": list(output.outputs[0].token_ids),
+            "params": output.kv_transfer_params,
+            "logprobs": [
+                next(iter(position.values())).logprob for position in output.outputs[0].logprobs
+            ],
         }
 
     def check(self, prompt, **options):
         """Return the number of cached tokens, after comparing the output with an uncached run."""
-        got = self.ask(prompt, **options)
+        result = self.ask(prompt, **options)
         computed = self.ask(
             prompt, options.get("lora"), os.urandom(8).hex(), {"max_offload_tokens": 0}
         )
-        assert (computed["cached"], computed["tokens"]) == (0, got["tokens"]), (computed, got)
-        return got["cached"]
+        assert (computed["cached"], computed["tokens"]) == (0, result["tokens"]), (computed, result)
+        return result["cached"]
 
     def settle(self):
         """Step the engine until it is idle, because stores progress only while it steps."""
@@ -84,8 +86,8 @@ class Engine:
 
     def begin(self, prompt):
         """Start a request and leave it running."""
-        how = SamplingParams(max_tokens=16, ignore_eos=True, detokenize=False)
-        self.llm.llm_engine.add_request("running", {"prompt_token_ids": prompt}, how)
+        sampling = SamplingParams(max_tokens=16, ignore_eos=True, detokenize=False)
+        self.llm.llm_engine.add_request("running", {"prompt_token_ids": prompt}, sampling)
         while not self.llm.llm_engine.step():
             time.sleep(0.002)
 
@@ -93,7 +95,7 @@ class Engine:
         self.core.shutdown()
 
 
-def serve(pipe):
+def serve_engine_calls(pipe):
     engine = Engine()
     while True:
         method, args, kwargs = pipe.recv()

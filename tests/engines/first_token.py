@@ -28,7 +28,7 @@ TOKENS = 1_030
 ROOM = {"node.dram": "1GiB", "node.ssd": "2GiB", "node.group": "16MiB"}
 
 
-def engine(told: argparse.Namespace) -> None:
+def measure_engine(args: argparse.Namespace) -> None:
     """Run one engine and request each prompt twice. Print the seconds to first token and the cached
     tokens, then exit.
     """
@@ -38,11 +38,11 @@ def engine(told: argparse.Namespace) -> None:
 
     from pinfold.transport.zmq import ClientWire
 
-    if told.far:  # simulate another host: no direct socket is available
+    if args.far:  # simulate another host: no direct socket is available
         ClientWire._open_direct_socket = lambda *_: None  # type: ignore[method-assign]
-    transfer: Any = transfer_config(told.endpoint)
+    transfer: Any = transfer_config(args.endpoint)
     llm = LLM(
-        model=told.model,
+        model=args.model,
         dtype="float32",
         enforce_eager=True,
         max_model_len=2_048,
@@ -53,55 +53,57 @@ def engine(told: argparse.Namespace) -> None:
     )
     core: Any = llm.llm_engine.engine_core
 
-    def first_token(number: int) -> tuple[float, int]:
-        dice = random.Random(number)
-        prompt: Any = {"prompt_token_ids": [dice.randrange(100, 40_000) for _ in range(TOKENS)]}
-        begun = time.perf_counter()
+    def time_first_token(number: int) -> tuple[float, int]:
+        rng = random.Random(number)
+        prompt: Any = {"prompt_token_ids": [rng.randrange(100, 40_000) for _ in range(TOKENS)]}
+        started = time.perf_counter()
         [output] = llm.generate(
             [prompt], SamplingParams(temperature=0, max_tokens=1), use_tqdm=False
         )
-        took = time.perf_counter() - begun
+        seconds = time.perf_counter() - started
         for _ in range(100):  # stores are reported only while the engine steps
             core.engine_core.step_fn()
             time.sleep(0.01)
-        return took, output.num_cached_tokens or 0
+        return seconds, output.num_cached_tokens or 0
 
-    first_token(-os.getpid())  # warm up: the first request of an engine is slower
+    time_first_token(-os.getpid())  # warm up: the first request of an engine is slower
     print(
         "RESULT",
-        json.dumps([(first_token(number), first_token(number)) for number in range(told.rounds)]),
+        json.dumps(
+            [(time_first_token(number), time_first_token(number)) for number in range(args.rounds)]
+        ),
         flush=True,
     )
     core.shutdown()
     os._exit(0)  # vLLM's threads would keep the process alive
 
 
-def asked(told: argparse.Namespace, endpoint: str, *more: str) -> Any:
-    same = "--model", told.model, "--rounds", str(told.rounds)
-    words = [
+def measure_in_subprocess(args: argparse.Namespace, endpoint: str, *flags: str) -> Any:
+    common_flags = "--model", args.model, "--rounds", str(args.rounds)
+    command = [
         sys.executable,
         "-m",
         "tests.engines.first_token",
-        *same,
+        *common_flags,
         "--endpoint",
         endpoint,
-        *more,
+        *flags,
     ]
-    ran = subprocess.run(
-        words,
+    result = subprocess.run(
+        command,
         env={**os.environ, "PYTHONPATH": PATHS},
         stdout=subprocess.PIPE,
         text=True,
         check=True,
     )
     return json.loads(
-        next(line for line in ran.stdout.splitlines() if line.startswith("RESULT ")).removeprefix(
-            "RESULT "
-        )
+        next(
+            line for line in result.stdout.splitlines() if line.startswith("RESULT ")
+        ).removeprefix("RESULT ")
     )
 
 
-def forget(folder: Path) -> None:
+def drop_page_cache(folder: Path) -> None:
     """Drop the block files under `folder` from the kernel's page cache."""
     for path in folder.rglob("*.blocks"):
         with path.open("rb") as file:
@@ -116,36 +118,38 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--endpoint", default="", help=argparse.SUPPRESS)
     parser.add_argument("--far", action="store_true", help=argparse.SUPPRESS)
-    told = parser.parse_args()
-    if told.endpoint:
-        engine(told)
+    args = parser.parse_args()
+    if args.endpoint:
+        measure_engine(args)
     with TemporaryDirectory(prefix="pinfold-") as folder:
         options = ClusterOptions(("n1",), Path(folder, "cluster"), ROOM, stores=())
         with LocalCluster(options) as cluster:
-            one = asked(told, cluster.endpoint)
+            cold_run = measure_in_subprocess(args, cluster.endpoint)
             lines = {
-                "computed": [first for first, _ in one],
-                "the engine's own cache": [again for _, again in one],
+                "computed": [first for first, _ in cold_run],
+                "the engine's own cache": [again for _, again in cold_run],
             }
             lines["pinfold, on this machine"] = [
-                first for first, _ in asked(told, cluster.endpoint)
+                first for first, _ in measure_in_subprocess(args, cluster.endpoint)
             ]
             lines["pinfold, over TCP"] = [
-                first for first, _ in asked(told, cluster.endpoint, "--far")
+                first for first, _ in measure_in_subprocess(args, cluster.endpoint, "--far")
             ]
-        forget(options.data)
+        drop_page_cache(options.data)
         with LocalCluster(options) as cluster:
-            lines["pinfold, from its disk"] = [first for first, _ in asked(told, cluster.endpoint)]
-    computed = median(took for took, _ in lines["computed"])
+            lines["pinfold, from its disk"] = [
+                first for first, _ in measure_in_subprocess(args, cluster.endpoint)
+            ]
+    computed = median(seconds for seconds, _ in lines["computed"])
     print(
         f"| the first {TOKENS} tokens | first token after | of computing | tokens from a cache |\n"
         "|---|---|---|---|"
     )
-    for name, found in lines.items():
-        took = median(took for took, _ in found)
+    for name, samples in lines.items():
+        seconds = median(seconds for seconds, _ in samples)
         print(
-            f"| {name} | {took:.2f} s | {took / computed:.2f} | "
-            f"{median(cached for _, cached in found):.0f} |"
+            f"| {name} | {seconds:.2f} s | {seconds / computed:.2f} | "
+            f"{median(cached for _, cached in samples):.0f} |"
         )
 
 

@@ -11,7 +11,7 @@ from unittest.mock import patch
 from tests.engines.helpers import transfer_config
 
 
-def prompt_of(seed, tokens=600):
+def make_prompt(seed, tokens=600):
     """Return a random prompt, by default of two whole chunks and a remainder."""
     return random.Random(seed).choices(range(3, 1_000), k=tokens)
 
@@ -41,31 +41,33 @@ class Remote:
         return call
 
 
-def _child(pipe, log, environment):
-    from tests.engines.engine_process import serve
+def _run_engine_process(pipe, log, environment):
+    from tests.engines.engine_process import serve_engine_calls
 
     os.setpgid(0, 0)
     os.environ.update(environment)
     for stream in (1, 2):
         os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND), stream)
-    serve(pipe)
+    serve_engine_calls(pipe)
 
 
 @contextmanager
-def engine(model, endpoint, extra=None, environment=None, **options):
+def start_engine(model, endpoint, extra=None, environment=None, **options):
     """Run an engine with the documented configuration.
 
     `extra` holds the connector's options, and `options` holds vLLM's.
     """
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(["tests.engines.engine_process"])
-    ours, theirs = context.Pipe()
-    with ours, NamedTemporaryFile("r") as output:
-        process = context.Process(target=_child, args=(theirs, output.name, environment or {}))
-        with theirs, patch.dict(os.environ, VLLM_ENABLE_V1_MULTIPROCESSING="0"):
+    parent_end, child_end = context.Pipe()
+    with parent_end, NamedTemporaryFile("r") as output:
+        process = context.Process(
+            target=_run_engine_process, args=(child_end, output.name, environment or {})
+        )
+        with child_end, patch.dict(os.environ, VLLM_ENABLE_V1_MULTIPROCESSING="0"):
             del os.environ["VLLM_CPU_KVCACHE_SPACE"]  # it would override kv_cache_memory_bytes
             process.start()
-        remote = Remote(process, ours, output)
+        remote = Remote(process, parent_end, output)
         try:
             remote.start(
                 model, **{"kv_transfer_config": transfer_config(endpoint, **extra or {})} | options

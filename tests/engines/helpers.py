@@ -21,7 +21,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from pinfold.processes.probe import find_free_port
-from tests.support.processes import until
+from tests.support.processes import wait_until
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -54,7 +54,7 @@ FAMILIES = {
 }
 
 
-def needs(engine):
+def require_engine(engine):
     """Return the pytest marks for a module that needs `engine`.
 
     Under `tests/engines/run`, a missing engine fails instead of skipping.
@@ -64,7 +64,7 @@ def needs(engine):
     return [skip, pytest.mark.filterwarnings("ignore")]
 
 
-def pasted(page: str, endpoint: str) -> list[str]:
+def documented_command(page: str, endpoint: str) -> list[str]:
     """Return the arguments of the command on a page in `docs/engines`, with `endpoint` filled
     in.
     """
@@ -119,22 +119,22 @@ def make_lora(folder, seed):
 
 def transfer_config(endpoint: str, **extra: Any) -> dict[str, Any]:
     """Return the `--kv-transfer-config` of the documented command, with `extra` options."""
-    *words, config = pasted("vllm.md", endpoint)
-    assert words == ["vllm", "serve", "MODEL", "--kv-transfer-config"]
+    *args, config = documented_command("vllm.md", endpoint)
+    assert args == ["vllm", "serve", "MODEL", "--kv-transfer-config"]
     transfer: dict[str, Any] = json.loads(config)
     transfer["kv_connector_extra_config"] |= extra
     return transfer
 
 
 @contextmanager
-def serving(model, endpoint, *flags):
+def run_vllm_servers(model, endpoint, *flags):
     """Start two servers with the documented command, and yield the URL and process of each."""
-    program, *words = [
-        str(model) if word == "MODEL" else word for word in pasted("vllm.md", endpoint)
+    program, *args = [
+        str(model) if arg == "MODEL" else arg for arg in documented_command("vllm.md", endpoint)
     ]
     command = [
         Path(sys.executable).with_name(program),
-        *words,
+        *args,
         "--dtype=float32",
         "--enforce-eager",
         "--max-model-len=2048",
@@ -150,7 +150,7 @@ def serving(model, endpoint, *flags):
             return True
         return False
 
-    def stop(process):
+    def stop_server(process):
         process.terminate()
         with suppress(subprocess.TimeoutExpired):
             process.wait(30)
@@ -163,14 +163,16 @@ def serving(model, endpoint, *flags):
             process = stack.enter_context(
                 subprocess.Popen([*command, f"--port={port}"], process_group=0)
             )
-            stack.callback(stop, process)
+            stack.callback(stop_server, process)
             servers.append((f"http://127.0.0.1:{port}", process))
-        until(lambda: all(is_up(*server) for server in servers), "the servers are up", wait_s=900)
+        wait_until(
+            lambda: all(is_up(*server) for server in servers), "the servers are up", wait_s=900
+        )
         yield servers
 
 
 @contextmanager
-def routed(urls, **options):
+def run_router(urls, **options):
     """Run `examples/router.py` in front of these engines, and yield its URL."""
     with run_path(str(ROOT / "examples" / "router.py"))["serve"](list(urls), **options) as server:
         thread = Thread(target=server.serve_forever)
@@ -182,9 +184,9 @@ def routed(urls, **options):
             thread.join()
 
 
-def ask(url: str, model: Path | str, prompt: list[int] | str, tokens: int) -> Any:
+def request_completion(url: str, model: Path | str, prompt: list[int] | str, tokens: int) -> Any:
     """Return the server's completion of a prompt, given as text or token IDs."""
-    asked = {
+    body = {
         "model": str(model),
         "prompt": prompt,
         "max_tokens": tokens,
@@ -194,19 +196,19 @@ def ask(url: str, model: Path | str, prompt: list[int] | str, tokens: int) -> An
     }
     headers = {"Content-Type": "application/json"}
     with urlopen(
-        Request(f"{url}/v1/completions", json.dumps(asked).encode(), headers), timeout=300
-    ) as answer:
-        return json.load(answer)
+        Request(f"{url}/v1/completions", json.dumps(body).encode(), headers), timeout=300
+    ) as response:
+        return json.load(response)
 
 
-def judged(
-    plugin: str, tests: Path | str, without: Iterable[str], endpoint: str, folder: Path = HERE
+def run_upstream_tests(
+    plugin: str, tests: Path | str, excluded: Iterable[str], endpoint: str, folder: Path = HERE
 ) -> str:
     """Run an engine's own tests, with `plugin` substituting pinfold's class for the engine's.
 
     Return the end of pytest's output.
     """
-    ran = subprocess.run(
+    result = subprocess.run(
         [
             sys.executable,
             "-m",
@@ -219,7 +221,7 @@ def judged(
             plugin,
             str(tests),
             "-k",
-            f"not {' and not '.join(without)}",
+            f"not {' and not '.join(excluded)}",
         ],
         cwd=folder,
         env={**os.environ, "PYTHONPATH": PATHS, "PINFOLD_ENDPOINT": endpoint},
@@ -228,4 +230,4 @@ def judged(
         text=True,
         check=False,
     )
-    return ran.stdout[-4_000:]
+    return result.stdout[-4_000:]

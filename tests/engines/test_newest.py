@@ -4,13 +4,13 @@ import os
 import subprocess
 import sys
 
-from tests.engines.helpers import ROOT, needs
+from tests.engines.helpers import ROOT, require_engine
 
-pytestmark = needs("vllm")
+pytestmark = require_engine("vllm")
 NEWEST = ROOT / "build" / "newest"
 
 
-def test_the_newest_vllm_and_sglang():
+def test_adapters_pass_with_newest_vllm_and_sglang():
     assert (NEWEST / "vllm").is_dir()
     assert (NEWEST / "sglang").is_dir()
     files = [f"tests/engines/test_{name}.py" for name in ("vllm_tier", "vllm_guards", "sglang")]

@@ -15,10 +15,16 @@ import pytest
 
 from pinfold.processes.cluster import LocalCluster
 from pinfold.workloads.trace import TraceRequest, read_trace
-from tests.engines.helpers import SLOW, ask, needs, routed, serving
-from tests.support.processes import until
+from tests.engines.helpers import (
+    SLOW,
+    request_completion,
+    require_engine,
+    run_router,
+    run_vllm_servers,
+)
+from tests.support.processes import wait_until
 
-pytestmark = [*needs("vllm"), SLOW]
+pytestmark = [*require_engine("vllm"), SLOW]
 REQUESTS = 300
 BLOCKS_MAX = 60
 BLOCK_TOKENS = 32
@@ -33,7 +39,7 @@ SEEN = {
 }
 
 
-def conversations(trace: Path) -> list[TraceRequest]:
+def read_conversations(trace: Path) -> list[TraceRequest]:
     """Return the trace's first requests that belong to multi-turn conversations, in trace order."""
     short = [
         request
@@ -47,46 +53,51 @@ def conversations(trace: Path) -> list[TraceRequest]:
 
 
 @cache
-def tokens_of(block: int, salt: str) -> list[int]:
-    dice = Random(f"{salt} {block}")
-    return [dice.randrange(3, 1_000) for _ in range(BLOCK_TOKENS)]
+def block_token_ids(block: int, salt: str) -> list[int]:
+    rng = Random(f"{salt} {block}")
+    return [rng.randrange(3, 1_000) for _ in range(BLOCK_TOKENS)]
 
 
-def prompt_of(request: TraceRequest, salt: str) -> list[int]:
+def prompt_token_ids(request: TraceRequest, salt: str) -> list[int]:
     """Return the tokens of a request. A new `salt` gives tokens that no cache has yet."""
-    return [token for block in request.hash_ids for token in tokens_of(block, salt)]
+    return [token for block in request.hash_ids for token in block_token_ids(block, salt)]
 
 
-def counted(urls: Sequence[str]) -> dict[str, float]:
+def sum_engine_metrics(urls: Sequence[str]) -> dict[str, float]:
     """Return the engines' metrics, summed over all engines."""
-    found = dict.fromkeys(SEEN.values(), 0.0)
+    totals = dict.fromkeys(SEEN.values(), 0.0)
     for url in urls:
-        with urlopen(f"{url}/metrics", timeout=10) as answer:
+        with urlopen(f"{url}/metrics", timeout=10) as response:
             for name, value in re.findall(
-                r"^(\S+?)(?:\{.*\})? (\S+)$", answer.read().decode(), re.MULTILINE
+                r"^(\S+?)(?:\{.*\})? (\S+)$", response.read().decode(), re.MULTILINE
             ):
                 if name in SEEN:
-                    found[SEEN[name]] += float(value)
-    return found
+                    totals[SEEN[name]] += float(value)
+    return totals
 
 
-def test_the_router_sends_conversations_back_and_outlives_an_engine(
+def test_router_keeps_affinity_and_survives_engine_crash(
     cluster: LocalCluster, model: Path, traces: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    servers = serving(model, cluster.endpoint, "--skip-tokenizer-init", "--block-size=32")
-    requests = conversations(traces / "conversation_trace.jsonl")
+    servers = run_vllm_servers(model, cluster.endpoint, "--skip-tokenizer-init", "--block-size=32")
+    requests = read_conversations(traces / "conversation_trace.jsonl")
     assert len(requests) == REQUESTS
-    found = {}
+    metrics = {}
     with servers as [(one, _), (other, process)], ThreadPoolExecutor(4) as pool:
         engines = one, other
         for policy in ("round_robin", "cost"):
-            before = counted(engines)
-            with routed(engines, policy=policy) as url:
+            before = sum_engine_metrics(engines)
+            with run_router(engines, policy=policy) as url:
                 # Send requests sequentially. Under queueing the least busy engine is the best
                 # choice, because every engine can load the prefix from pinfold.
-                answers = [ask(url, model, prompt_of(request, policy), 1) for request in requests]
-            assert all(answer["choices"] for answer in answers)
-            found[policy] = {name: value - before[name] for name, value in counted(engines).items()}
+                responses = [
+                    request_completion(url, model, prompt_token_ids(request, policy), 1)
+                    for request in requests
+                ]
+            assert all(response["choices"] for response in responses)
+            metrics[policy] = {
+                name: value - before[name] for name, value in sum_engine_metrics(engines).items()
+            }
         with capsys.disabled():
             print(
                 "\n",
@@ -94,18 +105,18 @@ def test_the_router_sends_conversations_back_and_outlives_an_engine(
                     "prompt tokens": sum(len(request.hash_ids) for request in requests)
                     * BLOCK_TOKENS
                 },
-                found,
+                metrics,
             )
-        assert found["cost"]["own"] > 1.2 * found["round_robin"]["own"]
-        with routed(engines) as url:
-            asked = [
-                pool.submit(ask, url, model, prompt_of(request, "killed"), 1)
+        assert metrics["cost"]["own"] > 1.2 * metrics["round_robin"]["own"]
+        with run_router(engines) as url:
+            futures = [
+                pool.submit(request_completion, url, model, prompt_token_ids(request, "killed"), 1)
                 for request in requests[:60]
             ]
-            until(
-                lambda: sum(one.done() for one in asked) >= 20,
+            wait_until(
+                lambda: sum(one.done() for one in futures) >= 20,
                 "20 requests have completed",
                 wait_s=300,
             )
             process.kill()
-            assert all(one.result()["choices"] for one in asked)
+            assert all(one.result()["choices"] for one in futures)

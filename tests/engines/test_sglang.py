@@ -20,9 +20,9 @@ from typing import Any
 import pytest
 
 from pinfold import connect
-from tests.engines.helpers import make_lora, make_model, needs, pasted
+from tests.engines.helpers import documented_command, make_lora, make_model, require_engine
 
-pytestmark = needs("sglang")
+pytestmark = require_engine("sglang")
 ABSENT = {"gguf", "sgl_kernel", "torchvision"}
 PAGE, PAGES = 8, 8
 KEYS = [f"{number:064x}" for number in range(PAGES)]
@@ -86,18 +86,22 @@ def stand_ins_fixture() -> Iterator[None]:
     sys.meta_path.remove(finder)
 
 
-def host_pool(dtype: Any, layout: str, page: int = PAGE) -> Any:
+def make_host_pool(dtype: Any, layout: str, page: int = PAGE) -> Any:
     """Return an SGLang host memory pool for a model of three layers."""
     import torch
     from sglang.srt.mem_cache.device_pool_info import KVBufferLayout, KVBuffers, MHABufferInfo
     from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 
-    layers, none = (
+    layers, null_pointers = (
         tuple(torch.zeros(PAGE * PAGES, 2, 16, dtype=dtype) for _ in range(3)),
         torch.zeros(3, dtype=torch.uint64),
     )
     buffers = KVBuffers(
-        k=layers, v=layers, k_data_ptrs=none, v_data_ptrs=none, layout=KVBufferLayout.NHD
+        k=layers,
+        v=layers,
+        k_data_ptrs=null_pointers,
+        v_data_ptrs=null_pointers,
+        layout=KVBufferLayout.NHD,
     )
     info = MHABufferInfo(
         buffers=buffers,
@@ -121,7 +125,7 @@ def host_pool(dtype: Any, layout: str, page: int = PAGE) -> Any:
     )
 
 
-def mamba_pool():
+def make_mamba_pool():
     import torch
     from sglang.srt.mem_cache.device_pool_info import MambaStateBufferInfo
     from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost
@@ -134,27 +138,27 @@ def mamba_pool():
 
 
 @cache
-def parser():
+def server_arg_parser():
     from sglang.srt.server_args import ServerArgs
 
-    made = argparse.ArgumentParser()
-    ServerArgs.add_cli_args(made)
-    return made
+    parser = argparse.ArgumentParser()
+    ServerArgs.add_cli_args(parser)
+    return parser
 
 
-def server(endpoint, dtype="bfloat16", *, place=None, layout=None, page=PAGE, **changes):
+def build_storage(endpoint, dtype="bfloat16", *, place=None, layout=None, page=PAGE, **changes):
     """Return the storage that SGLang builds from the documented command, with its own host pool."""
     import torch
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig
     from sglang.srt.mem_cache.hybrid_cache.hybrid_cache_controller import HybridCacheController
     from sglang.srt.mem_cache.storage import StorageBackendFactory
 
-    words = pasted("sglang.md", endpoint)
-    assert words[:3] == ["python", "-m", "sglang.launch_server"]
-    given = parser().parse_args(words[3:])
-    assert given.enable_hierarchical_cache
+    command = documented_command("sglang.md", endpoint)
+    assert command[:3] == ["python", "-m", "sglang.launch_server"]
+    parsed = server_arg_parser().parse_args(command[3:])
+    assert parsed.enable_hierarchical_cache
     extra, *_ = HybridCacheController.parse_storage_backend_extra_config(
-        given.hicache_storage_backend_extra_config
+        parsed.hicache_storage_backend_extra_config
     )
     config = HiCacheStorageConfig(
         **PLACE,
@@ -164,8 +168,8 @@ def server(endpoint, dtype="bfloat16", *, place=None, layout=None, page=PAGE, **
         extra_config=extra | changes,
     )
     vars(config).update(place or {})
-    pool = host_pool(getattr(torch, dtype), layout or given.hicache_mem_layout, page)
-    storage = StorageBackendFactory.create_backend(given.hicache_storage_backend, config, pool)
+    pool = make_host_pool(getattr(torch, dtype), layout or parsed.hicache_mem_layout, page)
+    storage = StorageBackendFactory.create_backend(parsed.hicache_storage_backend, config, pool)
     storage.register_mem_pool_host(pool)
     return storage
 
@@ -179,26 +183,26 @@ def start(shared, model, monkeypatch):
     # Make each storage behave as if it were in a new process.
     monkeypatch.setattr("pinfold.engines.sglang._process_start_ns", time.time_ns)
 
-    def make(args=None, resolved=None, **options):
-        given = {"model_path": str(model), "served_model_name": "alias", "device": "cpu"} | (
+    def make_storage(args=None, resolved=None, **options):
+        arguments = {"model_path": str(model), "served_model_name": "alias", "device": "cpu"} | (
             args or {}
         )
-        parsed = ServerArgs(**given)
+        parsed = ServerArgs(**arguments)
         parsed.resolve_once()
         parsed.check_server_args()
         runtime_context.publish(parsed, role="scheduler")
         try:
             if resolved:  # for values that SGLang would refuse without a GPU
                 runtime_context.get_context().override("test", **resolved)
-            return stack.enter_context(closing(server(**shared | options)))
+            return stack.enter_context(closing(build_storage(**shared | options)))
         finally:
             runtime_context.reset_context()
 
     with ExitStack() as stack:
-        yield make
+        yield make_storage
 
 
-def fill(storage, keys=KEYS):
+def store_pages(storage, keys=KEYS):
     import torch
 
     assert all(
@@ -208,14 +212,14 @@ def fill(storage, keys=KEYS):
 
 
 @pytest.mark.parametrize("interface", [1, 0])
-def test_a_second_server_loads_equal_bytes(start, shared, interface):
+def test_second_sglang_server_loads_equal_bytes(start, shared, interface):
     import torch
 
     first, second = start(interface_v1=interface), start(interface_v1=interface)
-    pool, mine = first.mem_pool_host, second.mem_pool_host
+    pool, target_pool = first.mem_pool_host, second.mem_pool_host
     pool.kv_buffer.copy_(torch.rand(pool.kv_buffer.shape))
     if interface:
-        fill(first, KEYS[:6])
+        store_pages(first, KEYS[:6])
         assert (
             second.batch_get_v1(KEYS, PAGE + torch.arange(PAGE * PAGES)) == [True] * 6 + [False] * 2
         )
@@ -223,20 +227,21 @@ def test_a_second_server_loads_equal_bytes(start, shared, interface):
         assert first.set(KEYS[0], pool.get_data_page(0))
         assert first.batch_set(KEYS[1:6], [pool.get_data_page(page * PAGE) for page in range(1, 6)])
         for page, read in enumerate(
-            second.batch_get(KEYS[:6], [mine.get_dummy_flat_data_page() for _ in range(6)]), 1
+            second.batch_get(KEYS[:6], [target_pool.get_dummy_flat_data_page() for _ in range(6)]),
+            1,
         ):
-            mine.set_from_flat_data_page(page * PAGE, read)
-        assert second.get(KEYS[6], mine.get_dummy_flat_data_page()) is None
+            target_pool.set_from_flat_data_page(page * PAGE, read)
+        assert second.get(KEYS[6], target_pool.get_dummy_flat_data_page()) is None
     assert (second.batch_exists([*KEYS, KEYS[0]]), second.exists(KEYS[6])) == (6, False)
     assert all(
-        torch.equal(mine.get_data_page((page + 1) * PAGE), pool.get_data_page(page * PAGE))
+        torch.equal(target_pool.get_data_page((page + 1) * PAGE), pool.get_data_page(page * PAGE))
         for page in range(6)
     )
     with connect(shared["endpoint"]) as client:
         assert len(client.list_groups(tenant=shared["tenant"], model="alias").groups) == 6
 
 
-def test_different_servers_share_nothing(start, tmp_path):
+def test_different_sglang_servers_share_nothing(start, tmp_path):
     """Each server misses the pages that all earlier servers stored."""
     changes = [
         {},
@@ -246,9 +251,9 @@ def test_different_servers_share_nothing(start, tmp_path):
         {"tenant": "other"},
         {"revision": "v2"},
         *[
-            {"place": {f"{kind}_{what}": 2}}
+            {"place": {f"{kind}_{field}": 2}}
             for kind in ("tp", "pp", "attn_cp", "dcp")
-            for what in ("rank", "size")
+            for field in ("rank", "size")
         ],
         {"args": {"model_path": str(make_model(tmp_path / "other", 8))}},
         {"args": {"json_model_override_args": '{"rms_norm_eps": 0.1}'}},
@@ -262,7 +267,7 @@ def test_different_servers_share_nothing(start, tmp_path):
     for change in changes:
         storage = start(**change)
         assert storage.batch_exists(KEYS) == 0, change
-        fill(storage)
+        store_pages(storage)
     assert (
         start(
             {"model_path": str(make_model(tmp_path / "copy")), "served_model_name": "b"}
@@ -272,18 +277,18 @@ def test_different_servers_share_nothing(start, tmp_path):
 
 
 def test_lora_adapters_are_identified_by_content(start, tmp_path):
-    def with_adapter(seed):
+    def start_with_lora(seed):
         return start({"lora_paths": [f"a={make_lora(tmp_path / 'a', seed)}"]})
 
-    fill(with_adapter(1))
-    assert [with_adapter(seed).batch_exists(KEYS) for seed in (2, 1)] == [0, PAGES]
+    store_pages(start_with_lora(1))
+    assert [start_with_lora(seed).batch_exists(KEYS) for seed in (2, 1)] == [0, PAGES]
 
 
-def test_pages_are_linked_to_the_prefix_that_sglang_has_itself(start, shared):
+def test_sglang_pages_are_chained_to_their_prefix(start, shared):
     import torch
     from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo
 
-    storage, info = fill(start(), KEYS[:2]), HiCacheStorageExtraInfo(prefix_keys=KEYS[:2])
+    storage, info = store_pages(start(), KEYS[:2]), HiCacheStorageExtraInfo(prefix_keys=KEYS[:2])
     assert storage.batch_set_v1(KEYS[2:4], torch.arange(2 * PAGE), info) == [True] * 2
     with connect(shared["endpoint"]) as client:
         records = [client.describe(storage._make_key(key)) for key in KEYS[:4]]
@@ -294,24 +299,24 @@ def test_pages_are_linked_to_the_prefix_that_sglang_has_itself(start, shared):
         assert client.describe(storage._make_key(KEYS[0])).access_count > records[0].access_count
 
 
-def test_only_replicated_ranks_share(start):
-    first = fill(start(place={"is_mla_model": True, "tp_size": 2}))
+def test_only_replicated_sglang_ranks_share_pages(start):
+    first = store_pages(start(place={"is_mla_model": True, "tp_size": 2}))
     second = {"is_mla_model": True, "tp_size": 2, "tp_rank": 1}
     assert start(place=second).batch_exists(KEYS) == PAGES
     if hasattr(first._config, "is_rank_replicated"):  # since SGLang 1.0
         assert start(place=second | {"rank_replicated": False}).batch_exists(KEYS) == 0
 
 
-def test_clear_hides_old_pages_and_a_named_version_shares_again(start, tmp_path):
+def test_clear_hides_old_pages_and_named_revision_shares(start, tmp_path):
     file = tmp_path / "revision"
     one, other, unnamed = start(revision_file=str(file)), start(revision_file=str(file)), start()
     file.write_text("v2")
     one.clear()
     unnamed.clear()
-    fill(other)
+    store_pages(other)
     assert [each.batch_exists(KEYS) for each in (one, unnamed, start())] == [0, 0, PAGES]
     other.clear()
-    fill(one, KEYS[:3])
+    store_pages(one, KEYS[:3])
     assert (other.batch_exists(KEYS), unnamed.batch_exists(KEYS)) == (3, 0)
 
 
@@ -323,22 +328,24 @@ def test_clear_hides_old_pages_and_a_named_version_shares_again(start, tmp_path)
         ("draft", "all_pages", KEYS[:2], [1, 2]),
     ],
 )
-def test_hybrid_models(start, name, policy, stored, restorable):
+def test_sglang_hybrid_model_pools_round_trip(start, name, policy, stored, restorable):
     import torch
     from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
 
-    first, second = fill(start()), start()
-    theirs, mine = [
-        mamba_pool() if name == "mamba" else host_pool(torch.bfloat16, "page_first")
+    first, second = store_pages(start()), start()
+    source_pool, target_pool = [
+        make_mamba_pool() if name == "mamba" else make_host_pool(torch.bfloat16, "page_first")
         for _ in range(2)
     ]
-    for storage, pool in ((first, theirs), (second, mine)):
+    for storage, pool in ((first, source_pool), (second, target_pool)):
         storage.register_mem_host_pool_v2(storage.mem_pool_host, PoolName.KV)
         storage.register_mem_host_pool_v2(pool, PoolName(name))
-    indices = torch.arange(len(stored) * theirs.page_size)
-    starts = indices[:: theirs.page_size].tolist()
+    indices = torch.arange(len(stored) * source_pool.page_size)
+    starts = indices[:: source_pool.page_size].tolist()
     for index in starts:
-        theirs.set_from_flat_data_page(index, theirs.get_dummy_flat_data_page().random_(1, 100))
+        source_pool.set_from_flat_data_page(
+            index, source_pool.get_dummy_flat_data_page().random_(1, 100)
+        )
     transfers = [
         PoolTransfer(PoolName(name), indices, keys=stored, hit_policy=PoolHitPolicy(policy))
     ]
@@ -352,13 +359,14 @@ def test_hybrid_models(start, name, policy, stored, restorable):
     found = second.batch_exists_v2(KEYS, transfers)
     assert (found.kv_hit_pages, found.restorable_prefix_pages) == (restorable[-1], restorable)
     assert all(
-        torch.equal(mine.get_data_page(index), theirs.get_data_page(index)) for index in starts
+        torch.equal(target_pool.get_data_page(index), source_pool.get_data_page(index))
+        for index in starts
     )
     with pytest.raises(ValueError, match="does not support this model's deepseek_v4_c4 pool"):
         first.register_mem_host_pool_v2(None, PoolName.DEEPSEEK_V4_C4)
 
 
-def test_an_unreachable_cluster_is_a_miss_and_one_warning(start, unreachable, caplog):
+def test_unreachable_cluster_gives_miss_and_one_warning(start, unreachable, caplog):
     storage = start(endpoint=unreachable, timeout="500ms", interface_v1=0)
     page = storage.mem_pool_host.get_dummy_flat_data_page()
     assert (storage.batch_exists(KEYS), storage.set(KEYS[0], page), storage.get(KEYS[0], page)) == (

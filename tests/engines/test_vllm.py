@@ -16,12 +16,12 @@ import pytest
 from pinfold import CallFailed, Connection, Key, Layout, connect
 from pinfold.backends.tiers.runfiles import parse_link_name
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from tests.engines.forked import engine, prompt_of
-from tests.engines.helpers import SLOW, judged, needs
-from tests.support.processes import until
+from tests.engines.forked import make_prompt, start_engine
+from tests.engines.helpers import SLOW, require_engine, run_upstream_tests
+from tests.support.processes import wait_until
 
-pytestmark = needs("vllm")
-PROMPT, ALL = prompt_of(5, 780), 768
+pytestmark = require_engine("vllm")
+PROMPT, ALL = make_prompt(5, 780), 768
 PREFILL = {"params": {"do_remote_decode": True}, "tokens": 1, "settle": False}
 SOURCE = Path(os.environ.get("PINFOLD_VLLM_SOURCE", "."))
 THEIR_TESTS = "tests/v1/kv_offload/tiering/test_fs_tier.py"
@@ -51,17 +51,17 @@ def expected(model):
 
     Without any cache, the last bits of the logprobs differ.
     """
-    with engine(model, "", kv_transfer_config=None) as llm:
+    with start_engine(model, "", kv_transfer_config=None) as llm:
         llm.ask(PROMPT)
         return llm.ask(PROMPT)
 
 
-def life(model, endpoint, **options):
-    with engine(model, endpoint, **options) as llm:
+def ask_new_engine(model, endpoint, **options):
+    with start_engine(model, endpoint, **options) as llm:
         return llm.ask(PROMPT)
 
 
-def with_tier(**tier):
+def make_tier_config(**tier):
     """Return a transfer configuration that has `tier` in `secondary_tiers`."""
     extra = {
         "spec_name": "CpuTiering",
@@ -76,7 +76,7 @@ def with_tier(**tier):
     }
 
 
-def flip(folder: Path, pattern: str) -> int:
+def corrupt_files(folder: Path, pattern: str) -> int:
     """Corrupt every 64th byte at the end of each matching file's payload. Return the number of
     files.
     """
@@ -84,20 +84,23 @@ def flip(folder: Path, pattern: str) -> int:
     for path in files:
         data = bytearray(path.read_bytes())
         end = link[1].offset + link[1].length if (link := parse_link_name(path.name)) else len(data)
-        for at in range(end - 48 * 1024 + 3, end, 64):
-            data[at] ^= 0x41
+        for offset in range(end - 48 * 1024 + 3, end, 64):
+            data[offset] ^= 0x41
         path.write_bytes(data)
     return len(files)
 
 
 @SLOW
-def test_vllms_own_tests_of_its_file_tier_judge_ours(cluster: LocalCluster) -> None:
-    told = judged("upstream_vllm", THEIR_TESTS, NOT_OURS, cluster.endpoint, SOURCE)
-    assert "28 passed, 16 deselected" in told, told
+def test_tier_passes_upstream_vllm_file_tier_tests(cluster: LocalCluster) -> None:
+    output = run_upstream_tests("upstream_vllm", THEIR_TESTS, NOT_OURS, cluster.endpoint, SOURCE)
+    assert "28 passed, 16 deselected" in output, output
 
 
-def test_a_handoff_is_exact_and_survives_the_death_of_the_prefill_engine(cluster, model):
-    with engine(model, cluster.endpoint) as first, engine(model, cluster.endpoint) as second:
+def test_handoff_is_exact_and_survives_prefill_crash(cluster, model):
+    with (
+        start_engine(model, cluster.endpoint) as first,
+        start_engine(model, cluster.endpoint) as second,
+    ):
         ticket = first.ask(PROMPT, **PREFILL)["params"]
         first.settle()
         answer = second.ask(PROMPT, params=ticket)
@@ -109,17 +112,15 @@ def test_a_handoff_is_exact_and_survives_the_death_of_the_prefill_engine(cluster
         assert len({spec.parent for spec in specs} & {spec.group for spec in specs}) == 2, (
             "the three chunks form a chain"
         )
-        ticket = first.ask(prompt_of(6), **PREFILL)["params"]
+        ticket = first.ask(make_prompt(6), **PREFILL)["params"]
         first.kill()
-        begun = time.monotonic()
-        assert second.check(prompt_of(6), params=ticket) == 0
-        assert time.monotonic() - begun >= 2
-        print(f"computed {time.monotonic() - begun:.2f} s after the prefill engine was killed")
+        started = time.monotonic()
+        assert second.check(make_prompt(6), params=ticket) == 0
+        assert time.monotonic() - started >= 2
+        print(f"computed {time.monotonic() - started:.2f} s after the prefill engine was killed")
 
 
-def test_a_router_receives_stores_and_removals_and_an_outage_is_logged_once(
-    cluster, model, tmp_path_factory
-):
+def test_kv_events_are_published_and_outage_is_logged_once(cluster, model, tmp_path_factory):
     import msgspec
     import zmq
     from vllm.config import KVEventsConfig
@@ -127,51 +128,56 @@ def test_a_router_receives_stores_and_removals_and_an_outage_is_logged_once(
 
     address, events = f"ipc://{tmp_path_factory.mktemp('events')}/socket", []
 
-    def hashes(kind):
+    def published_hashes(kind):
         llm.ask([5], tokens=1)  # an idle engine publishes nothing
         while router.poll(100):
             events.extend(
                 msgspec.msgpack.decode(router.recv_multipart()[2], type=KVEventBatch).events
             )
-        ours = [
+        storage_events = [
             event for event in events if type(event).__name__ == kind and event.medium == "STORAGE"
         ]
-        return sorted(each for event in ours for each in event.block_hashes)
+        return sorted(each for event in storage_events for each in event.block_hashes)
 
     config = KVEventsConfig(enable_kv_cache_events=True, publisher="zmq", endpoint=address)
-    started = engine(model, cluster.endpoint, {"timeout": "3s"}, kv_events_config=config)
+    started = start_engine(model, cluster.endpoint, {"timeout": "3s"}, kv_events_config=config)
     with started as llm, zmq.Context() as context, context.socket(zmq.SUB) as router:
         router.subscribe(b"")
         router.connect(address)
         seeds = count(100)
-        until(
-            lambda: llm.ask(prompt_of(next(seeds), 40)) and router.poll(100),
+        wait_until(
+            lambda: llm.ask(make_prompt(next(seeds), 40)) and router.poll(100),
             "the router is subscribed",
         )
         llm.ask(PROMPT)
-        until(lambda: len(hashes("BlockStored")) == ALL // 32, "the stores are published")
+        wait_until(
+            lambda: len(published_hashes("BlockStored")) == ALL // 32, "the stores are published"
+        )
         assert [
             token for event in events if event.medium == "STORAGE" for token in event.token_ids
         ] == PROMPT[:ALL]
         with connect(cluster.endpoint) as cache:
             cache.purge("default", str(model))
-        until(lambda: hashes("BlockRemoved") == hashes("BlockStored"), "the removals are published")
+        wait_until(
+            lambda: published_hashes("BlockRemoved") == published_hashes("BlockStored"),
+            "the removals are published",
+        )
         cluster.kill("directory")
-        assert llm.check(prompt_of(6)) == 0
+        assert llm.check(make_prompt(6)) == 0
         cluster.restart("directory")
-        until(
-            lambda: llm.ask(prompt_of(next(seeds))) and "reachable again" in llm.log(),
+        wait_until(
+            lambda: llm.ask(make_prompt(next(seeds))) and "reachable again" in llm.log(),
             "the recovery is logged",
         )
         assert llm.log().count("is unreachable; prompts") == llm.log().count("reachable again") == 1
 
 
 @SLOW
-def test_the_secondary_tier_configuration_shares_bit_for_bit(cluster, model, expected):
-    config = with_tier(
+def test_secondary_tier_shares_kv_bit_for_bit(cluster, model, expected):
+    config = make_tier_config(
         type="PinfoldTier", module_path="pinfold.engines.vllm", endpoint=cluster.endpoint
     )
-    first, second = [life(model, "", kv_transfer_config=config) for _ in range(2)]
+    first, second = [ask_new_engine(model, "", kv_transfer_config=config) for _ in range(2)]
     assert (first["cached"], first["tokens"], second["cached"], second) == (
         0,
         expected["tokens"],
@@ -181,79 +187,81 @@ def test_the_secondary_tier_configuration_shares_bit_for_bit(cluster, model, exp
 
 
 @SLOW
-def test_the_prefix_of_all_requests_survives_in_a_full_cluster(tmp_path, model):
+def test_common_prefix_survives_in_a_full_cluster(tmp_path, model):
     small = {"node.dram": "6MiB", "node.group": "512KiB", "node.ssd": "0B"}
-    prompts = [prompt_of(0, 256) + prompt_of(seed, 272) for seed in range(1, 17)]
+    prompts = [make_prompt(0, 256) + make_prompt(seed, 272) for seed in range(1, 17)]
     with LocalCluster(ClusterOptions(("n1",), tmp_path / "cluster", small, stores=())) as cluster:
-        with engine(model, cluster.endpoint) as first:
+        with start_engine(model, cluster.endpoint) as first:
             for prompt in prompts:
                 first.ask(prompt)
-        with engine(model, cluster.endpoint) as second:
+        with start_engine(model, cluster.endpoint) as second:
             assert second.check(prompts[-1]) == 512
 
 
 @SLOW
-def test_a_node_killed_before_the_loads_changes_no_token(cluster, model, expected):
-    life(model, cluster.endpoint)
-    with engine(model, cluster.endpoint) as llm, connect(cluster.endpoint) as cache:
+def test_node_killed_before_load_changes_no_token(cluster, model, expected):
+    ask_new_engine(model, cluster.endpoint)
+    with start_engine(model, cluster.endpoint) as llm, connect(cluster.endpoint) as cache:
         cluster.kill(cache.list_groups().groups[0].node)
         assert llm.ask(PROMPT)["tokens"] == expected["tokens"]
 
 
 @SLOW
-def test_a_full_cluster_evicts_under_the_engine_and_costs_no_token(
+def test_eviction_under_running_engine_changes_no_token(
     tmp_path: Path, model: Path, expected: dict[str, Any]
 ) -> None:
     small = {"node.dram": "4MiB", "node.ssd": "0B", "node.group": "512KiB"}
     with LocalCluster(
         ClusterOptions(("n1", "n2"), tmp_path / "cluster", small, stores=())
     ) as cluster:
-        life(model, cluster.endpoint)
-        with connect(cluster.endpoint) as cache, pushing(cache):
-            pressed = life(model, cluster.endpoint)
+        ask_new_engine(model, cluster.endpoint)
+        with connect(cluster.endpoint) as cache, eviction_pressure(cache):
+            result = ask_new_engine(model, cluster.endpoint)
             assert dict(cache.status().counters)["evictions"] > 0
-    assert pressed["tokens"] == expected["tokens"]
+    assert result["tokens"] == expected["tokens"]
 
 
 @contextmanager
-def pushing(cache: Connection) -> Iterator[None]:
+def eviction_pressure(cache: Connection) -> Iterator[None]:
     """Cause evictions: a background thread keeps putting groups of one chunk's size."""
-    over = Event()
+    stopped = Event()
 
-    def push() -> None:
+    def put_until_stopped() -> None:
         for number in count():
-            if over.wait(0.02):
+            if stopped.wait(0.02):
                 return
             with suppress(CallFailed):
                 cache.put_cache(Key("other", "m", "", Layout(), str(number), 1), [bytes(512 << 10)])
 
-    thread = Thread(target=push)
+    thread = Thread(target=put_until_stopped)
     thread.start()
     try:
         yield
     finally:
-        over.set()
+        stopped.set()
         thread.join()
 
 
 @SLOW
-def test_a_drained_node_and_a_killed_engine_cost_the_third_engine_nothing(
+def test_drain_and_engine_crash_keep_hits_and_free_holds(
     cluster: LocalCluster, model: Path, expected: dict[str, Any]
 ) -> None:
     with connect(cluster.endpoint) as cache:
-        with engine(model, cluster.endpoint) as killed:
+        with start_engine(model, cluster.endpoint) as killed:
             killed.ask(PROMPT)
             killed.kill()
         assert cache.drain("n1").node == "n1"
-        third = life(model, cluster.endpoint)
+        third = ask_new_engine(model, cluster.endpoint)
         assert third["cached"] == ALL
         assert third == expected
         assert cache.await_drained("n1", timeout_ms=60_000).outcome == "drained"
-        until(lambda: not cache.status().holds, "the killed engine's holds are released", wait_s=60)
+        wait_until(
+            lambda: not cache.status().holds, "the killed engine's holds are released", wait_s=60
+        )
 
 
 @SLOW
-def test_flipped_bytes_on_disk_are_computed_again_where_files_alone_are_believed(
+def test_disk_corruption_changes_tokens_only_in_file_tier(
     tmp_path: Path, model: Path, expected: dict[str, Any]
 ) -> None:
     """pinfold detects the corruption, so vLLM recomputes. vLLM's own file tier does not."""
@@ -261,11 +269,11 @@ def test_flipped_bytes_on_disk_are_computed_again_where_files_alone_are_believed
         ("n1",), tmp_path / "cluster", {"node.dram": "64MiB", "node.ssd": "1GiB"}, stores=()
     )
     with LocalCluster(options) as cluster:
-        life(model, cluster.endpoint)
-    assert flip(tmp_path / "cluster", "*.blocks")
+        ask_new_engine(model, cluster.endpoint)
+    assert corrupt_files(tmp_path / "cluster", "*.blocks")
     with LocalCluster(options) as cluster:
-        assert life(model, cluster.endpoint)["tokens"] == expected["tokens"]
-    files = with_tier(type="fs", root_dir=str(tmp_path / "files"))
-    life(model, "", kv_transfer_config=files)
-    assert flip(tmp_path / "files", "*.bin")
-    assert life(model, "", kv_transfer_config=files)["tokens"] != expected["tokens"]
+        assert ask_new_engine(model, cluster.endpoint)["tokens"] == expected["tokens"]
+    files = make_tier_config(type="fs", root_dir=str(tmp_path / "files"))
+    ask_new_engine(model, "", kv_transfer_config=files)
+    assert corrupt_files(tmp_path / "files", "*.bin")
+    assert ask_new_engine(model, "", kv_transfer_config=files)["tokens"] != expected["tokens"]

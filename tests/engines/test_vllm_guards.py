@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.engines.forked import engine, prompt_of
-from tests.engines.helpers import SLOW, make_model, needs
+from tests.engines.forked import make_prompt, start_engine
+from tests.engines.helpers import SLOW, make_model, require_engine
 
-pytestmark = needs("vllm")
+pytestmark = require_engine("vllm")
 PIPELINE = {
     "pipeline_parallel_size": 2,
     "distributed_executor_backend": "mp",
@@ -30,20 +30,20 @@ PIPELINE = {
         ([("a", 0, 64), ("a", 1, 64), ("a", 2, 96)], "pipeline .* stage 2: 96"),
     ],
 )
-def test_workers_on_several_hosts_and_unequal_stages_are_refused(workers, message):
+def test_multi_host_workers_and_unequal_stages_are_refused(workers, message):
     from pinfold.engines.vllm.guards import Worker, check_workers
 
     with pytest.raises(ValueError, match=f"^pinfold: .*{message}"):
         check_workers([Worker(*worker) for worker in workers])
 
 
-def test_equal_stages_on_one_host_are_accepted():
+def test_equal_pipeline_stages_on_one_host_are_accepted():
     from pinfold.engines.vllm.guards import Worker, check_workers
 
     check_workers([Worker("a", stage, 64) for stage in (0, 0, 1, 1)])
 
 
-def kv_group(kind):
+def make_kv_group(kind):
     """Return a real KV cache group of the installed vLLM, with blocks of 32 tokens."""
     import torch
     from vllm.v1 import kv_cache_interface as interface
@@ -88,7 +88,7 @@ def chunk_options(kinds, options, blocks_per_chunk):
         worker_kv_bytes_per_block=1 << 16,
     )
     _set_chunk_and_pool_sizes(
-        config, offloading, SimpleNamespace(kv_cache_groups=[kv_group(kind) for kind in kinds])
+        config, offloading, SimpleNamespace(kv_cache_groups=[make_kv_group(kind) for kind in kinds])
     )
     del extra["cpu_bytes_to_use"]
     return extra
@@ -108,34 +108,36 @@ def test_only_full_attention_has_chunks_of_several_blocks(options, blocks):
 
 @SLOW
 @pytest.mark.parametrize(("family", "layers", "cached"), [("Llama", 2, 512), ("Gemma2", 4, 576)])
-def test_engines_with_equal_pipeline_stages_share(shared, tmp_path, family, layers, cached):
+def test_engines_with_equal_pipeline_stages_share_kv(shared, tmp_path, family, layers, cached):
     model = make_model(tmp_path / "model", family=family, num_hidden_layers=layers)
     for expected in (0, cached):
-        with engine(model, shared["endpoint"], {"tenant": shared["tenant"]}, **PIPELINE) as llm:
+        with start_engine(
+            model, shared["endpoint"], {"tenant": shared["tenant"]}, **PIPELINE
+        ) as llm:
             llm.warm_up()
-            assert llm.check(prompt_of(5)) == expected
+            assert llm.check(make_prompt(5)) == expected
 
 
 @SLOW
-def test_an_engine_with_unequal_pipeline_stages_does_not_start(shared, tmp_path):
+def test_engine_with_unequal_pipeline_stages_does_not_start(shared, tmp_path):
     model = make_model(tmp_path / "model", num_hidden_layers=3)
     refusal = pytest.raises(
         AssertionError, match="pinfold: the pipeline stages have unequal KV bytes per block"
     )
-    with refusal, engine(model, shared["endpoint"], **PIPELINE):
+    with refusal, start_engine(model, shared["endpoint"], **PIPELINE):
         pass
 
 
 @SLOW
 @pytest.mark.parametrize("options", [{}, {"blocks_per_chunk": 8}, {"block_size": 256}], ids=str)
-def test_a_window_that_only_the_device_holds_is_stored_completely(shared, tmp_path, options):
-    model, prompt = make_model(tmp_path / "model", family="Gemma2"), prompt_of(1, 300)
+def test_sliding_window_from_device_hit_is_stored_fully(shared, tmp_path, options):
+    model, prompt = make_model(tmp_path / "model", family="Gemma2"), make_prompt(1, 300)
     extra = {"tenant": shared["tenant"]} | options
-    with engine(model, shared["endpoint"], extra) as first:
+    with start_engine(model, shared["endpoint"], extra) as first:
         first.ask(prompt, params={"max_offload_tokens": 0})
         assert first.ask(prompt)["cached"] == 288, (
             "the device's hit lacks the blocks before the window"
         )
         assert ("using chunks of 1 block instead of 8" in first.log()) == bool(options)
-    with engine(model, shared["endpoint"], extra) as second:
+    with start_engine(model, shared["endpoint"], extra) as second:
         assert second.check(prompt) == 288

@@ -7,12 +7,12 @@ import pytest
 
 from pinfold import connect
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
-from tests.engines.forked import engine, prompt_of
-from tests.engines.helpers import SLOW, make_lora, make_model, needs
-from tests.support.processes import until
+from tests.engines.forked import make_prompt, start_engine
+from tests.engines.helpers import SLOW, make_lora, make_model, require_engine
+from tests.support.processes import wait_until
 
-pytestmark = needs("vllm")
-PROMPT, ALL = prompt_of(5), 512
+pytestmark = require_engine("vllm")
+PROMPT, ALL = make_prompt(5), 512
 YARN = {
     "rope_type": "yarn",
     "factor": 4.0,
@@ -31,7 +31,7 @@ FP8 = pytest.mark.skipif(
 )
 
 
-def row(name, first, change, cached, *marks):
+def sharing_case(name, first, change, cached, *marks):
     """Return a test case: an engine that differs from `first` by `change` must hit `cached`
     tokens.
     """
@@ -39,31 +39,31 @@ def row(name, first, change, cached, *marks):
 
 
 TABLE = [
-    row(
+    sharing_case(
         "same weights, other path and alias",
         {},
         {"path": "elsewhere", "served_model_name": "alias"},
         ALL,
     ),
-    row("trailing slash", {}, {"path": "model/"}, ALL, SLOW),
-    row("other weights, same path", {}, {"weights": 8}, 0),
-    row(
+    sharing_case("trailing slash", {}, {"path": "model/"}, ALL, SLOW),
+    sharing_case("other weights, same path", {}, {"weights": 8}, 0),
+    sharing_case(
         "other weights, revision and alias",
         {},
         {"weights": 8, "revision": "v2", "served_model_name": "v2"},
         0,
         SLOW,
     ),
-    row("YaRN", {}, {"hf_overrides": {"rope_parameters": YARN}}, 0),
-    row("dummy weights", {}, {"load_format": "dummy"}, 0),
-    row("reload and reset", {}, {"reload": 8}, 0),
-    row("two workers", {}, {"tensor_parallel_size": 2}, 0, SLOW),
-    row("two workers in both", {"tensor_parallel_size": 2}, {}, ALL, SLOW),
-    row("same LoRA", LORA, {}, ALL),
-    row("other LoRA, same name and path", LORA, {"lora": ("a", 2)}, 0),
-    row("other LoRA, same name", LORA, {"lora": ("b", 2)}, 0, SLOW),
-    row("float16 and bfloat16", HALF, {"dtype": "float16"}, 0, SLOW),
-    row(
+    sharing_case("YaRN", {}, {"hf_overrides": {"rope_parameters": YARN}}, 0),
+    sharing_case("dummy weights", {}, {"load_format": "dummy"}, 0),
+    sharing_case("reload and reset", {}, {"reload": 8}, 0),
+    sharing_case("two workers", {}, {"tensor_parallel_size": 2}, 0, SLOW),
+    sharing_case("two workers in both", {"tensor_parallel_size": 2}, {}, ALL, SLOW),
+    sharing_case("same LoRA", LORA, {}, ALL),
+    sharing_case("other LoRA, same name and path", LORA, {"lora": ("a", 2)}, 0),
+    sharing_case("other LoRA, same name", LORA, {"lora": ("b", 2)}, 0, SLOW),
+    sharing_case("float16 and bfloat16", HALF, {"dtype": "float16"}, 0, SLOW),
+    sharing_case(
         "the two fp8",
         {"kv_cache_dtype": "fp8_e4m3", **HALF},
         {"kv_cache_dtype": "fp8_e5m2"},
@@ -71,10 +71,10 @@ TABLE = [
         SLOW,
         FP8,
     ),
-    row("cache salt", {}, {"salt": "salt"}, 0, SLOW),
-    row("PYTHONHASHSEED", {}, {"environment": {"PYTHONHASHSEED": "4711"}}, 0, SLOW),
-    row("sliding window", GEMMA, {}, 576),  # chunks of one block
-    row("MLA", MLA, {}, ALL, SLOW),
+    sharing_case("cache salt", {}, {"salt": "salt"}, 0, SLOW),
+    sharing_case("PYTHONHASHSEED", {}, {"environment": {"PYTHONHASHSEED": "4711"}}, 0, SLOW),
+    sharing_case("sliding window", GEMMA, {}, 576),  # chunks of one block
+    sharing_case("MLA", MLA, {}, ALL, SLOW),
 ]
 
 
@@ -86,7 +86,7 @@ def run(tmp_path_factory):
     """
     folder, tenants = tmp_path_factory.mktemp("identity"), {}
 
-    def one(
+    def run_engine(
         tenant,
         *,
         path="model",
@@ -100,7 +100,7 @@ def run(tmp_path_factory):
         shutil.rmtree(folder / path, ignore_errors=True)
         make_model(folder / path, weights, family)
         adapter = lora and make_lora(folder / lora[0], lora[1])
-        with engine(
+        with start_engine(
             f"{folder}/{path}",
             cluster.endpoint,
             {"tenant": tenant},
@@ -118,51 +118,51 @@ def run(tmp_path_factory):
             params = {"max_offload_tokens": 0} if tenant in tenants.values() else None
             return llm.check(PROMPT, lora=adapter, salt=salt, params=params)
 
-    def both(first, change):
+    def run_engine_pair(first, change):
         tenant = tenants.get(str(first), f"t{len(tenants)}")
         if str(first) not in tenants:
-            assert one(tenant, **first) == 0
+            assert run_engine(tenant, **first) == 0
             tenants[str(first)] = tenant
         assert len(cache.list_groups(tenant=tenant, model=str(folder / "model")).groups) >= 2
-        return one(tenant, **first | change)
+        return run_engine(tenant, **first | change)
 
     with (
         LocalCluster(ClusterOptions(("n1", "n2"), folder / "cluster")) as cluster,
         connect(cluster.endpoint) as cache,
     ):
-        yield both
+        yield run_engine_pair
 
 
 @pytest.mark.parametrize(("first", "change", "cached"), TABLE)
-def test_only_equal_engines_share(run, first, change, cached):
+def test_only_equivalent_vllm_engines_share_kv(run, first, change, cached):
     assert run(first, change) == cached
 
 
-def test_the_documented_training_loop(cluster, model, tmp_path):
+def test_documented_training_loop_never_loads_stale_kv(cluster, model, tmp_path):
     file, trained = tmp_path / "revision", make_model(tmp_path / "trained", 8)
     extra = {"model": "policy", "revision_file": str(file)}
     file.write_text("step-1\n")
     with (
-        engine(model, cluster.endpoint, extra) as one,
-        engine(model, cluster.endpoint, extra) as other,
+        start_engine(model, cluster.endpoint, extra) as one,
+        start_engine(model, cluster.endpoint, extra) as other,
     ):
         assert (one.check(PROMPT), other.check(PROMPT)) == (0, ALL)
         file.write_text("step-2\n")
         assert one.update(trained)
-        assert (other.check(prompt_of(6)), one.check(prompt_of(6)), one.check(PROMPT)) == (
+        assert (other.check(make_prompt(6)), one.check(make_prompt(6)), one.check(PROMPT)) == (
             0,
             0,
             0,
         ), "other has the old weights"
-        other.begin(prompt_of(7))
+        other.begin(make_prompt(7))
         assert not other.update(trained), "a running request keeps the old KV in the engine"
         other.settle()
-        assert one.check(prompt_of(7)) == 0
+        assert one.check(make_prompt(7)) == 0
         assert other.update(trained)
         with connect(cluster.endpoint) as cache:
             assert cache.list_groups(model="policy", revision="step-1").groups
             cache.purge("default", "policy", revision="step-1")
-            until(
+            wait_until(
                 lambda: not cache.list_groups(revision="step-1").groups, "the old version is purged"
             )
         assert other.check(PROMPT) == ALL
@@ -170,14 +170,14 @@ def test_the_documented_training_loop(cluster, model, tmp_path):
         assert other.check(PROMPT) == 0, "these weights have no revision name"
 
 
-def test_an_adapter_replaced_under_a_running_engine_is_not_cached(cluster, model, tmp_path):
+def test_lora_replaced_under_running_engine_is_not_cached(cluster, model, tmp_path):
     adapter = make_lora(tmp_path / "adapter", 1)
     with (
-        engine(model, cluster.endpoint, enable_lora=True) as llm,
+        start_engine(model, cluster.endpoint, enable_lora=True) as llm,
         connect(cluster.endpoint) as cache,
     ):
         llm.ask(PROMPT, adapter)
         make_lora(adapter, 2)
-        assert llm.check(prompt_of(6), lora=adapter) == 0
+        assert llm.check(make_prompt(6), lora=adapter) == 0
         assert cache.status().groups == 2
         assert llm.log().count("not caching requests with the LoRA adapter") == 1

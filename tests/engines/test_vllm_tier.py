@@ -11,10 +11,10 @@ from dataclasses import fields
 import pytest
 
 from pinfold import connect
-from tests.engines.helpers import needs
-from tests.support.processes import until
+from tests.engines.helpers import require_engine
+from tests.support.processes import wait_until
 
-pytestmark = needs("vllm")
+pytestmark = require_engine("vllm")
 KEYS = [bytes([number]) * 32 + bytes(4) for number in range(4)]
 
 
@@ -90,7 +90,7 @@ class Manager:
                 self.tier._staging_row(int(row))[:] = data
             self.manager.complete_store(set(keys), request, **self.trigger)
         self.manager.on_request_finished(request)
-        until(lambda: self.step() or not wait, "the store is reported")
+        wait_until(lambda: self.step() or not wait, "the store is reported")
         return content
 
     def lookup(self, request):
@@ -100,7 +100,7 @@ class Manager:
     def load(self, request=None):
         """Load the chunks that hit, and return their content."""
         request = request or self.request()
-        until(lambda: set(self.lookup(request)) <= {"HIT", "MISS"}, "the lookups are resolved")
+        wait_until(lambda: set(self.lookup(request)) <= {"HIT", "MISS"}, "the lookups are resolved")
         hits = [
             key for key, result in zip(KEYS, self.lookup(request), strict=True) if result == "HIT"
         ]
@@ -122,25 +122,25 @@ class Manager:
 
 @pytest.fixture
 def engine(shared):
-    def make(options=None, **changes):
-        made = Manager(shared | (options or {}), **changes)
-        stack.callback(made.manager.shutdown)
-        return made
+    def make_manager(options=None, **changes):
+        manager = Manager(shared | (options or {}), **changes)
+        stack.callback(manager.manager.shutdown)
+        return manager
 
     with ExitStack() as stack:
-        yield make
+        yield make_manager
 
 
-def test_a_second_engine_loads_equal_bytes_and_releases_its_pins(engine, shared):
+def test_second_engine_loads_equal_bytes_and_releases_pins(engine, shared):
     content, second = engine().store(KEYS[:3]), engine()
     assert second.load() == content
     assert second.tier._chunks.take_counts() == {"hit": 3, "miss": 1, "loaded": 3}
     assert second.tier._chunks.take_times_us().keys() == {"lookup", "load"}
     with connect(shared["endpoint"]) as cache:
-        until(lambda: cache.status().holds == 0, "the pins are released")
+        wait_until(lambda: cache.status().holds == 0, "the pins are released")
 
 
-def test_a_chunk_above_64_mib(engine):
+def test_vllm_chunk_above_64_mib_round_trips(engine):
     assert (engine(size=80 << 20).store(KEYS[:1]) == engine(size=80 << 20).load()) is True
 
 
@@ -155,7 +155,7 @@ def test_a_chunk_above_64_mib(engine):
     ],
     ids=str,
 )
-def test_different_engines_share_nothing(engine, change):
+def test_differently_configured_vllm_tiers_share_nothing(engine, change):
     content = engine().store()
     assert (engine(**change).load(), engine().load()) == ([], content)
 
@@ -171,24 +171,24 @@ def test_different_engines_share_nothing(engine, change):
         ({"local": False}, "no worker has created the staging pool .* on the scheduler's host"),
     ],
 )
-def test_a_tier_refuses_configurations_that_may_have_incomplete_chunks(engine, change, message):
+def test_tier_refuses_setups_that_risk_incomplete_chunks(engine, change, message):
     with pytest.raises(ValueError, match=f"^pinfold: .*{message}"):
         engine(**change)
 
 
-def test_chunks_of_releases_without_a_chunk_format_are_not_found(engine, monkeypatch):
+def test_chunks_from_before_chunk_format_are_not_found(engine, monkeypatch):
     from pinfold.engines.vllm.model import layout_parts
 
-    def earlier_parts(*args):
+    def old_layout_parts(*args):
         return {name: part for name, part in layout_parts(*args).items() if name != "chunk_format"}
 
     with monkeypatch.context() as earlier_release:
-        earlier_release.setattr("pinfold.engines.vllm.tier.layout_parts", earlier_parts)
+        earlier_release.setattr("pinfold.engines.vllm.tier.layout_parts", old_layout_parts)
         assert engine().store() == engine().load()
     assert engine().load() == []
 
 
-def test_a_tier_without_a_revision_warns(engine, caplog, monkeypatch):
+def test_vllm_tier_without_revision_warns(engine, caplog, monkeypatch):
     from pinfold.engines.vllm.model import log
 
     monkeypatch.setattr(log, "handlers", [caplog.handler])
@@ -199,19 +199,19 @@ def test_a_tier_without_a_revision_warns(engine, caplog, monkeypatch):
     assert "untested" not in caplog.text
 
 
-def test_nothing_old_is_loaded_after_a_reset(engine):
-    one = engine({"revision": "1", "enable_kv_events": True})
-    one.store()
-    one.manager.reset_cache()
-    assert one.load() == []
-    assert one.events() == [(False, KEYS), (True, KEYS)]
+def test_vllm_tier_loads_nothing_old_after_reset(engine):
+    instance = engine({"revision": "1", "enable_kv_events": True})
+    instance.store()
+    instance.manager.reset_cache()
+    assert instance.load() == []
+    assert instance.events() == [(False, KEYS), (True, KEYS)]
 
 
-def test_an_evicted_chunk_is_announced_fails_to_load_and_is_stored_again(engine, shared):
+def test_evicted_chunk_is_announced_and_stored_again(engine, shared):
     first, second = engine({"enable_kv_events": True}), engine({"keep": "0B"})
     content, request = first.store(), second.request()
     assert first.events() == [(False, KEYS)]
-    until(
+    wait_until(
         lambda: (
             second.step() and {second.tier.lookup(key, request).name for key in KEYS} == {"HIT"}
         ),
@@ -221,12 +221,12 @@ def test_an_evicted_chunk_is_announced_fails_to_load_and_is_stored_again(engine,
         cache.evict_cache(first.tier._make_key(KEYS[3]))
         cache.await_gone(first.tier._make_key(KEYS[3]))
     assert second.load(request) == content[:3]
-    assert until(first.events, "the removal is announced") == [(True, KEYS[3:])]
+    assert wait_until(first.events, "the removal is announced") == [(True, KEYS[3:])]
     first.store()
     assert (first.events(), engine().load()) == ([(False, KEYS[3:])], content)
 
 
-def test_a_handoff_defers_only_its_own_request(engine):
+def test_handoff_defers_only_its_own_request(engine):
     first, second = engine(), engine({"handoff_wait": "600s"})
     request = second.request()
     second.tier.expect(request.req_id, KEYS)
@@ -237,18 +237,16 @@ def test_a_handoff_defers_only_its_own_request(engine):
     assert first.store() == second.load(request)
 
 
-def test_the_scheduler_does_not_block_on_an_unreachable_cluster(engine, unreachable):
-    alone = engine({"endpoint": unreachable, "timeout": "2s"})
-    content = alone.store(KEYS[:2], wait=False)
-    assert alone.tier.has_pending_work()
-    assert alone.lookup(alone.request())[2:] == ["RETRY"] * 2
-    until(alone.step, "the failed store is reported")
-    assert alone.load() == content
+def test_scheduler_does_not_block_on_unreachable_cluster(engine, unreachable):
+    isolated = engine({"endpoint": unreachable, "timeout": "2s"})
+    content = isolated.store(KEYS[:2], wait=False)
+    assert isolated.tier.has_pending_work()
+    assert isolated.lookup(isolated.request())[2:] == ["RETRY"] * 2
+    wait_until(isolated.step, "the failed store is reported")
+    assert isolated.load() == content
 
 
-def test_the_connector_builds_its_identity_from_a_real_configuration(
-    model, shared, tmp_path, monkeypatch
-):
+def test_connector_builds_identity_from_real_vllm_config(model, shared, tmp_path, monkeypatch):
     import vllm.model_executor.model_loader  # noqa: F401  must see the true value of HAS_TRITON
     from vllm.config import KVTransferConfig
     from vllm.engine.arg_utils import EngineArgs
@@ -260,18 +258,20 @@ def test_the_connector_builds_its_identity_from_a_real_configuration(
     # vLLM 0.35 requires Triton, although no kernel runs here.
     monkeypatch.setattr("vllm.triton_utils.HAS_TRITON", True)
 
-    def config(endpoint=shared["endpoint"], extra=None, **options):
+    def make_config(endpoint=shared["endpoint"], extra=None, **options):
         transfer = KVTransferConfig(**transfer_config(endpoint, **extra or {}))
         return EngineArgs(
             str(model), skip_tokenizer_init=True, kv_transfer_config=transfer, **options
         ).create_engine_config()
 
-    def name(**options):
-        return engine_identity(config(**options), {}, model="", revision="", revision_file="").name
+    def identity_name(**options):
+        return engine_identity(
+            make_config(**options), {}, model="", revision="", revision_file=""
+        ).name
 
-    def drafted(seed):
+    def identity_with_draft(seed):
         draft = str(make_model(tmp_path / "draft", seed))
-        return name(
+        return identity_name(
             speculative_config={
                 "method": "draft_model",
                 "model": draft,
@@ -280,21 +280,21 @@ def test_the_connector_builds_its_identity_from_a_real_configuration(
         )
 
     names = [
-        name(),
-        drafted(1),
-        drafted(2),
-        name(load_format="safetensors"),
-        name(quantization="fp8"),
+        identity_name(),
+        identity_with_draft(1),
+        identity_with_draft(2),
+        identity_name(load_format="safetensors"),
+        identity_name(quantization="fp8"),
     ]
-    names += [name(kv_cache_dtype=dtype) for dtype in ("fp8_e4m3", "fp8_e5m2")]
+    names += [identity_name(kv_cache_dtype=dtype) for dtype in ("fp8_e4m3", "fp8_e5m2")]
     with monkeypatch.context() as partitioned:
         partitioned.setenv("VLLM_PP_LAYER_PARTITION", "2")
-        names.append(name())
+        names.append(identity_name())
     assert len(set(names)) == len(names)
-    assert [name(max_model_len=512), drafted(1)] == names[:2]
+    assert [identity_name(max_model_len=512), identity_with_draft(1)] == names[:2]
     for bad, message in (
-        (config(""), "needs an endpoint"),
-        (config(extra={"revison": "1"}), "did you mean 'revision'"),
+        (make_config(""), "needs an endpoint"),
+        (make_config(extra={"revison": "1"}), "did you mean 'revision'"),
     ):
         with pytest.raises(ValueError, match=message):
             PinfoldConnector(bad, None, None)

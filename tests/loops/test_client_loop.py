@@ -11,22 +11,22 @@ from typing import Any
 
 import pytest
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
+from pinfold.core import answers as answers
+from pinfold.core import commands as commands
 from pinfold.core.client.calls import CloseSessionOp, Do, GetGroup
 from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.events import PeerUnreachable
 from pinfold.core.ids import HoldId, Peer, SessionId
 from pinfold.loops.client import CallFailed, ClientLoop, ConnectionEnded
 from pinfold.transport.base import Problem
-from tests.support.client_harness import DIRECTORY, config_of, put_of
+from tests.support.client_harness import DIRECTORY, make_config, make_put
 from tests.support.fake_cluster import FakeCluster
 
-PUT = put_of("p")
+PUT = make_put("p")
 GROUP = PUT.spec.group
 
 
-class World:
+class ClientHarness:
     """A client loop with a fake transport and clock, connected to a fake cluster with one group.
 
     A poll advances the virtual clock instead of blocking.
@@ -35,19 +35,19 @@ class World:
     def __init__(self, **config: Any) -> None:
         self.now = 1_000
         self.cluster = FakeCluster()
-        self.away: list[PeerUnreachable] = []
+        self.unreachable_peers: list[PeerUnreachable] = []
         self.problems: list[Problem] = []
         self.silent = False
-        self.woken = 0
+        self.wakeups = 0
         self.on_answer: Callable[[Any], None] = lambda _: None
         self.on_poll: Callable[[int], None] = lambda _: None
-        self.speaker = DIRECTORY
+        self.response_source = DIRECTORY
         self._answers: list[Any] = []
-        self.loop = ClientLoop(config_of(**config), lambda: self.now)
+        self.loop = ClientLoop(make_config(**config), lambda: self.now)
         self.loop.attach_wire(self)
-        self.finish(self.loop.submit(PUT))
+        self.run_until_done(self.loop.submit(PUT))
 
-    def finish(self, future: Future[Any]) -> Any:
+    def run_until_done(self, future: Future[Any]) -> Any:
         """Run the loop until `future` is done, and return its result."""
         while not future.done():
             assert self.now < 600_000
@@ -60,188 +60,185 @@ class World:
 
     def poll(self, timeout_ms: int) -> list[tuple[Any, Any]]:
         self.on_poll(timeout_ms)
-        answers, self._answers = self._answers, []
-        for answer in answers:
-            self.on_answer(answer)
-        self.now += 0 if answers else timeout_ms
-        return [(self.speaker, answer) for answer in answers]
+        responses, self._answers = self._answers, []
+        for response in responses:
+            self.on_answer(response)
+        self.now += 0 if responses else timeout_ms
+        return [(self.response_source, response) for response in responses]
 
     def unreachable(self) -> list[PeerUnreachable]:
-        away, self.away = self.away, []
-        return away
+        peers, self.unreachable_peers = self.unreachable_peers, []
+        return peers
 
     def take_problems(self) -> list[Problem]:
         return self.problems
 
     def wake(self) -> None:
-        self.woken += 1
+        self.wakeups += 1
 
     def close(self) -> None:
         pass
 
 
-def test_an_answer_that_comes_just_as_its_caller_gives_up_is_given_back() -> None:
-    world = World()
-    future = world.loop.submit(Do(c.Pin(GROUP)))
-    world.on_answer = lambda answer: (
-        future.cancel() if isinstance(getattr(answer, "answer", None), a.Pinned) else None
+def test_hold_granted_during_cancellation_is_released() -> None:
+    harness = ClientHarness()
+    future = harness.loop.submit(Do(commands.Pin(GROUP)))
+    harness.on_answer = lambda answer: (
+        future.cancel() if isinstance(getattr(answer, "answer", None), answers.Pinned) else None
     )
     while not future.cancelled():
-        world.loop.run_once()
-    assert len(world.cluster.holds) == 1
+        harness.loop.run_once()
+    assert len(harness.cluster.holds) == 1
     for _ in range(3):
-        world.loop.run_once()
-    assert not world.cluster.holds
+        harness.loop.run_once()
+    assert not harness.cluster.holds
 
 
-def test_a_new_client_hears_at_once_that_its_directory_is_of_another_version_and_an_old_one_waits() -> (
-    None
-):
+def test_version_mismatch_fails_new_client_immediately() -> None:
     """A client that has connected before keeps waiting, because a node may still serve its call."""
-    world = World()
-    world.silent = True
-    world.problems = [Problem(DIRECTORY, "WrongVersion", "they need the same pinfold")]
-    known = world.loop.submit(Do(c.Ref(GROUP)))
-    world.loop.run_once()
-    assert not known.done()  # a node may still serve this call
-    world.loop = ClientLoop(config_of(), lambda: world.now)
-    world.loop.attach_wire(world)
-    new = world.loop.submit(Do(c.Ref(GROUP)))
-    world.loop.run_once()
+    harness = ClientHarness()
+    harness.silent = True
+    harness.problems = [Problem(DIRECTORY, "WrongVersion", "they need the same pinfold")]
+    old_client_call = harness.loop.submit(Do(commands.Ref(GROUP)))
+    harness.loop.run_once()
+    assert not old_client_call.done()  # a node may still serve this call
+    harness.loop = ClientLoop(make_config(), lambda: harness.now)
+    harness.loop.attach_wire(harness)
+    new_client_call = harness.loop.submit(Do(commands.Ref(GROUP)))
+    harness.loop.run_once()
     with pytest.raises(CallFailed, match=r"^Unreachable; they need the same pinfold"):
-        new.result(0)
+        new_client_call.result(0)
 
 
-def test_a_cancelled_call_is_over_when_the_loop_has_let_go() -> None:
-    world = World()
-    world.silent = True
-    future = world.loop.submit(PUT)
-    world.loop.run_once()
+def test_cancelled_call_ends_when_loop_confirms() -> None:
+    harness = ClientHarness()
+    harness.silent = True
+    future = harness.loop.submit(PUT)
+    harness.loop.run_once()
     assert future.cancel()
     assert not future.done()
-    world.loop.run_once()
+    harness.loop.run_once()
     assert future.cancelled()
     assert not future.cancel()
 
 
-def test_a_caller_that_gives_up_ends_its_call() -> None:
-    world = World()
-    world.silent = True
-    future = world.loop.submit(Do(c.Ref(GROUP)))
-    world.loop.run_once()
-    assert len(world.loop.machine.state.calls) == 1
-    world.loop.abandon_call(future)
-    world.loop.run_once()
-    assert not world.loop.machine.state.calls
+def test_abandoned_call_is_removed_from_client_state() -> None:
+    harness = ClientHarness()
+    harness.silent = True
+    future = harness.loop.submit(Do(commands.Ref(GROUP)))
+    harness.loop.run_once()
+    assert len(harness.loop.machine.state.calls) == 1
+    harness.loop.abandon_call(future)
+    harness.loop.run_once()
+    assert not harness.loop.machine.state.calls
 
 
 @pytest.mark.parametrize("closing", [False, True])
-@pytest.mark.parametrize("body", [c.Pin(GROUP), c.Batch((c.Pin(GROUP), c.Ref(GROUP)))])
-def test_what_an_unwanted_answer_has_brought_is_given_back_also_on_the_way_out(
-    body: Any, closing: bool
-) -> None:
-    world = World()
-    future = world.loop.submit(Do(body))
-    world.finish(future)
+@pytest.mark.parametrize(
+    "body", [commands.Pin(GROUP), commands.Batch((commands.Pin(GROUP), commands.Ref(GROUP)))]
+)
+def test_abandoned_holds_are_released_even_when_closing(body: Any, closing: bool) -> None:
+    harness = ClientHarness()
+    future = harness.loop.submit(Do(body))
+    harness.run_until_done(future)
     if closing:
-        world.loop.stop(end_session=False, timeout_ms=60_000)
-    world.loop.abandon_call(future)
-    while world.loop.run_once() is None and world.cluster.holds:
+        harness.loop.stop(end_session=False, timeout_ms=60_000)
+    harness.loop.abandon_call(future)
+    while harness.loop.run_once() is None and harness.cluster.holds:
         pass
-    assert not world.cluster.holds
+    assert not harness.cluster.holds
 
 
-def test_nobody_is_told_of_what_cannot_be_given_back_any_more() -> None:
+def test_releasing_holds_after_shutdown_does_not_raise() -> None:
     """Closing the session releases the hold instead."""
-    world = World()
-    pinned = world.finish(world.loop.submit(Do(c.Pin(GROUP))))
-    world.loop.shut_down()
-    world.loop.release_holds(pinned)
+    harness = ClientHarness()
+    pinned = harness.run_until_done(harness.loop.submit(Do(commands.Pin(GROUP))))
+    harness.loop.shut_down()
+    harness.loop.release_holds(pinned)
 
 
-def test_only_the_directory_can_speak_for_the_directory() -> None:
+def test_directory_response_from_a_node_is_ignored() -> None:
     """Otherwise a node could forge the metadata that the client verifies data against."""
-    world = World()
-    world.speaker = Peer("node/n1")
-    future = world.loop.submit(Do(c.Pin(GROUP)))
+    harness = ClientHarness()
+    harness.response_source = Peer("node/n1")
+    future = harness.loop.submit(Do(commands.Pin(GROUP)))
     for _ in range(3):
-        world.loop.run_once()
+        harness.loop.run_once()
     assert not future.done()
-    world.speaker = DIRECTORY
-    assert isinstance(world.finish(future).value, a.Pinned)
+    harness.response_source = DIRECTORY
+    assert isinstance(harness.run_until_done(future).value, answers.Pinned)
 
 
-def test_whatever_a_caller_does_is_due_and_wakes_a_loop_that_waits() -> None:
-    world = World()
-    world.woken, world.silent = 0, True
-    future = world.loop.submit(Do(c.Ref(GROUP)))
-    assert (world.woken, world.loop.next_wakeup_ms) == (0, 0), (
+def test_submit_cancel_and_stop_wake_a_waiting_loop() -> None:
+    harness = ClientHarness()
+    harness.wakeups, harness.silent = 0, True
+    future = harness.loop.submit(Do(commands.Ref(GROUP)))
+    assert (harness.wakeups, harness.loop.next_wakeup_ms) == (0, 0), (
         "an awake loop checks its inbox before it waits"
     )
-    world.on_poll = lambda _: world.loop.submit(Do(c.Ref(GROUP))) and None
-    world.loop.run_once()
-    assert world.woken == 1
+    harness.on_poll = lambda _: harness.loop.submit(Do(commands.Ref(GROUP))) and None
+    harness.loop.run_once()
+    assert harness.wakeups == 1
     future.cancel()
-    assert world.woken == 2
-    world.loop.stop(end_session=False, timeout_ms=60_000)
-    assert world.woken == 3
+    assert harness.wakeups == 2
+    harness.loop.stop(end_session=False, timeout_ms=60_000)
+    assert harness.wakeups == 3
 
 
-def test_a_silent_cluster_costs_a_call_its_deadline_and_not_a_moment_more() -> None:
-    world = World()
-    world.silent, begun = True, world.now
+def test_call_to_silent_cluster_fails_exactly_at_deadline() -> None:
+    harness = ClientHarness()
+    harness.silent, started_ms = True, harness.now
     with pytest.raises(CallFailed, match="DeadlineReached"):
-        world.finish(world.loop.submit(Do(c.Ref(GROUP)), 700))
-    assert world.now == begun + 700
+        harness.run_until_done(harness.loop.submit(Do(commands.Ref(GROUP)), 700))
+    assert harness.now == started_ms + 700
 
 
-def test_whoever_waits_when_the_loop_ends_cannot_know_what_has_happened() -> None:
-    world = World()
-    future = world.loop.submit(Do(c.Ref(GROUP)))
-    world.loop.shut_down()
+def test_loop_shutdown_fails_calls_with_unknown_outcome() -> None:
+    harness = ClientHarness()
+    future = harness.loop.submit(Do(commands.Ref(GROUP)))
+    harness.loop.shut_down()
     with pytest.raises(ConnectionEnded) as caught:
         future.result(0)
     assert not caught.value.definite
     with pytest.raises(ConnectionEnded, match="is closed"):
-        world.loop.submit(CloseSessionOp(), closing=True)
+        harness.loop.submit(CloseSessionOp(), closing=True)
 
 
-def test_a_loop_that_is_to_end_takes_no_calls() -> None:
-    world = World()
-    world.loop.stop(end_session=False, timeout_ms=60_000)
+def test_stopping_loop_refuses_new_calls() -> None:
+    harness = ClientHarness()
+    harness.loop.stop(end_session=False, timeout_ms=60_000)
     with pytest.raises(ConnectionEnded, match="is closed"):
-        world.loop.submit(Do(c.Ref(GROUP)))
+        harness.loop.submit(Do(commands.Ref(GROUP)))
 
 
-def test_calls_that_wait_are_bounded_and_what_gives_back_has_room() -> None:
-    world = World(calls_max=2)
-    futures = [world.loop.submit(Do(c.Ref(GROUP))) for _ in range(3)]
-    back = [
-        world.loop.submit(op) for op in (Do(c.Unpin(HoldId(SessionId(1), 99, 0))), CloseSessionOp())
+def test_call_limit_exempts_release_calls() -> None:
+    harness = ClientHarness(calls_max=2)
+    futures = [harness.loop.submit(Do(commands.Ref(GROUP))) for _ in range(3)]
+    releases = [
+        harness.loop.submit(op)
+        for op in (Do(commands.Unpin(HoldId(SessionId(1), 99, 0))), CloseSessionOp())
     ]
     with pytest.raises(CallFailed, match="Overloaded") as caught:
         futures[2].result(0)
     assert (caught.value.definite, caught.value.refusal.check) == (True, "calls_max")
-    assert not any(future.done() for future in (*futures[:2], *back))
+    assert not any(future.done() for future in (*futures[:2], *releases))
 
 
-def test_a_loop_ends_when_what_it_took_is_given_back_though_the_directory_is_away_for_a_while() -> (
-    None
-):
-    world = World(breaker=BreakerLimits(failures=1, pause_ms=3_000))
+def test_stopping_loop_releases_holds_despite_outage() -> None:
+    harness = ClientHarness(breaker=BreakerLimits(failures=1, pause_ms=3_000))
 
-    def directory_leaves(answer: Any) -> None:
-        if isinstance(getattr(answer, "answer", None), a.Pinned):
-            world.away = [PeerUnreachable(DIRECTORY)]
+    def drop_directory_after_pin(answer: Any) -> None:
+        if isinstance(getattr(answer, "answer", None), answers.Pinned):
+            harness.unreachable_peers = [PeerUnreachable(DIRECTORY)]
             future.cancel()
 
-    world.on_answer = directory_leaves
-    future = world.loop.submit(GetGroup(GROUP, keep_pin=True))
+    harness.on_answer = drop_directory_after_pin
+    future = harness.loop.submit(GetGroup(GROUP, keep_pin=True))
     while not future.done():
-        world.loop.run_once()
-    assert world.loop.machine.state.counters["breakers_opened"] == 1
-    assert len(world.cluster.holds) == 1
-    world.loop.stop(end_session=False, timeout_ms=60_000)
-    while world.loop.run_once() is None:
+        harness.loop.run_once()
+    assert harness.loop.machine.state.counters["breakers_opened"] == 1
+    assert len(harness.cluster.holds) == 1
+    harness.loop.stop(end_session=False, timeout_ms=60_000)
+    while harness.loop.run_once() is None:
         pass
-    assert not world.cluster.holds
+    assert not harness.cluster.holds

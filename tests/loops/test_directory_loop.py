@@ -33,7 +33,7 @@ from pinfold.settings.sources import load
 from pinfold.transport.base import Counters, Problem
 
 A, NODE = Peer("client/a"), Peer("tcp://127.0.0.1:9")
-OPENING = A, commands.OpenSession(A, "t")
+OPEN_SESSION = A, commands.OpenSession(A, "t")
 KEY = Key("t", "m", "1", Layout(), "hello", 1)
 CREATE = (
     A,
@@ -43,7 +43,7 @@ CREATE = (
 )
 
 
-class World:
+class DirectoryHarness:
     """A directory loop with a fake host, transport and store.
 
     A poll without a message advances the clock by its full timeout.
@@ -64,22 +64,22 @@ class World:
         ).settings.directory_config()
         log, host = make_log("directory", level="error"), self
         self.loop = DirectoryLoop(
-            config, host, self, self.open_again, log, identity=ShardIdentity(cluster="c1")
+            config, host, self, self.reopen_store, log, identity=ShardIdentity(cluster="c1")
         )  # type: ignore[arg-type]
         self.loop.start(self.store)
 
-    def open_again(self) -> MemoryStore:
+    def reopen_store(self) -> MemoryStore:
         assert self.store._closed
         self.store.reopen()
         return self.store
 
-    def turn(self, *arrived: tuple[Peer, Any]) -> None:
+    def run_iteration(self, *arrived: tuple[Peer, Any]) -> None:
         """Deliver the given `(source, message)` pairs, and run one loop iteration."""
         self.arrived += arrived
         assert self.loop.run_once() is None
 
-    def status(self) -> Any:
-        self.turn((A, commands.Status(A, "s")))
+    def query_status(self) -> Any:
+        self.run_iteration((A, commands.Status(A, "s")))
         return self.sent[-1].answer
 
     def clock_us(self) -> int:
@@ -107,94 +107,90 @@ class World:
         return problems
 
 
-def test_a_lease_ends_in_time_though_nothing_arrives() -> None:
-    world = World(node_lease="2700ms")
-    world.turn((NODE, reports.Register(NodeName("n"), "boot", NODE, 8, cluster="c1")))
-    nodes, begun, instants = world.loop.machine.state.nodes, world.now, list[int]()
+def test_node_lease_expires_on_time_without_input() -> None:
+    harness = DirectoryHarness(node_lease="2700ms")
+    harness.run_iteration((NODE, reports.Register(NodeName("n"), "boot", NODE, 8, cluster="c1")))
+    nodes, started_ms, expired_ms = harness.loop.machine.state.nodes, harness.now, list[int]()
     for _ in range(20):
-        world.turn()
-        instants += [] if nodes[NodeName("n")].alive else [world.now]
-    assert instants[0] == begun + 2_700
+        harness.run_iteration()
+        expired_ms += [] if nodes[NodeName("n")].alive else [harness.now]
+    assert expired_ms[0] == started_ms + 2_700
 
 
-def test_a_turn_steps_for_a_bounded_time_however_much_each_input_takes(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    world = World()
-    step = world.loop.machine.step
+def test_loop_iteration_is_time_bounded_with_slow_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    harness = DirectoryHarness()
+    step = harness.loop.machine.step
 
-    def slow(event: Any, now: int) -> Ready:
-        world.now += 40
+    def slow_step(event: Any, now: int) -> Ready:
+        harness.now += 40
         return step(event, now)
 
-    monkeypatch.setattr(world.loop.machine, "step", slow)
-    world.turn(*[(A, commands.Locate(A, str(number), ())) for number in range(10)])
-    assert len(world.sent) == 3
-    while world.loop.next_wakeup_ms == 0:
-        world.turn()
-    assert [message.token for message in world.sent] == [str(number) for number in range(10)]
+    monkeypatch.setattr(harness.loop.machine, "step", slow_step)
+    harness.run_iteration(*[(A, commands.Locate(A, str(number), ())) for number in range(10)])
+    assert len(harness.sent) == 3
+    while harness.loop.next_wakeup_ms == 0:
+        harness.run_iteration()
+    assert [message.token for message in harness.sent] == [str(number) for number in range(10)]
 
 
-def test_terms_that_end_follow_each_other_with_pauses_that_grow() -> None:
-    world = World()
-    world.store.inject(*[Fault.UNKNOWN_LOST] * 3)
-    world.turn(OPENING)
-    assert world.pauses == [RESTART_PAUSE_MS, 2 * RESTART_PAUSE_MS, 4 * RESTART_PAUSE_MS]
-    world.turn(OPENING)
-    assert world.status().sessions == 1
+def test_failed_terms_restart_with_exponential_backoff() -> None:
+    harness = DirectoryHarness()
+    harness.store.inject(*[Fault.UNKNOWN_LOST] * 3)
+    harness.run_iteration(OPEN_SESSION)
+    assert harness.pauses == [RESTART_PAUSE_MS, 2 * RESTART_PAUSE_MS, 4 * RESTART_PAUSE_MS]
+    harness.run_iteration(OPEN_SESSION)
+    assert harness.query_status().sessions == 1
 
 
-def test_a_directory_whose_disk_was_full_looks_who_has_the_store_before_it_goes_on() -> None:
-    world = World()
-    world.store.inject(*[Fault.REFUSED] * Driver.COMMIT_TRIES)
-    world.turn(OPENING)
-    world.store.rival().fence(9)
+def test_directory_checks_fencing_after_full_disk() -> None:
+    harness = DirectoryHarness()
+    harness.store.inject(*[Fault.REFUSED] * Driver.COMMIT_TRIES)
+    harness.run_iteration(OPEN_SESSION)
+    harness.store.rival().fence(9)
     with pytest.raises(StoreFenced):
-        world.loop.run_once()
+        harness.loop.run_once()
 
 
-def test_a_commit_of_unknown_end_on_the_way_back_from_a_full_disk_ends_that_term_too() -> None:
+def test_unknown_commit_during_recovery_ends_the_term() -> None:
     """The commit with the unknown outcome is the one that starts a new term after a full disk."""
-    world = World()
-    world.store.inject(*[Fault.REFUSED] * Driver.COMMIT_TRIES, Fault.UNKNOWN_LOST)
-    world.problems = [Problem(A, "BadBytes", "no message")]
-    world.turn(OPENING)
-    world.turn()
-    world.turn(OPENING)
-    counted = dict(world.status().counters)
+    harness = DirectoryHarness()
+    harness.store.inject(*[Fault.REFUSED] * Driver.COMMIT_TRIES, Fault.UNKNOWN_LOST)
+    harness.problems = [Problem(A, "BadBytes", "no message")]
+    harness.run_iteration(OPEN_SESSION)
+    harness.run_iteration()
+    harness.run_iteration(OPEN_SESSION)
+    counters = dict(harness.query_status().counters)
     assert [
-        counted[f"process.{name}"]
+        counters[f"process.{name}"]
         for name in ("commits_not_done", "terms_ended", "problem_BadBytes")
     ] == [1, 1, 1]
 
 
-def test_a_hold_that_was_not_committed_is_not_told_of() -> None:
-    world = World()
-    world.turn(OPENING)
+def test_uncommitted_hold_is_not_reported_in_status() -> None:
+    harness = DirectoryHarness()
+    harness.run_iteration(OPEN_SESSION)
     hold = Hold(HoldId(1, 1, 0), HoldKind.REF, GroupId(b"g" * 16), NO_COPY, "")
-    world.loop.stats.observe_step(None, Ready(((HOLDS, hold.id, hold),)), 0)
+    harness.loop.stats.observe_step(None, Ready(((HOLDS, hold.id, hold),)), 0)
     refused = [Fault.REFUSED] * Driver.COMMIT_TRIES
-    world.store.inject(*refused * 2)
-    world.turn((A, commands.OpenSession(A, "other")))
-    assert (world.status().holders, world.loop.has_term) == ((), False)
+    harness.store.inject(*refused * 2)
+    harness.run_iteration((A, commands.OpenSession(A, "other")))
+    assert (harness.query_status().holders, harness.loop.has_term) == ((), False)
 
 
-def test_a_directory_that_could_not_write_its_new_term_takes_no_change_after_it_has_answered_a_query() -> (
-    None
-):
+def test_directory_without_stored_term_refuses_changes() -> None:
     """A Create probes the full store, and both its commit and the next term's commit fail.
 
     Answering a query in between must not make the directory accept changes again.
     """
-    world = World()
-    world.turn(OPENING)
+    harness = DirectoryHarness()
+    harness.run_iteration(OPEN_SESSION)
     refused = [Fault.REFUSED] * Driver.COMMIT_TRIES
-    world.store.inject(*refused)
-    world.turn(CREATE)
-    world.turn()
-    world.now += 60_000
-    world.store.inject(*refused * 2)
-    world.turn(CREATE)
-    assert "refused" in world.status().trouble
-    world.turn((A, commands.OpenSession(A, "other")))
-    assert world.sent[-1].answer.refusal.reason == "NotStored"
+    harness.store.inject(*refused)
+    harness.run_iteration(CREATE)
+    harness.run_iteration()
+    harness.now += 60_000
+    harness.store.inject(*refused * 2)
+    harness.run_iteration(CREATE)
+    assert "refused" in harness.query_status().trouble
+    harness.run_iteration((A, commands.OpenSession(A, "other")))
+    assert harness.sent[-1].answer.refusal.reason == "NotStored"

@@ -23,13 +23,13 @@ from pinfold.settings.sources import load
 from pinfold.transport.base import MIB
 from tests.support.zmq_harness import (
     COPY,
-    arrived,
-    blocks,
+    at_least_messages,
     client_fixture,  # noqa: F401
-    let_go,
-    run,
+    make_blocks,
+    make_let_go,
+    make_node_stat,
+    poll_until,
     server_fixture,  # noqa: F401
-    stat,
     wires_fixture,  # noqa: F401
 )
 
@@ -37,34 +37,36 @@ pytestmark = pytest.mark.parametrize("wires", ["near"], indirect=True)
 
 
 @pytest.fixture
-def node(server):
+def node_machine(server):
     return Node(load({"node.name": "n1"}).settings.node_config(server.address), "boot")
 
 
 @pytest.mark.parametrize("disk_works", [True, False])
-def test_a_client_waits_for_a_busy_node_but_not_for_a_hung_one(server, client, node, disk_works):
-    intake = FlowControl(node, server, None)
+def test_client_waits_for_busy_node_but_not_hung_node(server, client, node_machine, disk_works):
+    flow_control = FlowControl(node_machine, server, None)
     machine = Client(ClientConfig(client.name, ("directory",), "boot"))
-    client.send(server.address, stat())
-    run(client, server, until=arrived(1))
+    client.send(server.address, make_node_stat())
+    poll_until(client, server, until=at_least_messages(1))
     route = Route(bytes(16), COPY, "n1", server.address, Tier.SSD, 1, bytes(16), 1, 4_096)
     events, sent, failed = [Call(1, ReadRoute(route))], 0, 0
     for now in range(0, 4_900, 250):
         for ready in [machine.step(event, now) for event in (*events, Tick())]:
             sent, failed = sent + len(ready.send), failed + len(ready.reply)
             for send in ready.send:
-                intake.enqueue_read(client.name, send.message)
-        intake.has_io_progress = disk_works
-        intake.send_progress_notices(now)
-        server.send(client.name, let_go(0))
+                flow_control.enqueue_read(client.name, send.message)
+        flow_control.has_io_progress = disk_works
+        flow_control.send_progress_notices(now)
+        server.send(client.name, make_let_go(0))
         events = [
             each
-            for _, each in run(server, client, until=lambda got: (server.address, let_go(0)) in got)
+            for _, each in poll_until(
+                server, client, until=lambda got: (server.address, make_let_go(0)) in got
+            )
         ]
-    assert (sent, failed, intake.queued_reads) == ((1, 0, 1) if disk_works else (3, 1, 1))
+    assert (sent, failed, flow_control.queued_reads) == ((1, 0, 1) if disk_works else (3, 1, 1))
 
 
-def reserve(node, size):
+def reserve_slots(node, size):
     """Reserve the first slots of DRAM for client/a."""
     spec = Spec(bytes(16), Key("t", "m", "r", Layout(), "p", 1), (size,))
     instance = Instance(COPY, Tier.DRAM, ((0, spec.slots),))
@@ -73,42 +75,42 @@ def reserve(node, size):
     return instance, spec
 
 
-def test_a_write_lands_in_its_slots_only_while_they_are_reserved(server, client, node):
+def test_write_reaches_its_slots_only_while_reserved(server, client, node_machine):
     with closing(DramTier(8_192)) as dram:
-        FlowControl(node, server, dram)
-        (slots,), _ = dram.expose(*reserve(node, 32 * MIB), (0,))
+        FlowControl(node_machine, server, dram)
+        (slots,), _ = dram.expose(*reserve_slots(node_machine, 32 * MIB), (0,))
         client.lend(server.address, Write(client.name, "t", COPY, (0,), (0,), (b"x" * (32 * MIB),)))
-        run(client, until=lambda _: server.poll(0) or client.counters.accepted)
-        run(server, until=lambda _: slots[0])
-        del node.state.copies[COPY]
+        poll_until(client, until=lambda _: server.poll(0) or client.counters.accepted)
+        poll_until(server, until=lambda _: slots[0])
+        del node_machine.state.copies[COPY]
         slots[:] = bytes(32 * MIB)
-        ((_, write),) = run(client, server, until=arrived(1))
+        ((_, write),) = poll_until(client, server, until=at_least_messages(1))
         assert (len(write.data), bytes(slots).count(b"x")) == (0, 0)
 
 
-def test_write_buffers_are_limited_and_return_with_their_payload(server, node):
-    FlowControl(node, server, None)
-    ask = partial(
+def test_write_buffers_are_bounded_and_freed_with_payload(server, node_machine):
+    FlowControl(node_machine, server, None)
+    request_buffer = partial(
         server.sink,
         "client/a",
         Write("client/a", "t", COPY, (0,), (0,)),
         (WRITE_BUFFER_BYTES // 2,),
         1_000,
     )
-    held = [ask(), ask()]
+    held = [request_buffer(), request_buffer()]
     assert all(held)
-    assert ask() is None
+    assert request_buffer() is None
     held.pop()
-    assert ask() is not None
+    assert request_buffer() is not None
 
 
-def test_a_stalled_reader_loses_the_buffers_that_another_client_waits_for(server, client, node):
-    intake, read = FlowControl(node, server, None), Read("client/b", "t", COPY, (0,))
-    client.send(server.address, stat())
-    run(client, server, until=arrived(1))
-    server.send(client.name, blocks(1, *[bytes(READ_BUFFER_BYTES // 8)] * 12))
-    intake.enqueue_read("client/b", read)
-    assert [list(intake.admit_reads(now)) for now in (0, 999, 1_000, 1_001)] == [
+def test_stalled_reader_loses_buffers_to_waiting_client(server, client, node_machine):
+    flow_control, read = FlowControl(node_machine, server, None), Read("client/b", "t", COPY, (0,))
+    client.send(server.address, make_node_stat())
+    poll_until(client, server, until=at_least_messages(1))
+    server.send(client.name, make_blocks(1, *[bytes(READ_BUFFER_BYTES // 8)] * 12))
+    flow_control.enqueue_read("client/b", read)
+    assert [list(flow_control.admit_reads(now)) for now in (0, 999, 1_000, 1_001)] == [
         [],
         [],
         [],

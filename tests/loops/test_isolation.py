@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from pinfold.backends.tiers.executor import InlineExecutor
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.client.calls import Ask, Do, Done, GetGroup, PutGroup
 from pinfold.core.driver import Driver
 from pinfold.core.effects import LoadBlocks, StoreBlocks
@@ -22,7 +22,7 @@ from pinfold.verify.simulator.config import DIRECTORY, ClusterShape
 MIB = 2**20
 
 
-class Copying(InlineExecutor):
+class BlockingExecutor(InlineExecutor):
     """An executor that blocks the node's loop while it copies, as DRAM and socket copies do."""
 
     next_ms = None
@@ -37,20 +37,22 @@ class Copying(InlineExecutor):
 
 
 @pytest.fixture(autouse=True)
-def _real_sizes(monkeypatch):
+def _use_real_sizes(monkeypatch):
     tiers = (TierRoom(Tier.DRAM, 2**18),)
     monkeypatch.setattr(
         simulator,
         "make_node_config",
         lambda _, *own: NodeConfig(*own, (DIRECTORY,), tiers, group_slots=2**13),
     )
-    monkeypatch.setattr(simulator, "SimExecutor", lambda *_: Copying.without_payloads([Tier.DRAM]))
+    monkeypatch.setattr(
+        simulator, "SimExecutor", lambda *_: BlockingExecutor.without_payloads([Tier.DRAM])
+    )
 
 
-class Cluster(simulator.World):
-    def __init__(self, nodes=2, **more):
+class SimulatedCluster(simulator.World):
+    def __init__(self, nodes=2, **options):
         shape = ClusterShape(
-            shipped=True, nodes=nodes, with_store=False, wire=Faults(delay_ms=(0, 1)), **more
+            shipped=True, nodes=nodes, with_store=False, wire=Faults(delay_ms=(0, 1)), **options
         )
         super().__init__(shape, lambda _client, then, outcome: then(outcome), None)
         self.names, self.failures = count(), Counter()
@@ -65,50 +67,52 @@ class Cluster(simulator.World):
     def on_commit(self):
         return 1
 
-    def begin(self, client, op, then, timeout_ms=0):
+    def start_call(self, client, op, on_done, timeout_ms=0):
         if client not in self.members:
             self.start_client(client)
-        self.call(client, then, op, timeout_ms)
+        self.call(client, on_done, op, timeout_ms)
 
-    def do(self, op, client="admin"):
+    def run_call(self, op, client="admin"):
         """Run one operation to completion, and return its result."""
         outcomes = []
-        self.begin(client, op, outcomes.append)
+        self.start_call(client, op, outcomes.append)
         while not outcomes:
             self.advance(5)
         return outcomes[0].value
 
-    def limit(self, tenant, **limits):
-        self.do(Do(c.SetLimits(tenant, **limits)))
+    def set_limits(self, tenant, **limits):
+        self.run_call(Do(commands.SetLimits(tenant, **limits)))
         self.advance(1_100)
 
-    def put(self, tenant, mib, node=""):
+    def make_put_op(self, tenant, mib, node=""):
         key = Key(tenant, "m", "r", Layout(), str(next(self.names)), mib)
-        return PutGroup(c.Spec(group_id(key), key, (MIB,) * mib), (0,) * mib, node=node)
+        return PutGroup(commands.Spec(group_id(key), key, (MIB,) * mib), (0,) * mib, node=node)
 
-    def stored(self, tenant, mib):
+    def store_groups(self, tenant, mib):
         """Store one group on each node, and return the group IDs."""
-        return [self.do(self.put(tenant, mib, node)).group for node in self.shape.names]
+        return [
+            self.run_call(self.make_put_op(tenant, mib, node)).group for node in self.shape.names
+        ]
 
-    def load(self, name, make, *, connections=1, depth=1, pause_ms=0, timeout_ms=0):
+    def start_load(self, name, make_op, *, connections=1, depth=1, pause_ms=0, timeout_ms=0):
         """Start closed-loop callers. Return a growing list of the latencies of successful calls."""
         latencies = []
 
-        def call(client):
-            def ended(outcome, begun=self.now):
+        def issue_call(client):
+            def on_call_ended(outcome, started_ms=self.now):
                 if isinstance(outcome, Done):
-                    latencies.append(self.now - begun)
+                    latencies.append(self.now - started_ms)
                 else:
                     self.failures[outcome.refusal.reason] += 1
-                self.after(1 + self.rng.below(pause_ms + 1), lambda: call(client))
+                self.after(1 + self.rng.below(pause_ms + 1), lambda: issue_call(client))
 
-            self.begin(client, make(), ended, timeout_ms)
+            self.start_call(client, make_op(), on_call_ended, timeout_ms)
 
         for number in range(connections * depth):
-            call(f"{name}{number % connections}")
+            issue_call(f"{name}{number % connections}")
         return latencies
 
-    def rate(self, calls, seconds=10):
+    def measure_rate(self, calls, seconds=10):
         """Return calls per second after a warm-up, and check that no fault is detected
         meanwhile.
         """
@@ -128,24 +132,24 @@ class Cluster(simulator.World):
         return (len(calls) - before) / seconds
 
 
-def beside_a_writer(seconds, connections, **limits):
+def measure_reader_and_writer(seconds, connections, **limits):
     """Run a reader next to a bulk writer. Return the reader's p99 in ms and the writer's MiB/s."""
-    cluster = Cluster()
-    groups = cluster.stored("chat", 8)
-    cluster.limit("train", **limits)
-    reads = cluster.load("reader", lambda: GetGroup(cluster.rng.pick(groups)), pause_ms=20)
-    puts = cluster.load(
-        "writer", lambda: cluster.put("train", 16), connections=connections, depth=4
+    cluster = SimulatedCluster()
+    groups = cluster.store_groups("chat", 8)
+    cluster.set_limits("train", **limits)
+    reads = cluster.start_load("reader", lambda: GetGroup(cluster.rng.pick(groups)), pause_ms=20)
+    puts = cluster.start_load(
+        "writer", lambda: cluster.make_put_op("train", 16), connections=connections, depth=4
     )
-    rate = 16 * cluster.rate(puts, seconds)
+    rate = 16 * cluster.measure_rate(puts, seconds)
     assert not cluster.failures
     return sorted(reads)[len(reads) * 99 // 100], rate
 
 
-def test_a_bulk_writer_keeps_its_limit_and_a_reader_its_p99():
-    alone, _ = beside_a_writer(3, 0)
-    isolated, rate = beside_a_writer(6, 3, write_bytes_per_s=400 * MIB, priority="low")
-    disturbed, unlimited = beside_a_writer(1, 3)
+def test_write_limit_holds_and_protects_reader_p99():
+    alone, _ = measure_reader_and_writer(3, 0)
+    isolated, rate = measure_reader_and_writer(6, 3, write_bytes_per_s=400 * MIB, priority="low")
+    disturbed, unlimited = measure_reader_and_writer(1, 3)
     print(
         f"p99: {alone} ms alone, {disturbed} ms at {unlimited:.0f} MiB/s, {isolated} ms at "
         f"{rate:.0f} MiB/s"
@@ -154,86 +158,91 @@ def test_a_bulk_writer_keeps_its_limit_and_a_reader_its_p99():
     assert isolated <= 1.5 * alone < disturbed
 
 
-def test_low_priority_alone_protects_reads_and_leaves_the_rest_to_the_writer():
-    isolated, rate = beside_a_writer(1, 3, priority="low")
-    assert isolated <= 1.5 * beside_a_writer(1, 0)[0]
+def test_low_priority_protects_reads_without_a_limit():
+    isolated, rate = measure_reader_and_writer(1, 3, priority="low")
+    assert isolated <= 1.5 * measure_reader_and_writer(1, 0)[0]
     assert rate > 1_000
 
 
 @pytest.mark.parametrize("memory", [False, True])
-def test_a_changed_limit_applies_at_once_and_survives_a_restart(memory):
-    cluster = Cluster(memory=memory)
-    cluster.limit("*", write_bytes_per_s=5 * MIB)
-    puts = cluster.load("writer", lambda: cluster.put("train", 1), connections=2, depth=4)
-    assert cluster.rate(puts, 4) == pytest.approx(5, rel=0.1)
-    cluster.limit("train", write_bytes_per_s=20 * MIB)
-    assert cluster.rate(puts, 2) == pytest.approx(20, rel=0.1)
+def test_new_limit_applies_at_once_and_survives_restart(memory):
+    cluster = SimulatedCluster(memory=memory)
+    cluster.set_limits("*", write_bytes_per_s=5 * MIB)
+    puts = cluster.start_load(
+        "writer", lambda: cluster.make_put_op("train", 1), connections=2, depth=4
+    )
+    assert cluster.measure_rate(puts, 4) == pytest.approx(5, rel=0.1)
+    cluster.set_limits("train", write_bytes_per_s=20 * MIB)
+    assert cluster.measure_rate(puts, 2) == pytest.approx(20, rel=0.1)
     cluster.store.sync()
     cluster.crash_directory()
     cluster.start_directory()
     cluster.advance(4_000)
-    assert cluster.rate(puts, 2) == pytest.approx(20, rel=0.1)
+    assert cluster.measure_rate(puts, 2) == pytest.approx(20, rel=0.1)
 
 
 @pytest.mark.parametrize(
     ("nodes", "depth"), [([0], 4), ([0, 1, 2, 3], 8), ([0, 0, 0, 0, 1, 2], 8), ([0, 1, 2, 3], 1)]
 )
-def test_a_read_limit_holds_across_nodes_and_connections(nodes, depth):
-    cluster = Cluster(4)
-    groups = cluster.stored("train", 1)
-    cluster.limit("train", read_bytes_per_s=100 * MIB)
-    reads = cluster.load(
+def test_read_limit_holds_across_nodes_and_connections(nodes, depth):
+    cluster = SimulatedCluster(4)
+    groups = cluster.store_groups("train", 1)
+    cluster.set_limits("train", read_bytes_per_s=100 * MIB)
+    reads = cluster.start_load(
         "reader", lambda: GetGroup(groups[cluster.rng.pick(nodes)]), connections=2, depth=depth
     )
-    assert cluster.rate(reads, 6) == pytest.approx(100, rel=0.1)
+    assert cluster.measure_rate(reads, 6) == pytest.approx(100, rel=0.1)
     assert cluster.directory.state.throttled["train"] > 0
     assert not cluster.failures
 
 
 @pytest.mark.parametrize("limit", [{"read_bytes_per_s": 2 * MIB}, {"requests_per_s": 2}])
-def test_reads_wait_in_order_for_longer_than_any_retry_interval(limit):
-    cluster = Cluster(1)
-    [group] = cluster.stored("train", 1)
+def test_throttled_reads_queue_beyond_retry_interval(limit):
+    cluster = SimulatedCluster(1)
+    [group] = cluster.store_groups("train", 1)
     for client in ("reader0", "reader1"):
-        cluster.do(GetGroup(group), client)  # caches the route
-    cluster.limit("train", **limit)
-    reads = cluster.load(
+        cluster.run_call(GetGroup(group), client)  # caches the route
+    cluster.set_limits("train", **limit)
+    reads = cluster.start_load(
         "reader", lambda: GetGroup(group), connections=2, depth=20, timeout_ms=25_000
     )
-    assert cluster.rate(reads, 40) == pytest.approx(2, rel=0.1)
+    assert cluster.measure_rate(reads, 40) == pytest.approx(2, rel=0.1)
     assert not cluster.failures
 
 
 def test_puts_that_would_time_out_use_no_bandwidth():
-    cluster = Cluster()
-    cluster.limit("train", write_bytes_per_s=10 * MIB)
-    puts = cluster.load("writer", lambda: cluster.put("train", 1), depth=50, timeout_ms=1_000)
-    assert cluster.rate(puts, 5) == pytest.approx(10, rel=0.1)
+    cluster = SimulatedCluster()
+    cluster.set_limits("train", write_bytes_per_s=10 * MIB)
+    puts = cluster.start_load(
+        "writer", lambda: cluster.make_put_op("train", 1), depth=50, timeout_ms=1_000
+    )
+    assert cluster.measure_rate(puts, 5) == pytest.approx(10, rel=0.1)
     assert set(cluster.failures) == {"RateLimited"}
 
 
 @pytest.mark.parametrize(
-    "op", [lambda group: Do(c.Pin(group)), lambda group: Ask(c.Locate("", "", (group,)))]
+    "op",
+    [lambda group: Do(commands.Pin(group)), lambda group: Ask(commands.Locate("", "", (group,)))],
 )
-def test_the_request_rate_holds_across_connections_and_spares_other_tenants(op):
-    cluster = Cluster(1)
-    [own], [other] = cluster.stored("train", 1), cluster.stored("chat", 1)
-    cluster.limit("train", requests_per_s=20)
-    calls = cluster.load("caller", lambda: op(own), connections=3, depth=10)
-    others = cluster.load("other", lambda: op(other), pause_ms=200)
-    assert cluster.rate(calls, 15) == pytest.approx(20, rel=0.1)
+def test_request_limit_is_per_tenant_across_connections(op):
+    cluster = SimulatedCluster(1)
+    [own], [other] = cluster.store_groups("train", 1), cluster.store_groups("chat", 1)
+    cluster.set_limits("train", requests_per_s=20)
+    calls = cluster.start_load("caller", lambda: op(own), connections=3, depth=10)
+    others = cluster.start_load("other", lambda: op(other), pause_ms=200)
+    assert cluster.measure_rate(calls, 15) == pytest.approx(20, rel=0.1)
     assert max(others) < 20
     assert not cluster.failures
 
 
-def test_a_session_outlasts_a_long_throttle():
-    cluster, outcomes = Cluster(1), []
-    [group] = cluster.stored("train", 1)
-    hold = cluster.do(Do(c.Pin(group))).hold
-    cluster.limit("train", requests_per_s=1)
-    cluster.do(Do(c.Batch((c.Pin(group),) * 80)))
-    cluster.begin("admin", Do(c.Pin(group)), outcomes.append, 100_000)
-    cluster.begin("admin", Do(c.Unpin(hold)), str, 1_000)
+def test_session_survives_long_throttling():
+    cluster, outcomes = SimulatedCluster(1), []
+    [group] = cluster.store_groups("train", 1)
+    hold = cluster.run_call(Do(commands.Pin(group))).hold
+    cluster.set_limits("train", requests_per_s=1)
+    cluster.run_call(Do(commands.Batch((commands.Pin(group),) * 80)))
+    cluster.start_call("admin", Do(commands.Pin(group)), outcomes.append, 100_000)
+    cluster.start_call("admin", Do(commands.Unpin(hold)), str, 1_000)
     cluster.advance(75_000)
     assert not outcomes
     cluster.advance(10_000)

@@ -6,7 +6,7 @@ from pinfold.core.reports import Heartbeat
 from pinfold.loops.leader import LEADER_TIMEOUT_MS, LeaderWire
 
 
-class Network:
+class FakeNetwork:
     def __init__(self):
         self.now, self.targets, self.inbox, self.lost, self.leaders = 0, "", [], "", []
         self.wire = LeaderWire(self, "ab", lambda: self.now, self.leaders.append)
@@ -14,52 +14,52 @@ class Network:
     def send(self, target, message):
         self.targets += target
 
-    def poll(self, *given):
-        found, self.inbox = self.inbox, []
-        return found
+    def poll(self, *args):
+        messages, self.inbox = self.inbox, []
+        return messages
 
     def unreachable(self):
         return [PeerUnreachable(peer) for peer in self.lost]
 
-    def request(self, message="request"):
+    def send_request(self, message="request"):
         """Send a message to the directory, and return the addresses that it was sent to."""
         self.targets = ""
         self.wire.send("a", message)
         return self.targets
 
-    def respond(self, source, term):
+    def receive_response(self, source, term):
         self.inbox = [(source, RegisterAgain(0, term, 1))]
         assert [source for source, _ in self.wire.poll(0)] == ["a"]
 
 
-def test_requests_go_to_the_leader_and_to_all_while_it_is_silent():
-    network = Network()
-    assert network.request() == "ab"
-    network.respond("b", 1)
-    assert (network.request(), network.leaders) == ("b", ["b"])
+def test_requests_go_to_leader_or_to_all_if_it_is_silent():
+    network = FakeNetwork()
+    assert network.send_request() == "ab"
+    network.receive_response("b", 1)
+    assert (network.send_request(), network.leaders) == ("b", ["b"])
     network.now += LEADER_TIMEOUT_MS
-    assert network.request() == "ba"
+    assert network.send_request() == "ba"
 
 
-def test_a_response_of_an_old_term_attracts_no_requests():
-    network = Network()
-    network.respond("b", 2)
-    network.respond("a", 1)
-    assert network.request() == "b"
+def test_old_term_response_does_not_change_the_leader():
+    network = FakeNetwork()
+    network.receive_response("b", 2)
+    network.receive_response("a", 1)
+    assert network.send_request() == "b"
 
 
-def test_an_unanswered_heartbeat_is_repeated_to_the_standbys():
-    network = Network()
-    network.respond("a", 1)
-    network.request(Heartbeat("n1", 1, 1, 0, (), ()))
+def test_unanswered_heartbeat_is_resent_to_standbys():
+    network = FakeNetwork()
+    network.receive_response("a", 1)
+    network.send_request(Heartbeat("n1", 1, 1, 0, (), ()))
     network.now += LEADER_TIMEOUT_MS
     network.wire.poll(0)
     assert network.targets == "ab"
 
 
-def test_only_the_loss_of_all_addresses_counts_and_any_return_resets_all_breakers():
+def test_directory_is_unreachable_only_if_all_addresses_are():
     """The return of any one address resets the circuit breakers of all addresses."""
-    network = Network()
+    network = FakeNetwork()
     network.lost = "b"
     assert network.wire.unreachable() == []
     network.lost = "a"

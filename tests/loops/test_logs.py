@@ -23,21 +23,21 @@ GROUP = GroupId(bytes(range(16)))
 COPY = CopyId(0, 7, 1)
 
 
-def lines(form: str, level: str = "debug") -> tuple[io.StringIO, Log]:
+def make_captured_log(form: str, level: str = "debug") -> tuple[io.StringIO, Log]:
     stream = io.StringIO()
     log = make_log("node", level=level, form=form, node="n1")
     log.stream = stream
     return stream, log
 
 
-def test_json_lines_have_the_bound_fields_and_ids_as_people_write_them() -> None:
-    stream, log = lines("json")
+def test_json_log_has_bound_fields_and_readable_ids() -> None:
+    stream, log = make_captured_log("json")
     log.bind(term=3).info(
         "copied", copy=COPY, group=GROUP, device="SSD", note=None, hold=HoldId(1, 2, 3)
     )
-    said = json.loads(stream.getvalue())
-    assert said.pop("time").endswith("Z")
-    assert said == {
+    record = json.loads(stream.getvalue())
+    assert record.pop("time").endswith("Z")
+    assert record == {
         "level": "info",
         "process": "node",
         "event": "copied",
@@ -50,31 +50,31 @@ def test_json_lines_have_the_bound_fields_and_ids_as_people_write_them() -> None
     }
 
 
-def test_lines_for_people_quote_what_has_spaces() -> None:
-    stream, log = lines("human")
+def test_human_log_quotes_values_with_spaces() -> None:
+    stream, log = make_captured_log("human")
     log.warning("cannot go on", reason="the disk is full", node="n2")
     assert stream.getvalue().endswith(
         'warning node: cannot go on  node=n2 reason="the disk is full"\n'
     )
 
 
-def test_a_line_below_the_level_is_not_told_and_a_long_value_is_cut() -> None:
-    stream, log = lines("json", "warning")
+def test_log_filters_by_level_and_truncates_long_values() -> None:
+    stream, log = make_captured_log("json", "warning")
     log.info("quiet")
     assert stream.getvalue() == ""
     log.error("loud", detail="x" * 10_000)
     assert len(json.loads(stream.getvalue())["detail"]) == VALUE_CHARS_MAX + 3
 
 
-def test_a_closed_stream_ends_nothing() -> None:
-    stream, log = lines("json")
+def test_logging_to_closed_stream_does_not_raise() -> None:
+    stream, log = make_captured_log("json")
     stream.close()
     log.info("dropped")
     log.info("also dropped")
 
 
-def test_a_disk_that_is_full_for_a_while_costs_the_lines_of_that_while() -> None:
-    class Full(io.StringIO):
+def test_logging_resumes_after_full_disk() -> None:
+    class FullDiskStream(io.StringIO):
         full = True
 
         def write(self, text: str) -> int:
@@ -83,7 +83,7 @@ def test_a_disk_that_is_full_for_a_while_costs_the_lines_of_that_while() -> None
             return super().write(text)
 
     log = make_log("node")
-    log.stream = stream = Full()
+    log.stream = stream = FullDiskStream()
     log.info("dropped")
     stream.full = False
     log.info("written again")
@@ -91,25 +91,25 @@ def test_a_disk_that_is_full_for_a_while_costs_the_lines_of_that_while() -> None
     assert "dropped" not in stream.getvalue()
 
 
-def test_what_a_peer_can_cause_at_will_does_not_fill_the_log() -> None:
-    stream, log = lines("json")
+def test_peer_triggered_warnings_are_rate_limited() -> None:
+    stream, log = make_captured_log("json")
     for number in range(1_000):
         log.warn_rate_limited("BadBytes", "refused a message", number=number)
         log.bind(term=2).warn_rate_limited("BadBytes", "refused a message", number=number)
     log.warn_rate_limited("Oversize", "refused a message")
-    said = [json.loads(line) for line in stream.getvalue().splitlines()]
-    assert len(said) == RATE_LIMIT_COUNT + 1
-    assert said[-1]["kind"] == "Oversize"
+    records = [json.loads(line) for line in stream.getvalue().splitlines()]
+    assert len(records) == RATE_LIMIT_COUNT + 1
+    assert records[-1]["kind"] == "Oversize"
 
 
-def test_nothing_goes_to_stdout(capsys: pytest.CaptureFixture[str]) -> None:
+def test_log_goes_to_stderr_not_stdout(capsys: pytest.CaptureFixture[str]) -> None:
     make_log("node", form="json").error("here")
-    said = capsys.readouterr()
-    assert said.out == ""
-    assert json.loads(said.err)["event"] == "here"
+    output = capsys.readouterr()
+    assert output.out == ""
+    assert json.loads(output.err)["event"] == "here"
 
 
-def test_fields_are_found_in_any_message() -> None:
+def test_log_fields_are_extracted_from_any_message() -> None:
     command = Command(Peer("client/a"), SessionId(4), 9, 8, Pin(GROUP, COPY, request="r1"))
     assert extract_log_fields(command) == {
         "kind": "Command",
@@ -141,8 +141,8 @@ def test_fields_are_found_in_any_message() -> None:
     }
 
 
-def test_the_fields_of_the_design_are_words() -> None:
-    wanted = {
+def test_common_log_fields_include_the_required_ones() -> None:
+    required = {
         "request",
         "session",
         "group",
@@ -154,4 +154,4 @@ def test_the_fields_of_the_design_are_words() -> None:
         "epoch",
         "revision",
     }
-    assert wanted <= set(COMMON_FIELDS)
+    assert required <= set(COMMON_FIELDS)

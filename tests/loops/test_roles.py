@@ -12,8 +12,8 @@ from pinfold.transport.keys import Allowlist, KeyPair, make_client_identity
 
 ROLES = ("node:n1", "client:a", "admin")
 KEYS = {role: KeyPair(role.replace(":", "-").ljust(43, "x"), "") for role in ROLES}
-WHO = {role: Peer(make_client_identity("c", key)) for role, key in KEYS.items()}
-OURS, THEIRS, NEVER = CopyId(0, 1, 0), CopyId(0, 2, 0), CopyId(0, 3, 0)
+PEERS = {role: Peer(make_client_identity("c", key)) for role, key in KEYS.items()}
+OWN_COPY, OTHER_TENANT_COPY, MISSING_COPY = CopyId(0, 1, 0), CopyId(0, 2, 0), CopyId(0, 3, 0)
 
 
 @pytest.fixture(name="roles")
@@ -21,79 +21,78 @@ def roles_fixture() -> Roles:
     return Roles(Allowlist(lambda: {key.public: role for role, key in KEYS.items()}))
 
 
-def tenant_of(copy: CopyId) -> str | None:
-    return {OURS: "a", THEIRS: "b"}.get(copy)
+def tenant_of_copy(copy: CopyId) -> str | None:
+    return {OWN_COPY: "a", OTHER_TENANT_COPY: "b"}.get(copy)
 
 
-def test_reports_come_from_the_node_itself(roles: Roles) -> None:
+def test_node_may_report_only_for_itself(roles: Roles) -> None:
     own, other = (reports.Heartbeat(NodeName(name), 1, 1, 1) for name in ("n1", "n2"))
-    assert roles.authorize_at_directory(WHO["node:n1"], own) is own
-    assert roles.authorize_at_directory(WHO["node:n1"], other) is None
-    assert [roles.authorize_at_directory(WHO[role], own) for role in ("client:a", "admin")] == [
+    assert roles.authorize_at_directory(PEERS["node:n1"], own) is own
+    assert roles.authorize_at_directory(PEERS["node:n1"], other) is None
+    assert [roles.authorize_at_directory(PEERS[role], own) for role in ("client:a", "admin")] == [
         None,
         None,
     ]
 
 
-def test_a_client_is_heard_for_its_tenant_an_admin_for_all_and_a_node_not_at_all(
-    roles: Roles,
-) -> None:
+def test_status_query_is_scoped_by_role(roles: Roles) -> None:
     """A client's query is limited to its tenant, an admin's is not, and a node's is dropped."""
-    asked = commands.Status(Peer("c"), "t")
-    assert roles.authorize_at_directory(WHO["client:a"], asked) == ForTenant("a", asked)
-    assert roles.authorize_at_directory(WHO["admin"], asked) is asked
-    assert roles.authorize_at_directory(WHO["node:n1"], asked) is None
+    query = commands.Status(Peer("c"), "t")
+    assert roles.authorize_at_directory(PEERS["client:a"], query) == ForTenant("a", query)
+    assert roles.authorize_at_directory(PEERS["admin"], query) is query
+    assert roles.authorize_at_directory(PEERS["node:n1"], query) is None
     assert (
-        roles.authorize_at_directory(make_client_identity("c", KeyPair("z" * 43, "")), asked)
+        roles.authorize_at_directory(make_client_identity("c", KeyPair("z" * 43, "")), query)
         is None
     )
 
 
-def test_a_node_drains_itself_and_says_nothing_else(roles: Roles) -> None:
-    def heard(message: Any) -> bool:
-        return roles.authorize_at_directory(WHO["node:n1"], message) is message
+def test_node_role_may_only_drain_itself(roles: Roles) -> None:
+    def is_authorized(message: Any) -> bool:
+        return roles.authorize_at_directory(PEERS["node:n1"], message) is message
 
-    def does(body: Any) -> Any:
+    def make_command(body: Any) -> Any:
         return commands.Command(Peer("c"), SessionId(1), 1, 1, body)
 
     own, other = NodeName("n1"), NodeName("n2")
     assert all(
-        heard(does(body))
+        is_authorized(make_command(body))
         for body in (commands.Drain(own), commands.Drain(own, on=False), commands.Cancel())
     )
     others = (commands.Drain(other), commands.Batch((commands.Drain(own),)), commands.Purge("a"))
-    assert not any(heard(does(body)) for body in others)
+    assert not any(is_authorized(make_command(body)) for body in others)
     assert [
-        heard(commands.Await(Peer("c"), "t", "drained", node=node)) for node in (own, other)
+        is_authorized(commands.Await(Peer("c"), "t", "drained", node=node)) for node in (own, other)
     ] == [True, False]
-    assert not heard(commands.Await(Peer("c"), "t", "purged", node=own))
-    assert [heard(commands.OpenSession(Peer("c"), "t", name)) for name in ("", "a/job")] == [
-        True,
-        False,
-    ]
+    assert not is_authorized(commands.Await(Peer("c"), "t", "purged", node=own))
+    assert [
+        is_authorized(commands.OpenSession(Peer("c"), "t", name)) for name in ("", "a/job")
+    ] == [True, False]
 
 
 @pytest.mark.parametrize("kind", [requests.Read, requests.AbortWrite])
-def test_a_node_serves_a_tenant_its_own_copies_alone(roles: Roles, kind: Any) -> None:
-    for copy, served in ((OURS, True), (NEVER, True), (THEIRS, False)):
-        asked = kind(Peer("c"), "t", copy, *([()] if kind is requests.Read else []))
-        assert roles.authorize_at_node(WHO["client:a"], asked, tenant_of) is (
-            asked if served else UNKNOWN_COPY
+def test_node_serves_tenant_only_its_own_copies(roles: Roles, kind: Any) -> None:
+    for copy, served in ((OWN_COPY, True), (MISSING_COPY, True), (OTHER_TENANT_COPY, False)):
+        request = kind(Peer("c"), "t", copy, *([()] if kind is requests.Read else []))
+        assert roles.authorize_at_node(PEERS["client:a"], request, tenant_of_copy) is (
+            request if served else UNKNOWN_COPY
         )
-        assert roles.authorize_at_node(WHO["admin"], asked, tenant_of) is asked
-        assert roles.authorize_at_node(WHO["node:n1"], asked, tenant_of) is (
-            asked if kind is requests.Read else FORBIDDEN
+        assert roles.authorize_at_node(PEERS["admin"], request, tenant_of_copy) is request
+        assert roles.authorize_at_node(PEERS["node:n1"], request, tenant_of_copy) is (
+            request if kind is requests.Read else FORBIDDEN
         )
 
 
-def test_what_a_tenant_has_read_counts_for_its_own_copies(roles: Roles) -> None:
-    told = requests.HaveRead(Peer("c"), ((OURS, 1), (THEIRS, 9)))
-    assert roles.authorize_at_node(WHO["client:a"], told, tenant_of).reads == ((OURS, 1),)
+def test_read_report_counts_only_own_copies(roles: Roles) -> None:
+    report = requests.HaveRead(Peer("c"), ((OWN_COPY, 1), (OTHER_TENANT_COPY, 9)))
+    assert roles.authorize_at_node(PEERS["client:a"], report, tenant_of_copy).reads == (
+        (OWN_COPY, 1),
+    )
 
 
 @pytest.mark.parametrize(
     "role", ["", "client", "client:", "admin:x", "client:a/b", "client:a b", "king"]
 )
-def test_what_is_no_role(role: str) -> None:
+def test_invalid_role_is_refused(role: str) -> None:
     with pytest.raises(ValueError, match="invalid role"):
         parse_role(role)

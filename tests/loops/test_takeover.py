@@ -24,7 +24,7 @@ from pinfold.verify.simulator.world import World
 EMPTY = MemoryStore(RECORD_TYPES)
 
 
-class Process:
+class ScheduledProcess:
     """The host, transport and store of one directory loop.
 
     Its thread pauses before each store operation until the test schedules it.
@@ -43,22 +43,22 @@ class Process:
 
     def __getattr__(self, name):
         if self.running and name in ("term", "load", "commit"):
-            self.wait()
+            self.wait_until_scheduled()
         return getattr(self.store, name)
 
-    def wait(self):
+    def wait_until_scheduled(self):
         self.stopped.release()
         self.scheduled.acquire()
 
     def fence(self, term):
         if self.running:
-            self.wait()
+            self.wait_until_scheduled()
         self.store.fence(term)
         self.claims += [self.name] * (self.claims[-1:] != [self.name])
 
-    def poll(self, *given):
-        found, self.inbox = self.inbox, []
-        return found
+    def poll(self, *args):
+        messages, self.inbox = self.inbox, []
+        return messages
 
     def send(self, target, message):
         if isinstance(message.answer, SessionOpened):
@@ -83,7 +83,7 @@ class Process:
     [None, (), (Fault.UNKNOWN_DONE,), (Fault.UNKNOWN_LOST,), (Fault.REFUSED,) * 3],
     ids=str,
 )
-def test_no_interleaving_loses_a_commit_repeats_an_id_or_reinstates_a_deposed_leader(faults):
+def test_takeover_is_safe_in_every_interleaving(faults):
     """No interleaving loses a commit, repeats a session ID or reinstates a superseded leader.
 
     If `faults` is None, both directories start at once. Otherwise one already leads, and the faults
@@ -92,7 +92,7 @@ def test_no_interleaving_loses_a_commit_repeats_an_id_or_reinstates_a_deposed_le
     schedules, endings = [()], set()
     with ThreadPoolExecutor(2) as pool:
         while schedules:
-            prefix, taken, claims, work, store, stopped = (
+            prefix, schedule, claims, futures, store, stopped = (
                 schedules.pop(),
                 [],
                 [],
@@ -101,34 +101,36 @@ def test_no_interleaving_loses_a_commit_repeats_an_id_or_reinstates_a_deposed_le
                 Semaphore(0),
             )
             both = old, new = [
-                Process(name, store.rival(), stopped, claims) for name in ("old", "new")
+                ScheduledProcess(name, store.rival(), stopped, claims) for name in ("old", "new")
             ]
             if faults is not None:
                 old.loop.start(old)
                 old.store.inject(*faults)
             for process, clients in ((old, "ab"), (new, "c")):
-                work.append(pool.submit(process.run, clients))
+                futures.append(pool.submit(process.run, clients))
                 stopped.acquire()
             while runnable := [n for n in (0, 1) if both[n].running]:
-                if len(taken) >= len(prefix):
-                    schedules += [(*taken, other) for other in runnable[1:]]
-                taken.append(prefix[len(taken)] if len(taken) < len(prefix) else runnable[0])
-                both[taken[-1]].scheduled.release()
+                if len(schedule) >= len(prefix):
+                    schedules += [(*schedule, other) for other in runnable[1:]]
+                schedule.append(
+                    prefix[len(schedule)] if len(schedule) < len(prefix) else runnable[0]
+                )
+                both[schedule[-1]].scheduled.release()
                 stopped.acquire()
-            assert [each.result() for each in work] == [None, None]
+            assert [each.result() for each in futures] == [None, None]
             issued, leader = old.sessions + new.sessions, old if claims[-1] == "old" else new
-            assert len(issued) == len(set(issued)), taken
+            assert len(issued) == len(set(issued)), schedule
             assert (
                 set(issued)
                 <= set(store.load()[SESSIONS])
                 == set(leader.loop.machine.state.sessions)
-            ), taken
-            assert len(claims) == len(set(claims)), taken
+            ), schedule
+            assert len(claims) == len(set(claims)), schedule
             endings.add((bool(old.sessions), bool(new.sessions)))
     assert endings >= {(True, True), (False, True)}
 
 
-def test_a_simulated_predecessor_cannot_commit_during_the_takeover():
+def test_simulated_old_leader_cannot_commit_in_takeover():
     world = World(ClusterShape(seed=5), print, Trace(()))
     world.start_directory()
     world.depose()

@@ -11,7 +11,7 @@ from pinfold.loops.future import WAIT_DESCRIPTIONS, explain_step
 SOURCE = "".join(path.read_text() for path in Path(client.__file__).parent.glob("*.py"))
 
 
-def test_every_step_has_a_description():
+def test_every_call_step_has_a_wait_description():
     steps = set(re.findall(r'\bstep ?= ?"([a-z ]+)"', SOURCE))
     assert "ask" in steps
     assert steps <= set(WAIT_DESCRIPTIONS)
@@ -31,5 +31,5 @@ def test_every_step_has_a_description():
         ("no response was ever received from a", "no response was ever received from a"),
     ],
 )
-def test_step_name_is_replaced(detail, expected):
+def test_timeout_message_replaces_step_name(detail, expected):
     assert explain_step(detail) == expected

@@ -35,10 +35,10 @@ from pinfold.metrics.latency import (
 from pinfold.transport.inproc import Faults
 from pinfold.verify.simulator.config import DIRECTORY, ClusterShape
 from pinfold.verify.simulator.model import CLIENTS, GROUPS, SPECS, Run
-from tests.support.processes import until
+from tests.support.processes import wait_until
 
 
-def reads(**slow: Any) -> dict[str, ProcessCounters]:
+def simulate_reads(**slow: Any) -> dict[str, ProcessCounters]:
     """Put and read every group in a simulated cluster, and return each process's counters."""
     run = Run(ClusterShape(dram=16, ssd=16, **{"work_ms": 0} | slow))
     run.start()
@@ -57,8 +57,8 @@ def reads(**slow: Any) -> dict[str, ProcessCounters]:
     }
 
 
-def named(seen: Mapping[str, ProcessCounters]) -> str:
-    found = find_slowest_stage(compute_stage_latencies(seen))
+def bottleneck_name(counters: Mapping[str, ProcessCounters]) -> str:
+    found = find_slowest_stage(compute_stage_latencies(counters))
     assert found is not None
     return found.step
 
@@ -72,79 +72,83 @@ def named(seen: Mapping[str, ProcessCounters]) -> str:
     ],
     ids=["directory", "storage", "network"],
 )
-def test_the_step_that_is_slow_is_named(slow: dict[str, Any], step: str) -> None:
-    seen = reads(**slow)
-    assert named(seen) == step
-    assert compute_hit_rate(seen) == 1
+def test_slowest_stage_is_reported_as_the_bottleneck(slow: dict[str, Any], step: str) -> None:
+    counters = simulate_reads(**slow)
+    assert bottleneck_name(counters) == step
+    assert compute_hit_rate(counters) == 1
 
 
-class Slow(PhantomTier):
+class SlowTier(PhantomTier):
     def load(self, *arguments: Any) -> Any:
         time.sleep(0.02)
         return super().load(*arguments)
 
 
-def test_the_nodes_queue_is_named_when_its_workers_are_few() -> None:
-    figures, spec = NodeStats(), SPECS[0]
-    work = ThreadedExecutor({Tier.SSD: Slow()}, workers=1)
-    work.on_timing = figures.record_storage_io
+def test_queue_is_the_bottleneck_with_too_few_workers() -> None:
+    stats, spec = NodeStats(), SPECS[0]
+    executor = ThreadedExecutor({Tier.SSD: SlowTier()}, workers=1)
+    executor.on_timing = stats.record_storage_io
     for number in range(12):
-        work.submit(LoadBlocks(number, Instance(CopyId(0, number, 0), Tier.SSD), spec, (0,)))
+        executor.submit(LoadBlocks(number, Instance(CopyId(0, number, 0), Tier.SSD), spec, (0,)))
     done: list[Any] = []
-    until(lambda: done.extend(work.poll()) or len(done) == 12, "all loads have finished")
-    assert work.close()
+    wait_until(lambda: done.extend(executor.poll()) or len(done) == 12, "all loads have finished")
+    assert executor.close()
     assert (
-        named({"node/n1": {f"process.{name}": value for name, value in figures.flatten().items()}})
+        bottleneck_name(
+            {"node/n1": {f"process.{name}": value for name, value in stats.flatten().items()}}
+        )
         == "queue"
     )
 
 
-def test_a_gpu_is_a_step_of_its_own() -> None:
-    figures = Stats()
-    figures.record_latency("process.storage.load.HBM", 9_000)
-    assert named({"node/n1": figures.flatten()}) == "device"
+def test_hbm_latency_is_reported_as_the_device_stage() -> None:
+    stats = Stats()
+    stats.record_latency("process.storage.load.HBM", 9_000)
+    assert bottleneck_name({"node/n1": stats.flatten()}) == "device"
 
 
-def test_nobody_waits_for_a_move_and_a_look_at_nothing_names_nothing() -> None:
+def test_move_latency_is_never_the_bottleneck() -> None:
     """No caller waits for a move. Without reads, there is no hit rate either."""
-    figures = Stats()
-    figures.record_latency("process.move", 9_000_000)
-    assert [step.step for step in compute_stage_latencies({"directory": figures.flatten()})] == [
+    stats = Stats()
+    stats.record_latency("process.move", 9_000_000)
+    assert [step.step for step in compute_stage_latencies({"directory": stats.flatten()})] == [
         "copy"
     ]
-    assert find_slowest_stage(compute_stage_latencies({"directory": figures.flatten()})) is None
-    assert compute_hit_rate({"directory": figures.flatten()}) is None
+    assert find_slowest_stage(compute_stage_latencies({"directory": stats.flatten()})) is None
+    assert compute_hit_rate({"directory": stats.flatten()}) is None
 
 
-def test_nobody_waits_for_a_node_that_compares_what_it_has() -> None:
-    figures, copy = NodeStats(), Instance(CopyId(0, 1, 0), Tier.SSD)
-    compared, asked = (LoadBlocks(job, copy, SPECS[0], (0,)) for job in (1, 2))
-    figures.observe_step(Tick(), Ready(transfer=(compared,)), 0)
-    figures.record_storage_io(compared, 5_000, 900_000)
+def test_scrub_latency_is_not_counted_as_a_stage() -> None:
+    stats, copy = NodeStats(), Instance(CopyId(0, 1, 0), Tier.SSD)
+    scrub, client_read = (LoadBlocks(job, copy, SPECS[0], (0,)) for job in (1, 2))
+    stats.observe_step(Tick(), Ready(transfer=(scrub,)), 0)
+    stats.record_storage_io(scrub, 5_000, 900_000)
     assert (
         compute_stage_latencies(
-            {"node/n1": {f"process.{name}": value for name, value in figures.flatten().items()}}
+            {"node/n1": {f"process.{name}": value for name, value in stats.flatten().items()}}
         )
         == []
     )
-    figures.record_storage_io(asked, 0, 900_000)
+    stats.record_storage_io(client_read, 0, 900_000)
     assert (
-        named({"node/n1": {f"process.{name}": value for name, value in figures.flatten().items()}})
+        bottleneck_name(
+            {"node/n1": {f"process.{name}": value for name, value in stats.flatten().items()}}
+        )
         == "storage SSD"
     )
 
 
-def test_two_looks_tell_what_was_between_them_also_if_a_process_has_started_anew() -> None:
-    figures = Stats()
-    figures.record_latency("process.answer", 50_000)
+def test_sample_difference_handles_a_process_restart() -> None:
+    stats = Stats()
+    stats.record_latency("process.answer", 50_000)
     before = {
-        "directory": figures.flatten() | {"process.hits": 9},
+        "directory": stats.flatten() | {"process.hits": 9},
         "node/n1": {"process.hits.DRAM": 9},
     }
     for _ in range(3):
-        figures.record_latency("process.answer", 100)
+        stats.record_latency("process.answer", 100)
     now = {
-        "directory": figures.flatten() | {"process.misses": 1, "process.hits": 12},
+        "directory": stats.flatten() | {"process.misses": 1, "process.hits": 12},
         "node/n1": {"process.hits.DRAM": 2},
     }
     between = subtract_samples(now, before)
@@ -154,14 +158,14 @@ def test_two_looks_tell_what_was_between_them_also_if_a_process_has_started_anew
     assert compute_hit_rate(between) == 0.75
 
 
-def test_a_share_of_times_is_read_off_to_within_their_step() -> None:
-    figures = Stats()
+def test_quantile_estimate_is_within_one_bucket() -> None:
+    stats = Stats()
     for us in range(1, 1_001):
-        figures.record_latency("t", us)
-    figures.record_latency("t", 10**9)
-    times = extract_histograms(figures.flatten())["t"]
+        stats.record_latency("t", us)
+    stats.record_latency("t", 10**9)
+    times = extract_histograms(stats.flatten())["t"]
     assert count_samples(times) == 1_001
-    for share in (0.5, 0.9, 0.99):
-        assert abs(estimate_quantile_us(times, share) - 1_000 * share) <= 10
+    for quantile in (0.5, 0.9, 0.99):
+        assert abs(estimate_quantile_us(times, quantile) - 1_000 * quantile) <= 10
     assert estimate_quantile_us(times, 1) == BUCKET_BOUNDS_US[-1]
     assert estimate_quantile_us({}, 0.5) == 0

@@ -28,7 +28,7 @@ EXPORTER = InMemorySpanExporter()
 
 
 @pytest.fixture(scope="module", autouse=True)
-def exporting() -> Iterator[None]:
+def tracer_provider() -> Iterator[None]:
     provider = TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(EXPORTER))
     trace.set_tracer_provider(provider)
@@ -36,32 +36,32 @@ def exporting() -> Iterator[None]:
     provider.shutdown()
 
 
-def spans_of(what: Any) -> dict[str, ReadableSpan]:
+def collect_spans(action: Any) -> dict[str, ReadableSpan]:
     """Call `action` inside a new trace, and return that trace's spans by name."""
     EXPORTER.clear()
     with trace.get_tracer("engine").start_as_current_span("engine") as engine:
-        what()
+        action()
     wanted = engine.get_span_context().trace_id
     return {
         span.name: span for span in EXPORTER.get_finished_spans() if span.context.trace_id == wanted
     }
 
 
-def test_a_read_is_followed_to_its_tier() -> None:
+def test_read_trace_reaches_the_storage_tier() -> None:
     with LocalCache("1MiB") as cache:
-        found = spans_of(lambda: cache.put_cache(KEY, [b"x" * 4_096]))
+        spans = collect_spans(lambda: cache.put_cache(KEY, [b"x" * 4_096]))
         assert (
-            found["pinfold directory Create"].parent.span_id
-            == found["pinfold PutGroup"].context.span_id
+            spans["pinfold directory Create"].parent.span_id
+            == spans["pinfold PutGroup"].context.span_id
         )
-        assert "pinfold storage.store.DRAM" in found
-        found = spans_of(lambda: cache.locate([KEY]))
+        assert "pinfold storage.store.DRAM" in spans
+        spans = collect_spans(lambda: cache.locate([KEY]))
         assert (
-            found["pinfold directory Locate"].parent.span_id == found["pinfold Ask"].context.span_id
+            spans["pinfold directory Locate"].parent.span_id == spans["pinfold Ask"].context.span_id
         )
         route = cache.locate([KEY]).routes[0]
-        found = spans_of(lambda: cache.read(route))
-        assert found.keys() == {
+        spans = collect_spans(lambda: cache.read(route))
+        assert spans.keys() == {
             "engine",
             "pinfold ReadRoute",
             "pinfold node Read",
@@ -69,68 +69,66 @@ def test_a_read_is_followed_to_its_tier() -> None:
         }
 
 
-def test_the_step_that_is_slow_is_the_long_one(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_slow_ssd_load_shows_in_its_span(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     load = SsdTier.load
 
-    def slow(*arguments: Any) -> Any:
+    def slow_load(*arguments: Any) -> Any:
         time.sleep(0.2)
         return load(*arguments)
 
     with LocalCache("1MiB", ssd="1MiB", path=tmp_path) as cache:
         cache.put_cache(KEY, [b"x" * 4_096], tier=Tier.SSD)
         route = cache.locate([KEY]).routes[0]
-        monkeypatch.setattr(SsdTier, "load", slow)
-        found = spans_of(lambda: cache.read(route))
-    disk, node = found["pinfold storage.load.SSD"], found["pinfold node Read"]
+        monkeypatch.setattr(SsdTier, "load", slow_load)
+        spans = collect_spans(lambda: cache.read(route))
+    disk, node = spans["pinfold storage.load.SSD"], spans["pinfold node Read"]
     assert disk.end_time - disk.start_time >= 200_000_000
     assert node.end_time - node.start_time >= disk.end_time - disk.start_time
 
 
-def test_a_call_that_fails_says_why_and_one_that_nobody_traces_says_nothing() -> None:
-    def fails() -> None:
+def test_failed_call_records_its_reason_only_when_traced() -> None:
+    def get_missing_group() -> None:
         with pytest.raises(CallFailed):
             cache.get_cache(KEY)
 
     with LocalCache("1MiB") as cache:
-        found = spans_of(fails)
-        assert found["pinfold GetGroup"].status.description == "UnknownGroup"
-        assert "pinfold directory Locate" in found
+        spans = collect_spans(get_missing_group)
+        assert spans["pinfold GetGroup"].status.description == "UnknownGroup"
+        assert "pinfold directory Locate" in spans
         EXPORTER.clear()
-        fails()
+        get_missing_group()
         assert EXPORTER.get_finished_spans() == ()
 
 
-def test_logs_name_the_trace() -> None:
-    asked = commands.Locate(Peer("client/a"), "1f.17", ())
+def test_log_fields_include_the_trace_id() -> None:
+    query = commands.Locate(Peer("client/a"), "1f.17", ())
     trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
     assert (
-        extract_log_fields(attach_trace(asked, trace))["trace"]
+        extract_log_fields(attach_trace(query, trace))["trace"]
         == "0af7651916cd43dd8448eb211c80319c"
     )
-    assert "trace" not in extract_log_fields(asked)
-    assert extract_log_fields(attach_trace(asked, "x"))["trace"] == "", (
+    assert "trace" not in extract_log_fields(query)
+    assert extract_log_fields(attach_trace(query, "x"))["trace"] == "", (
         "a malformed trace from a peer is ignored"
     )
-    assert strip_trace(attach_trace(asked, trace)) == asked
+    assert strip_trace(attach_trace(query, trace)) == query
 
 
-class Told:
+class RecordingTracer:
     """A tracer that records the trace and name of each span."""
 
     def __init__(self) -> None:
-        self.told: list[tuple[str, str]] = []
+        self.spans: list[tuple[str, str]] = []
 
     def start_span(self, name: str) -> None:
         """Return None, because client calls are not traced in this test."""
 
     def record_span(self, name: str, trace: str, took_us: int) -> None:
-        self.told.append((trace, name))
+        self.spans.append((trace, name))
 
 
-def test_a_move_is_one_trace_through_all_processes() -> None:
-    run, tracer = Run(ClusterShape()), Told()
+def test_move_is_one_trace_across_all_processes() -> None:
+    run, tracer = Run(ClusterShape()), RecordingTracer()
     run.start()
     run.world.advance(1_000)
     run.submit_put(CLIENTS[0], 0, NodeName("n1"), False, 4_000)
@@ -140,7 +138,7 @@ def test_a_move_is_one_trace_through_all_processes() -> None:
     run.submit_call(CLIENTS[0], Do(commands.Move(SPECS[0].group, NodeName("n2"))), 4_000)
     run.world.advance(2_000)
     ((trace, names),) = {
-        trace: {name for each, name in tracer.told if each == trace} for trace, _ in tracer.told
+        trace: {name for each, name in tracer.spans if each == trace} for trace, _ in tracer.spans
     }.items()
     assert names == {"move", "node Fetch", "storage.store.DRAM", "storage.verify.DRAM"}
     assert len(trace.split("-")[1]) == 32

@@ -24,7 +24,7 @@ from hypothesis.stateful import rule as hypothesis_rule
 Body = Callable[..., None]
 
 
-class Told(RuleBasedStateMachine):
+class RecordingMachine(RuleBasedStateMachine):
     """A state machine that records its steps, and prints them as a transcript on failure.
 
     Subclasses override `check_final_state` instead of `teardown`.
@@ -39,15 +39,15 @@ class Told(RuleBasedStateMachine):
         self.steps: list[str] = []
         self.depth = 0
 
-    def end(self) -> None:
+    def check_final_state(self) -> None:
         """Release everything, and check the conditions that must hold at the end."""
 
     def teardown(self) -> None:
         note(f"REPRODUCE: {self.COMMAND}")
-        note(self.transcript())
-        self.end()
+        note(self.format_transcript())
+        self.check_final_state()
 
-    def transcript(self) -> str:
+    def format_transcript(self) -> str:
         lines = [
             f"# Found by the {self.NAME} model.",
             "",
@@ -63,44 +63,49 @@ class Told(RuleBasedStateMachine):
 
 def rule(**strategies: st.SearchStrategy[Any]) -> Callable[[Body], Any]:
     """Declare a Hypothesis rule whose calls are recorded."""
-    return lambda body: hypothesis_rule(**strategies)(_told(body))
+    return lambda body: hypothesis_rule(**strategies)(_record_calls(body))
 
 
 def initialize(**strategies: st.SearchStrategy[Any]) -> Callable[[Body], Any]:
-    return lambda body: hypothesis_initialize(**strategies)(_told(body))
+    return lambda body: hypothesis_initialize(**strategies)(_record_calls(body))
 
 
-def _told(body: Body) -> Body:
+def _record_calls(body: Body) -> Body:
     @functools.wraps(body)
-    def step(self: Told, *args: Any, **given: Any) -> None:
+    def recording_rule(self: RecordingMachine, *args: Any, **kwargs: Any) -> None:
         if self.depth == 0:
             self.steps.append(
                 " ".join(
-                    [body.__name__, *(f"{key}={_text(value)}" for key, value in given.items())]
+                    [
+                        body.__name__,
+                        *(f"{key}={_format_argument(value)}" for key, value in kwargs.items()),
+                    ]
                 )
             )
         self.depth += 1
         try:
-            body(self, *args, **given)
+            body(self, *args, **kwargs)
         finally:
             self.depth -= 1
 
-    return step
+    return recording_rule
 
 
-def _text(value: Any) -> str:
+def _format_argument(value: Any) -> str:
     if isinstance(value, Enum):
         return value.name
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, list | tuple):
-        return ",".join(map(_text, value))
+        return ",".join(map(_format_argument, value))
     return str(value)
 
 
-def _value(hint: Any, text: str) -> Any:
+def _parse_argument(hint: Any, text: str) -> Any:
     if get_origin(hint) in (list, tuple):
-        return get_origin(hint)(_value(get_args(hint)[0], piece) for piece in text.split(","))
+        return get_origin(hint)(
+            _parse_argument(get_args(hint)[0], piece) for piece in text.split(",")
+        )
     if hint is bool:
         return {"true": True, "false": False}[text]
     if isinstance(hint, type) and issubclass(hint, Enum):
@@ -108,50 +113,59 @@ def _value(hint: Any, text: str) -> Any:
     return hint(text)
 
 
-def scripted(
+def make_scripted_model(
     machine: type[RuleBasedStateMachine], play: Callable[[Any], None]
 ) -> type[RuleBasedStateMachine]:
     """Return a deterministic subclass of `machine`, whose only rule calls `play` once.
 
     The output of a failure then does not depend on the examples that a Hypothesis release draws.
     """
-    known = machine.setup_state()
-    plain = {each.function.__name__: each.function for each in (*known.rules, *known.initializers)}
+    definition = machine.setup_state()
+    plain = {
+        each.function.__name__: each.function
+        for each in (*definition.rules, *definition.initializers)
+    }
 
-    def once(self: Any) -> None:
+    def play_once(self: Any) -> None:
         if not self.played:
             self.played = True
             play(self)
 
-    return type("Scripted", (machine,), {**plain, "played": False, "once": hypothesis_rule()(once)})
+    return type(
+        "Scripted", (machine,), {**plain, "played": False, "once": hypothesis_rule()(play_once)}
+    )
 
 
-class ModelPlay:
+class ModelReplay:
     """A replay of a state machine's transcript, line by line.
 
     `lines` holds the output that has not been taken yet.
     """
 
-    def __init__(self, model: type[Told], machine: Told | None = None) -> None:
+    def __init__(
+        self, model: type[RecordingMachine], machine: RecordingMachine | None = None
+    ) -> None:
         self.machine = machine or model()
         self.lines: list[str] = []
-        self._known = model.setup_state()
+        self._definition = model.setup_state()
         self._rules = {
-            each.function.__name__: each for each in (*self._known.rules, *self._known.initializers)
+            each.function.__name__: each
+            for each in (*self._definition.rules, *self._definition.initializers)
         }
 
     def execute_line(self, args: Sequence[str]) -> None:
         """Execute one line, which is a rule with its arguments or `rest`."""
         if list(args) == ["rest"]:
-            self.machine.end()
+            self.machine.check_final_state()
             self.lines.append("at rest")
             return
-        found = self._rules[args[0]]
-        if all(allowed(self.machine) for allowed in found.preconditions):
-            hints = get_type_hints(found.function)
-            given = dict(word.split("=", 1) for word in args[1:])
-            found.function(
-                self.machine, **{key: _value(hints[key], text) for key, text in given.items()}
+        matching_rule = self._rules[args[0]]
+        if all(allowed(self.machine) for allowed in matching_rule.preconditions):
+            hints = get_type_hints(matching_rule.function)
+            arguments = dict(word.split("=", 1) for word in args[1:])
+            matching_rule.function(
+                self.machine,
+                **{key: _parse_argument(hints[key], text) for key, text in arguments.items()},
             )
-        for each in self._known.invariants:
+        for each in self._definition.invariants:
             each.function(self.machine)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import reports, requests
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, HoldId, NodeName, Peer, SessionId, Tier
@@ -16,29 +16,33 @@ from tests.support.strategies import any_value
 STEPS = 10
 
 
-def kinds_of(*unions: Any) -> list[Any]:
+def flatten_unions(*unions: Any) -> list[Any]:
     return [
         kind
         for union in unions
-        for kind in (kinds_of(*get_args(union)) if get_args(union) else [union])
+        for kind in (flatten_unions(*get_args(union)) if get_args(union) else [union])
     ]
 
 
-TO_DIRECTORY = kinds_of(c.Command, c.SessionCall, c.Query, reports.NodeReport)
-TO_NODE = kinds_of(requests.NodeRequest, requests.HaveRead, requests.Blocks, requests.NodeRefused)
+TO_DIRECTORY = flatten_unions(
+    commands.Command, commands.SessionCall, commands.Query, reports.NodeReport
+)
+TO_NODE = flatten_unions(
+    requests.NodeRequest, requests.HaveRead, requests.Blocks, requests.NodeRefused
+)
 
 
 @pytest.mark.parametrize("kind", TO_DIRECTORY, ids=lambda kind: kind.__name__)
 @settings(max_examples=6)
 @given(data=st.data())
-def test_a_directory_goes_on(kind: Any, data: st.DataObject) -> None:
-    world = directory_harness.World(stores=8)
+def test_directory_survives_arbitrary_messages(kind: Any, data: st.DataObject) -> None:
+    harness = directory_harness.DirectoryHarness(stores=8)
     for name in "abc":
-        world.pin(name) if world.put(name).revision % 2 else world.ref(name)
-    world.move("a")
+        harness.pin(name) if harness.put(name).revision % 2 else harness.ref(name)
+    harness.start_move("a")
 
-    def known(hint: Any) -> list[Any]:
-        state = world.state
+    def meaningful_values(hint: Any) -> list[Any]:
+        state = harness.state
         nodes = state.nodes.values()
         return {
             GroupId: list(state.groups),
@@ -47,31 +51,33 @@ def test_a_directory_goes_on(kind: Any, data: st.DataObject) -> None:
             HoldId: list(state.holds),
             NodeName: list(state.nodes),
             Peer: [directory_harness.CLIENT, *[node.address for node in nodes]],
-            c.Spec: [group.spec for group in state.groups.values()],
+            commands.Spec: [group.spec for group in state.groups.values()],
             str: [node.boot for node in nodes],
             int: [state.meta.term, state.meta.revision, *[node.incarnation for node in nodes]],
         }.get(hint, [])
 
     for _ in range(STEPS):
-        event = data.draw(any_value(kind, known))
-        if isinstance(event, c.Command) and event.session in world.state.sessions:
-            event = world.command(event.body, event.session)
-        world.step(event)
+        event = data.draw(any_value(kind, meaningful_values))
+        if isinstance(event, commands.Command) and event.session in harness.state.sessions:
+            event = harness.next_command(event.body, event.session)
+        harness.step(event)
 
 
 @pytest.mark.parametrize("kind", TO_NODE, ids=lambda kind: kind.__name__)
 @settings(max_examples=6)
 @given(data=st.data())
-def test_a_node_goes_on(kind: Any, data: st.DataObject) -> None:
-    world = node_harness.NodeWorld()
-    world.register()
+def test_node_survives_arbitrary_messages(kind: Any, data: st.DataObject) -> None:
+    harness = node_harness.NodeHarness()
+    harness.register()
     for number, name in enumerate("abc", 1):
-        world.put(node_harness.copy_id(number), name, tier=Tier.SSD if number % 2 else Tier.DRAM)
-    world.reserve(node_harness.copy_id(4), "d")
-    world.order(node_harness.fetch_of("e", node_harness.copy_id(5)))
+        harness.put(
+            node_harness.make_copy_id(number), name, tier=Tier.SSD if number % 2 else Tier.DRAM
+        )
+    harness.reserve(node_harness.make_copy_id(4), "d")
+    harness.send_order(node_harness.make_fetch("e", node_harness.make_copy_id(5)))
 
-    def known(hint: Any) -> list[Any]:
-        state = world.node.state
+    def meaningful_values(hint: Any) -> list[Any]:
+        state = harness.node.state
         return {
             CopyId: list(state.copies),
             GroupId: [copy.spec.group for copy in state.copies.values()],
@@ -81,8 +87,8 @@ def test_a_node_goes_on(kind: Any, data: st.DataObject) -> None:
         }.get(hint, [])
 
     for _ in range(STEPS):
-        event = data.draw(any_value(kind, known))
+        event = data.draw(any_value(kind, meaningful_values))
         if isinstance(event, requests.Write | requests.Blocks):
             event = evolve(event, data=tuple(bytes(16) for _ in event.checksums))
-        world.step(event)
-        world.complete_all()
+        harness.step(event)
+        harness.complete_all()

@@ -17,7 +17,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import invariant
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.client.calls import (
     Ask,
     Call,
@@ -33,12 +33,12 @@ from pinfold.core.client.calls import (
 from pinfold.core.client.state import Degradation
 from pinfold.core.events import PeerReturned, PeerUnreachable, Tick
 from pinfold.core.ids import HoldId, Peer
-from tests.model_based.failure_transcript import Told, initialize, rule
-from tests.support.client_harness import DIRECTORY, NODE, Script, put_of
-from tests.support.fake_cluster import FakeCluster, run_to_quiet
+from tests.model_based.failure_transcript import RecordingMachine, initialize, rule
+from tests.support.client_harness import DIRECTORY, NODE, ClientHarness, make_put
+from tests.support.fake_cluster import FakeCluster, run_until_idle
 
 NAMES = ("a", "b", "c")
-PUTS = {put_of(name, blocks=3).spec.group: put_of(name, blocks=3) for name in NAMES}
+PUTS = {make_put(name, blocks=3).spec.group: make_put(name, blocks=3) for name in NAMES}
 GROUP = {put.spec.key.prefix: group for group, put in PUTS.items()}
 GROUPS = st.sampled_from(NAMES)
 WIRE_MAX = 60
@@ -46,7 +46,7 @@ PICK = st.integers(0, 1_000)
 """An index into a collection, taken modulo its length."""
 
 
-class ClientModel(Told):
+class ClientModel(RecordingMachine):
     """A state machine whose rules are the actions of callers, network, clock and cluster."""
 
     NAME = "client"
@@ -60,7 +60,7 @@ class ClientModel(Told):
     )
     def begin(self, window: int, mode: Degradation, batch: int, seed: int) -> None:
         """Create the client and the fake cluster."""
-        self.script = Script(
+        self.harness = ClientHarness(
             window=window,
             degradation=mode,
             batch_max=batch,
@@ -70,23 +70,23 @@ class ClientModel(Told):
             background_ms=20_000,
             node_attempts=2,
         )
-        self.script.client.state.random = seed
+        self.harness.client.state.random = seed
         self.cluster = FakeCluster(window=window)
         # (target, message) pairs; the target "" is the client.
         self.wire: list[tuple[str, Any]] = []
         self.calls = 0
-        self.asked: dict[int, Op] = {}
-        self.kept: list[HoldId] = []
-        self.told: set[int] = set()
+        self.submitted: dict[int, Op] = {}
+        self.caller_holds: list[HoldId] = []
+        self.checked_calls: set[int] = set()
 
     def submit(self, op: Op, timeout_ms: int) -> None:
         self.calls += 1
-        self.asked[self.calls] = op
+        self.submitted[self.calls] = op
         self.step(Call(self.calls, op, timeout_ms))
 
     @rule(group=GROUPS, timeout_ms=st.sampled_from([50, 1_000, 8_000]), keep=st.booleans())
     def put(self, group: str, timeout_ms: int, keep: bool) -> None:
-        put = put_of(group, blocks=3, keep_pin=keep, request=f"put {self.calls + 1}")
+        put = make_put(group, blocks=3, keep_pin=keep, request=f"put {self.calls + 1}")
         self.submit(put, timeout_ms)
 
     @rule(group=GROUPS, timeout_ms=st.sampled_from([50, 1_000, 8_000]), keep=st.booleans())
@@ -97,26 +97,35 @@ class ClientModel(Told):
 
     @rule(group=GROUPS, timeout_ms=st.sampled_from([50, 1_000]))
     def ref(self, group: str, timeout_ms: int) -> None:
-        self.submit(Do(c.Ref(GROUP[group], f"ref {self.calls + 1}")), timeout_ms)
+        self.submit(Do(commands.Ref(GROUP[group], f"ref {self.calls + 1}")), timeout_ms)
 
     @rule(group=GROUPS, other=GROUPS)
     def batch(self, group: str, other: str) -> None:
         request = f"batch {self.calls + 1}"
         self.submit(
-            Do(c.Batch((c.Ref(GROUP[group], request), c.Pin(GROUP[other], request=request + "b")))),
+            Do(
+                commands.Batch(
+                    (
+                        commands.Ref(GROUP[group], request),
+                        commands.Pin(GROUP[other], request=request + "b"),
+                    )
+                )
+            ),
             1_000,
         )
 
     @rule(number=PICK)
     def release(self, number: int) -> None:
-        if self.kept:
-            hold = self.kept.pop(number % len(self.kept))
+        if self.caller_holds:
+            hold = self.caller_holds.pop(number % len(self.caller_holds))
             kind = self.cluster.holds.get(hold, ("ref",))[0]
-            self.submit(Do(c.Unref(hold) if kind == "ref" else c.Unpin(hold)), 1_000)
+            self.submit(Do(commands.Unref(hold) if kind == "ref" else commands.Unpin(hold)), 1_000)
 
     @rule(groups=st.lists(GROUPS, min_size=1, max_size=3).map(tuple))
     def locate(self, groups: tuple[str, ...]) -> None:
-        self.submit(Ask(c.Locate(Peer(""), "", tuple(GROUP[name] for name in groups))), 1_000)
+        self.submit(
+            Ask(commands.Locate(Peer(""), "", tuple(GROUP[name] for name in groups))), 1_000
+        )
 
     @rule(number=PICK)
     def cancel(self, number: int) -> None:
@@ -127,13 +136,13 @@ class ClientModel(Told):
     def deliver(self, numbers: list[int]) -> None:
         for number in numbers:
             if self.wire:
-                self.arrive(*self.wire.pop(number % len(self.wire)))
+                self.deliver_message(*self.wire.pop(number % len(self.wire)))
 
     @rule(count=st.integers(1, 20))
     def deliver_in_order(self, count: int) -> None:
         for _ in range(count):
             if self.wire:
-                self.arrive(*self.wire.pop(0))
+                self.deliver_message(*self.wire.pop(0))
 
     @rule(number=PICK)
     def lose(self, number: int) -> None:
@@ -159,14 +168,14 @@ class ClientModel(Told):
 
     @rule(ms=st.sampled_from([1, 10, 100, 1_000, 5_000]))
     def pass_time(self, ms: int) -> None:
-        self.script.now += ms
+        self.harness.now += ms
         self.step(Tick())
 
     @rule()
     def alarm(self) -> None:
         """Advance the clock to the client's next alarm."""
-        if self.script.alarm is not None:
-            self.script.now = max(self.script.now, self.script.alarm)
+        if self.harness.alarm is not None:
+            self.harness.now = max(self.harness.now, self.harness.alarm)
             self.step(Tick())
 
     @rule(group=GROUPS)
@@ -182,89 +191,89 @@ class ClientModel(Told):
     def expire(self) -> None:
         """Expire every session at the directory."""
         for session in list(self.cluster.sessions):
-            self.cluster.end(session)
+            self.cluster.end_session(session)
 
     def step(self, event: Any) -> None:
-        self.script.step(event)  # also audits the client, and rejects a second reply to a call
-        self.drain()
+        self.harness.step(event)  # also audits the client, and rejects a second reply to a call
+        self.collect_outputs()
 
-    def drain(self) -> None:
+    def collect_outputs(self) -> None:
         # A full network drops the oldest messages.
-        self.wire = (self.wire + self.script.sent)[-WIRE_MAX:]
-        self.script.sent = []
-        for call, reply in self.script.replies.items():
-            if call not in self.told:
-                self.told.add(call)
-                self.judge(self.asked[call], reply)
+        self.wire = (self.wire + self.harness.sent)[-WIRE_MAX:]
+        self.harness.sent = []
+        for call, reply in self.harness.replies.items():
+            if call not in self.checked_calls:
+                self.checked_calls.add(call)
+                self.check_reply(self.submitted[call], reply)
 
-    def judge(self, op: Op, reply: Done | Failed) -> None:
+    def check_reply(self, op: Op, reply: Done | Failed) -> None:
         if isinstance(reply, Failed):
             return
         value = reply.value
         if isinstance(value, GotGroup):
             assert value.data == PUTS[value.group].data
-            self.keep(value.hold)
+            self.remember_hold(value.hold)
         elif isinstance(value, PutDone):
-            self.keep(value.hold)
+            self.remember_hold(value.hold)
         elif isinstance(op, Do):
             for item in getattr(value, "items", (value,)):
-                if not isinstance(op.body, c.Unpin | c.Unref):
-                    self.keep(getattr(item, "hold", None))
+                if not isinstance(op.body, commands.Unpin | commands.Unref):
+                    self.remember_hold(getattr(item, "hold", None))
 
-    def keep(self, hold: HoldId | None) -> None:
+    def remember_hold(self, hold: HoldId | None) -> None:
         if hold is not None:
-            self.kept.append(hold)
+            self.caller_holds.append(hold)
 
-    def arrive(self, target: str, message: Any) -> None:
+    def deliver_message(self, target: str, message: Any) -> None:
         if target == "":
             self.step(message)
         else:
             self.wire += [("", answer) for answer in self.cluster.receive(Peer(target), message)]
 
     @invariant()
-    def nothing_is_applied_twice(self) -> None:
+    def check_applied_at_most_once(self) -> None:
         if hasattr(self, "cluster"):
             for request, times in self.cluster.applied.items():
                 # A put or get may use several commands.
                 assert times <= 1 or request.startswith(("put", "get")), request
 
-    def end(self) -> None:
-        if not hasattr(self, "script"):
+    def check_final_state(self) -> None:
+        if not hasattr(self, "harness"):
             return
         self.cluster.overloaded = self.cluster.full = 0
         for target, message in self.wire:  # deliver the messages still in flight
             for answer in (
                 [message] if target == "" else self.cluster.receive(Peer(target), message)
             ):
-                self.script.step(answer)
+                self.harness.step(answer)
         for _ in range(2):
-            run_to_quiet(self.script, self.cluster, rounds=3_000)
+            run_until_idle(self.harness, self.cluster, rounds=3_000)
             # Wait for a session renewal, which reports lost holds.
-            self.script.pass_ms(self.script.client.state.session.lease_ms // 3 + 1)
-        run_to_quiet(self.script, self.cluster)
+            self.harness.advance(self.harness.client.state.session.lease_ms // 3 + 1)
+        run_until_idle(self.harness, self.cluster)
         self.wire = []
-        self.drain()
-        assert sorted(self.script.replies) == list(range(1, self.calls + 1))
-        for call, op in self.asked.items():
+        self.collect_outputs()
+        assert sorted(self.harness.replies) == list(range(1, self.calls + 1))
+        for call, op in self.submitted.items():
             request = getattr(getattr(op, "body", None), "request", "")
             if request:
-                reply, times = self.script.replies[call], self.cluster.applied.get(request, 0)
+                reply, times = self.harness.replies[call], self.cluster.applied.get(request, 0)
                 assert times == 1 if isinstance(reply, Done) else not (reply.definite and times), (
                     op,
                     reply,
                     times,
                 )
-        lost = self.script.client.state.lost_holds
-        left = sorted(hold for hold in set(self.kept) if hold not in lost)
+        lost = self.harness.client.state.lost_holds
+        expected_holds = sorted(hold for hold in set(self.caller_holds) if hold not in lost)
         orphans = [
             hold
             for hold in self.cluster.holds
-            if hold.session != self.script.client.state.session.id
+            if hold.session != self.harness.client.state.session.id
         ]
         for hold in orphans:  # holds of an abandoned session end with its lease
-            self.cluster.release(hold)
-        assert sorted(self.cluster.holds) == left
-        assert sorted(self.script.client.state.holds) == left
+            self.cluster.release_hold(hold)
+        assert sorted(self.cluster.holds) == expected_holds
+        assert sorted(self.harness.client.state.holds) == expected_holds
 
 
 ClientModel.TestCase.settings = settings(max_examples=60, stateful_step_count=50)

@@ -27,8 +27,8 @@ from pinfold.verify.simulator.fault_actions import ACTIONS
 from pinfold.verify.simulator.model import Run
 from pinfold.verify.simulator.quiescence import quiesce_and_check
 from pinfold.verify.simulator.run import BadLine, Failure, Step, format_scenario, generate_steps
-from tests.model_based.failure_transcript import scripted
-from tests.support.transcript import Story, replay, unparse
+from tests.model_based.failure_transcript import make_scripted_model
+from tests.support.transcript import TranscriptRunner, format_transcript, replay_transcript
 
 
 class _Cluster(RuleBasedStateMachine):
@@ -38,55 +38,55 @@ class _Cluster(RuleBasedStateMachine):
     failed = False
 
     @initialize(seed=st.integers(0, 1_000))
-    def begin(self, seed: int) -> None:
-        self.play(seed, generate_steps(seed, 7))
+    def start_from_seed(self, seed: int) -> None:
+        self.run_steps(seed, generate_steps(seed, 7))
 
-    def play(self, seed: int, steps: Sequence[Step]) -> None:
+    def run_steps(self, seed: int, steps: Sequence[Step]) -> None:
         self.seed = seed
-        self.done: list[Step] = []
+        self.executed: list[Step] = []
         self.run = Run(shape_for_seed(seed))
-        self.guarded(self.run.start)
+        self.call_with_failure_notes(self.run.start)
         for name, args in steps:
-            self.act(name, args)
+            self.run_action(name, args)
 
-    def guarded(self, what: Callable[[], Any]) -> Any:
+    def call_with_failure_notes(self, action: Callable[[], Any]) -> Any:
         """Return `action()`. On failure, add a reproduction command and a scenario to the notes.
 
         The command needs no Hypothesis, and the scenario can be pasted into tests/scenarios.
         """
         try:
-            return what()
+            return action()
         except Exception as error:
             self.failed = True
-            command = make_plan(self.seed, profile="mixed").shell_command(self.done)
+            command = make_plan(self.seed, profile="mixed").shell_command(self.executed)
             note(f"REPRODUCE: {command}")
             note(
                 format_scenario(
-                    self.seed, "mixed", self.done, ["Found by the cluster model.", str(error)]
+                    self.seed, "mixed", self.executed, ["Found by the cluster model.", str(error)]
                 )
             )
             raise
 
-    def act(self, name: str, args: tuple[int, ...]) -> None:
-        self.done.append((name, args))
-        self.guarded(lambda: ACTIONS[name](self.run, *args))
+    def run_action(self, name: str, args: tuple[int, ...]) -> None:
+        self.executed.append((name, args))
+        self.call_with_failure_notes(lambda: ACTIONS[name](self.run, *args))
 
     def teardown(self) -> None:
         if hasattr(self, "run") and not self.failed:
-            self.guarded(lambda: quiesce_and_check(self.run))
+            self.call_with_failure_notes(lambda: quiesce_and_check(self.run))
 
 
-def _rule_of(name: str) -> Any:
-    pools = argument_ranges(ACTIONS[name])
+def _make_action_rule(name: str) -> Any:
+    ranges = argument_ranges(ACTIONS[name])
 
-    def body(self: _Cluster, **args: int) -> None:
-        self.act(name, tuple(args[key] for key in pools))
+    def action_rule(self: _Cluster, **args: int) -> None:
+        self.run_action(name, tuple(args[key] for key in ranges))
 
-    body.__name__ = name
-    return rule(**{key: st.sampled_from(pool) for key, pool in pools.items()})(body)
+    action_rule.__name__ = name
+    return rule(**{key: st.sampled_from(values) for key, values in ranges.items()})(action_rule)
 
 
-Cluster = type("Cluster", (_Cluster,), {name: _rule_of(name) for name in ACTIONS})
+Cluster = type("Cluster", (_Cluster,), {name: _make_action_rule(name) for name in ACTIONS})
 
 TestCluster = Cluster.TestCase
 # Skip shrinking: runs are too slow for it, and the simulator's `--shrink` is faster.
@@ -100,29 +100,29 @@ TestCluster.settings = settings(
     ("mutant", "seed"),
     [("evicts_ignore_pins", 0), ("aborts_keep_the_epoch", 0), ("unknown_copies_stay", 2)],
 )
-def test_the_scenario_of_a_failure_breaks_alike_and_is_told_to_its_end_without_the_fault(
-    mutant: str, seed: int
-) -> None:
+def test_failure_scenario_fails_only_with_its_mutant(mutant: str, seed: int) -> None:
     """With the mutant, the scenario raises the same violation. Without it, the scenario passes."""
     with planted(mutant):
         failure = make_plan(seed, profile="mixed", steps=120).execute()
         assert isinstance(failure, Failure)
         text = format_scenario(seed, "mixed", failure.steps, [str(failure.error)])
-        with pytest.raises(InvariantViolation) as again:
-            replay(text)
-    assert str(again.value) == str(failure.error)
-    assert unparse(replay(text)) == text
+        with pytest.raises(InvariantViolation) as replayed:
+            replay_transcript(text)
+    assert str(replayed.value) == str(failure.error)
+    assert format_transcript(replay_transcript(text)) == text
 
 
-def test_a_failing_model_prints_its_scenario() -> None:
+def test_failing_cluster_model_prints_its_scenario() -> None:
     """The scenario in Hypothesis's failure notes fails with the mutant and passes without it."""
     with planted("evicts_ignore_pins"):
         failure = make_plan(0, profile="mixed", steps=120).execute()
         assert isinstance(failure, Failure)
-        doomed = scripted(Cluster, lambda model: model.play(0, failure.steps))
+        failing_model = make_scripted_model(
+            Cluster, lambda model: model.run_steps(0, failure.steps)
+        )
         with pytest.raises(InvariantViolation, match="USE-1") as failed:
             run_state_machine_as_test(
-                doomed, settings=settings(TestCluster.settings, max_examples=1)
+                failing_model, settings=settings(TestCluster.settings, max_examples=1)
             )
         notes = "\n".join(failed.value.__notes__)
         assert len(re.findall("^REPRODUCE: pinfold simulate ", notes, re.MULTILINE)) == 1
@@ -131,8 +131,8 @@ def test_a_failing_model_prints_its_scenario() -> None:
         )
         assert text is not None
         with pytest.raises(InvariantViolation, match="USE-1"):
-            replay(text[0])
-    assert unparse(replay(text[0])) == text[0]
+            replay_transcript(text[0])
+    assert format_transcript(replay_transcript(text[0])) == text[0]
 
 
 @pytest.mark.parametrize(
@@ -145,27 +145,27 @@ def test_a_failing_model_prints_its_scenario() -> None:
         ("wait 300", "wait takes pause=N"),
     ],
 )
-def test_a_line_that_is_no_action_is_refused_in_a_sentence(line: str, why: str) -> None:
-    story = Story()
-    story.do(["simulate", "0", "calm"])
+def test_invalid_simulator_line_raises_clear_error(line: str, why: str) -> None:
+    runner = TranscriptRunner()
+    runner.execute_line(["simulate", "0", "calm"])
     with pytest.raises(BadLine, match=why):
-        story.do(line.split())
+        runner.execute_line(line.split())
     with pytest.raises(BadLine, match="unknown profile 'windy'"):
-        Story().do(["simulate", "0", "windy"])
+        TranscriptRunner().execute_line(["simulate", "0", "windy"])
 
 
-def comes_to_rest(seed: int, steps: int) -> None:
+def assert_seed_quiesces(seed: int, steps: int) -> None:
     outcome = simulate(seed, steps=steps, profile="mixed")
     if outcome.code:
         pytest.fail("\n".join(format_failure(outcome)), pytrace=False)
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_seed_comes_to_rest(seed: int) -> None:
-    comes_to_rest(seed, 150)
+def test_simulated_cluster_quiesces(seed: int) -> None:
+    assert_seed_quiesces(seed, 150)
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(1_000, 1_400))
-def test_many_seeds_come_to_rest(seed: int) -> None:
-    comes_to_rest(seed, 600)
+def test_simulated_cluster_quiesces_for_many_seeds(seed: int) -> None:
+    assert_seed_quiesces(seed, 600)

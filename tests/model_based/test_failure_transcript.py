@@ -10,17 +10,22 @@ import pytest
 from hypothesis import Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from pinfold.core.client import call_lifecycle as client_steps
+from pinfold.core.client import call_lifecycle as call_lifecycle
 from pinfold.core.errors import InvariantViolation
 from pinfold.verify.mutants import planted
-from tests.model_based.failure_transcript import ModelPlay, scripted
+from tests.model_based.failure_transcript import ModelReplay, make_scripted_model
 from tests.model_based.models import MODELS
-from tests.support.transcript import Story, replay, unparse
+from tests.support.transcript import TranscriptRunner, format_transcript, replay_transcript
 
 ONCE = settings(max_examples=1, phases=(Phase.generate,))
 
-NODE = ("put blocks=2 tier=DRAM", "complete_all", "acquire number=0 stay=true", "free number=0")
-CLIENT = (
+NODE_STEPS = (
+    "put blocks=2 tier=DRAM",
+    "complete_all",
+    "acquire number=0 stay=true",
+    "free number=0",
+)
+CLIENT_STEPS = (
     "begin window=3 mode=RECOMPUTE batch=1 seed=7",
     "put group=a timeout_ms=8000 keep=true",
     *["deliver_in_order count=20"] * 3,
@@ -30,17 +35,17 @@ CLIENT = (
 )
 
 
-def printed(name: str, lines: Sequence[str]) -> str:
+def capture_failure_transcript(name: str, lines: Sequence[str]) -> str:
     """Run `lines` on a model, expect a failure, and return the transcript from its notes."""
     model = MODELS[name]
 
-    def play(machine: Any) -> None:
-        by_hand = ModelPlay(model, machine)
+    def execute_lines(machine: Any) -> None:
+        model_replay = ModelReplay(model, machine)
         for line in lines:
-            by_hand.execute_line(line.split())
+            model_replay.execute_line(line.split())
 
     with pytest.raises((AssertionError, InvariantViolation)) as failed:
-        run_state_machine_as_test(scripted(model, play), settings=ONCE)
+        run_state_machine_as_test(make_scripted_model(model, execute_lines), settings=ONCE)
     notes = "\n".join(failed.value.__notes__)
     assert len(re.findall("^REPRODUCE: ", notes, re.MULTILINE)) == 1
     found = re.search(
@@ -50,28 +55,28 @@ def printed(name: str, lines: Sequence[str]) -> str:
     return found[0]
 
 
-def test_a_failing_node_prints_its_transcript() -> None:
+def test_failing_node_model_prints_its_transcript() -> None:
     with planted("free_ignores_guards"):
-        text = printed("node", NODE)
+        text = capture_failure_transcript("node", NODE_STEPS)
         with pytest.raises((AssertionError, InvariantViolation)):
-            replay(text)
-    assert unparse(replay(text)) == text
+            replay_transcript(text)
+    assert format_transcript(replay_transcript(text)) == text
 
 
-def test_a_failing_client_prints_its_transcript() -> None:
+def test_failing_client_model_prints_its_transcript() -> None:
     """The injected bug is that a cancelled get does not release its pin."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(client_steps, "release_hold", lambda turn, hold: None)
-        text = printed("client", CLIENT)
+        patch.setattr(call_lifecycle, "release_hold", lambda ctx, hold: None)
+        text = capture_failure_transcript("client", CLIENT_STEPS)
         with pytest.raises((AssertionError, InvariantViolation)):
-            replay(text)
-    assert unparse(replay(text)) == text
+            replay_transcript(text)
+    assert format_transcript(replay_transcript(text)) == text
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_a_transcript_is_played_rule_by_rule(name: str) -> None:
-    story = Story()
-    story.do(["model", name])
+def test_model_transcript_replays_each_rule(name: str) -> None:
+    runner = TranscriptRunner()
+    runner.execute_line(["model", name])
     steps: dict[str, list[str]] = {
         "node": [
             "put blocks=2 tier=DRAM",
@@ -88,14 +93,14 @@ def test_a_transcript_is_played_rule_by_rule(name: str) -> None:
         ],
     }
     for line in steps[name]:
-        story.do(line.split())
-    assert story.take() == ["at rest"]
-    machine: Any = story.world.machine
+        runner.execute_line(line.split())
+    assert runner.take_output() == ["at rest"]
+    machine: Any = runner.world.machine
     assert machine.steps[: len(steps[name]) - 1] == steps[name][:-1]
 
 
-def test_a_rule_whose_precondition_does_not_hold_does_nothing() -> None:
-    story = Story()
+def test_rule_with_false_precondition_is_skipped() -> None:
+    runner = TranscriptRunner()
     for line in ("model node", "let number=3", "free number=0", "rest"):
-        story.do(line.split())
-    assert story.take() == ["at rest"]
+        runner.execute_line(line.split())
+    assert runner.take_output() == ["at rest"]

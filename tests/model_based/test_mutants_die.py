@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from pinfold.core import driver
-from pinfold.core.client import call_lifecycle as client_steps
+from pinfold.core.client import call_lifecycle as call_lifecycle
 from pinfold.core.directory import timers
 from pinfold.core.directory.handlers import creation, membership, sessions
 from pinfold.core.directory.records import ledger, migration, table, transitions
@@ -23,9 +23,9 @@ from pinfold.core.ids import CopyId, Role, State
 from pinfold.transport.inproc import Faults
 from pinfold.verify.mutants import MUTANTS as SHIPPED
 from pinfold.verify.mutants.declaration import Mutant, declare_mutant, find_mutants
-from pinfold.verify.mutants.patching import Planting
-from pinfold.verify.simulator import actions as do
-from pinfold.verify.simulator import fault_actions as go
+from pinfold.verify.mutants.patching import Patcher
+from pinfold.verify.simulator import actions as actions
+from pinfold.verify.simulator import fault_actions as fault_actions
 from pinfold.verify.simulator.actions import Action
 from pinfold.verify.simulator.config import NETWORK_FAULT_LEVELS
 from pinfold.verify.simulator.run import (
@@ -41,9 +41,11 @@ SEEDS_MAX = 40
 STEPS = 150
 
 
-def around(patch: pytest.MonkeyPatch, module: Any, name: str, make: Callable[[Any], Any]) -> None:
+def patch_module_function(
+    patch: pytest.MonkeyPatch, module: Any, name: str, make_replacement: Callable[[Any], Any]
+) -> None:
     """Replace the function `name` of `module` with `make_replacement(original)`."""
-    patch.setattr(module, name, make(getattr(module, name)))
+    patch.setattr(module, name, make_replacement(getattr(module, name)))
 
 
 @declare_test_mutant(
@@ -51,18 +53,18 @@ def around(patch: pytest.MonkeyPatch, module: Any, name: str, make: Callable[[An
     "Node leases and rejoining; Brief outage; COPY-2",
     "lease expiry removes readable copies from the record instead of marking them absent",
 )
-def what_is_away_is_forgotten(patch: pytest.MonkeyPatch) -> None:
+def lease_expiry_drops_copies(patch: pytest.MonkeyPatch) -> None:
 
-    def lapse_copy(turn: Any, copy_id: CopyId, group_id: Any, limit_ms: int) -> None:
-        group = turn.state.groups[group_id]
-        copy = ledger.find_copy(turn.state.copies[group_id], copy_id)
+    def drop_expired_copy(ctx: Any, copy_id: CopyId, group_id: Any, limit_ms: int) -> None:
+        group = ctx.state.groups[group_id]
+        copy = ledger.find_copy(ctx.state.copies[group_id], copy_id)
         if copy is not None and copy.role is Role.AUTHORITATIVE:
-            listed = tuple(one for one in turn.state.copies[group_id] if one.id != copy_id)
-            turn.state.copies[group_id] = listed
+            listed = tuple(each for each in ctx.state.copies[group_id] if each.id != copy_id)
+            ctx.state.copies[group_id] = listed
         elif copy is not None:
-            migration.on_copy_gone(turn, group, copy, transitions.Reason.NODE_LOST)
+            migration.on_copy_gone(ctx, group, copy, transitions.Reason.NODE_LOST)
 
-    patch.setattr(membership, "_mark_expired_copy", lapse_copy)
+    patch.setattr(membership, "_mark_expired_copy", drop_expired_copy)
 
 
 @declare_test_mutant(
@@ -70,22 +72,22 @@ def what_is_away_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     "Node leases and rejoining; Brief outage; LIVE-1",
     "absent copies are never dropped",
 )
-def absence_has_no_end(patch: pytest.MonkeyPatch) -> None:
+def absent_copies_never_expire(patch: pytest.MonkeyPatch) -> None:
 
-    def make(right: Any) -> Any:
-        def later(turn: Any, copy: Any, group: Any) -> None:
-            if not ledger.find_copy(turn.state.copies[group], copy).absent:
-                right(turn, copy, group)
+    def make_replacement(original: Any) -> Any:
+        def expire_unless_absent(ctx: Any, copy: Any, group: Any) -> None:
+            if not ledger.find_copy(ctx.state.copies[group], copy).absent:
+                original(ctx, copy, group)
 
-        return later
+        return expire_unless_absent
 
-    around(patch, timers, "_expire_copy", make)
+    patch_module_function(patch, timers, "_expire_copy", make_replacement)
 
 
 @declare_test_mutant(
     "move", "Reused copy ID; COPY-3", "copy IDs are drawn from a small set, and so are reused"
 )
-def copy_ids_come_back(patch: pytest.MonkeyPatch) -> None:
+def copy_ids_are_reused(patch: pytest.MonkeyPatch) -> None:
     for module in (creation, migration):
         patch.setattr(
             module,
@@ -99,46 +101,55 @@ def copy_ids_come_back(patch: pytest.MonkeyPatch) -> None:
     "Writes; Crashed writer; COPY-1",
     "an aborted write becomes readable when a delayed Sealed report arrives",
 )
-def a_late_sealed_counts(patch: pytest.MonkeyPatch) -> None:
-    row = Transition(
+def late_seal_revives_write(patch: pytest.MonkeyPatch) -> None:
+    transition = Transition(
         State.EVICTING, On.SEALED, Role.FREEING, (State.LOCAL,), (), transitions.seal_write
     )
-    patch.setitem(table.TABLE, (State.EVICTING, On.SEALED, Role.FREEING), row)
+    patch.setitem(table.TABLE, (State.EVICTING, On.SEALED, Role.FREEING), transition)
 
 
 @declare_test_mutant(
     "writing", "Writes; Incomplete write; BYTES-1", "a rewritten group keeps its previous manifest"
 )
-def the_first_content_is_remembered(patch: pytest.MonkeyPatch) -> None:
-    first: dict[Any, bytes] = {}
-    row = next(row for row in table.TRANSITIONS if row.event is On.SEALED)
-    right = row.body
-
-    def sealed(g: Any, c: Any, k: Any) -> Any:
-        after, copy = right(g, c, k)
-        after.manifest = first.setdefault(g.id, k.manifest)
-        return after, copy
-
-    wrong = Transition(
-        row.state, row.event, row.role, row.next_states, row.checks, sealed, row.others, row.effects
+def rewrite_keeps_old_manifest(patch: pytest.MonkeyPatch) -> None:
+    first_manifests: dict[Any, bytes] = {}
+    transition = next(
+        transition for transition in table.TRANSITIONS if transition.event is On.SEALED
     )
-    patch.setitem(table.TABLE, (State.WRITING, On.SEALED, Role.INCOMING), wrong)
+    original = transition.body
+
+    def seal_with_first_manifest(group: Any, copy: Any, facts: Any) -> Any:
+        after, new_copy = original(group, copy, facts)
+        after.manifest = first_manifests.setdefault(group.id, facts.manifest)
+        return after, new_copy
+
+    faulty = Transition(
+        transition.state,
+        transition.event,
+        transition.role,
+        transition.next_states,
+        transition.checks,
+        seal_with_first_manifest,
+        transition.others,
+        transition.effects,
+    )
+    patch.setitem(table.TABLE, (State.WRITING, On.SEALED, Role.INCOMING), faulty)
 
 
 @declare_test_mutant(
     "move", "Lost source; MOVE-1", "no replica is promoted when the authoritative copy is lost"
 )
-def nobody_is_promoted(patch: pytest.MonkeyPatch) -> None:
+def replica_is_not_promoted(patch: pytest.MonkeyPatch) -> None:
 
-    def make(right: Any) -> Any:
-        def read_off(*args: Any, **known: Any) -> Any:
-            found = right(*args, **known)
-            found.promote = transitions.NO_COPY
-            return found
+    def make_replacement(original: Any) -> Any:
+        def gather_without_candidate(*args: Any, **overrides: Any) -> Any:
+            facts = original(*args, **overrides)
+            facts.promote = transitions.NO_COPY
+            return facts
 
-        return read_off
+        return gather_without_candidate
 
-    around(patch, migration, "gather_facts", make)
+    patch_module_function(patch, migration, "gather_facts", make_replacement)
 
 
 @declare_test_mutant(
@@ -146,17 +157,17 @@ def nobody_is_promoted(patch: pytest.MonkeyPatch) -> None:
     "Epoch race; EPOCH-1; OWN-1",
     "ownership and lifecycle decisions do not raise the epoch",
 )
-def an_epoch_lasts_for_ever(patch: pytest.MonkeyPatch) -> None:
+def epoch_never_rises(patch: pytest.MonkeyPatch) -> None:
 
-    def make(right: Any) -> Any:
-        def decided(g: Any, k: Any, *args: Any, **known: Any) -> Any:
-            after = right(g, k, *args, **known)
-            after.epoch = g.epoch
+    def make_replacement(original: Any) -> Any:
+        def decide_in_same_epoch(group: Any, facts: Any, *args: Any, **kwargs: Any) -> Any:
+            after = original(group, facts, *args, **kwargs)
+            after.epoch = group.epoch
             return after
 
-        return decided
+        return decide_in_same_epoch
 
-    around(patch, transitions, "with_new_epoch", make)
+    patch_module_function(patch, transitions, "with_new_epoch", make_replacement)
 
 
 @declare_test_mutant(
@@ -164,17 +175,17 @@ def an_epoch_lasts_for_ever(patch: pytest.MonkeyPatch) -> None:
     "Capacity; Aborted move; CAP-1",
     "capacity is released when a copy becomes FREEING, before it is freed",
 )
-def room_is_back_at_the_decision(patch: pytest.MonkeyPatch) -> None:
+def capacity_released_before_free(patch: pytest.MonkeyPatch) -> None:
 
-    def make(right: Any) -> Any:
-        def changed(turn: Any, was: Any, copy: Any) -> None:
-            right(turn, was, copy)
-            if copy.role is Role.FREEING and was.role is not Role.FREEING:
-                turn.state.used[copy.node] -= copy.slots
+    def make_replacement(original: Any) -> Any:
+        def release_when_freeing(ctx: Any, previous: Any, copy: Any) -> None:
+            original(ctx, previous, copy)
+            if copy.role is Role.FREEING and previous.role is not Role.FREEING:
+                ctx.state.used[copy.node] -= copy.slots
 
-        return changed
+        return release_when_freeing
 
-    around(patch, ledger, "_on_copy_changed", make)
+    patch_module_function(patch, ledger, "_on_copy_changed", make_replacement)
 
 
 @declare_test_mutant(
@@ -182,14 +193,14 @@ def room_is_back_at_the_decision(patch: pytest.MonkeyPatch) -> None:
     "Exactly-once, ordered commands; Repeated command; ONCE-1",
     "a stored response is dropped at the next command, before the client acknowledges it",
 )
-def answers_are_dropped_early(patch: pytest.MonkeyPatch) -> None:
+def responses_dropped_before_ack(patch: pytest.MonkeyPatch) -> None:
 
-    def make(right: Any) -> Any:
-        return lambda turn, command, answered: right(
-            turn, evolve(command, low=command.sequence), answered
+    def make_replacement(original: Any) -> Any:
+        return lambda ctx, command, answered: original(
+            ctx, evolve(command, low=command.sequence), answered
         )
 
-    around(patch, sessions, "store_response", make)
+    patch_module_function(patch, sessions, "store_response", make_replacement)
 
 
 @declare_mutant(
@@ -197,71 +208,93 @@ def answers_are_dropped_early(patch: pytest.MonkeyPatch) -> None:
     "Directory restart and restore; Lost acknowledgment; DUR-1",
     "the driver sends outputs before it commits their writes",
 )
-def words_leave_before_they_are_durable(patcher: Planting) -> None:
+def driver_sends_before_commit(patcher: Patcher) -> None:
 
-    def flush(self: Any) -> None:
+    def send_then_commit(self: Any) -> None:
         held, self._buffered = self._buffered, []
         for ready in held:
             self._emit_outputs(ready.send, ready.transfer, ready.reply)
         self._commit_writes([write for ready in held for write in ready.persist])
 
-    patcher.method(driver.Driver, "flush", flush)
+    patcher.replace_attribute(driver.Driver, "flush", send_then_commit)
 
 
 @declare_test_mutant(
     "client", "Holds; Overtaking release; HOLD-2", "a completed get does not release its pin"
 )
-def clients_keep_what_they_took(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(client_steps, "release_hold", lambda turn, hold: None)
+def client_never_releases_pins(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(call_lifecycle, "release_hold", lambda ctx, hold: None)
 
 
-STORM = Faults(loss=0.1, duplicate=0.3, reorder=0.5, reorder_ms=800, delay_ms=(0, 20))
-LATE = Faults(duplicate=0.3, reorder=0.6, reorder_ms=3_000, delay_ms=(0, 20))
+LOSSY_NETWORK = Faults(loss=0.1, duplicate=0.3, reorder=0.5, reorder_ms=800, delay_ms=(0, 20))
+DELAYED_NETWORK = Faults(duplicate=0.3, reorder=0.6, reorder_ms=3_000, delay_ms=(0, 20))
 """Network faults that delay a node's messages until well after the node has restarted."""
-OFTEN: dict[str, Any] = {"wire": NETWORK_FAULT_LEVELS[2], "inventory_ms": 60}
-_PUTS: dict[Action, int] = {do.put: 8, do.release_request: 3, do.advance: 12}
+FREQUENT_INVENTORIES: dict[str, Any] = {"wire": NETWORK_FAULT_LEVELS[2], "inventory_ms": 60}
+_BASE_WEIGHTS: dict[Action, int] = {actions.put: 8, actions.release_request: 3, actions.advance: 12}
 
-DIETS: dict[str, tuple[ActionTable, dict[str, Any]]] = {
+TARGETED_RUNS: dict[str, tuple[ActionTable, dict[str, Any]]] = {
     "orders_under_any_number": (
-        build_action_table(_PUTS | {do.move: 6, do.evict: 2}),
-        {"wire": STORM},
+        build_action_table(_BASE_WEIGHTS | {actions.move: 6, actions.evict: 2}),
+        {"wire": LOSSY_NETWORK},
     ),
     "absence_always_counts": (
-        build_action_table(_PUTS | {do.move: 6, do.replicate: 6, do.evict: 2}),
-        OFTEN,
+        build_action_table(
+            _BASE_WEIGHTS | {actions.move: 6, actions.replicate: 6, actions.evict: 2}
+        ),
+        FREQUENT_INVENTORIES,
     ),
     "reports_of_any_incarnation": (
-        build_action_table(_PUTS | {do.replicate: 4, go.crash_node: 4}, length=range(1, 3)),
-        {"wire": LATE, "inventory_ms": 60},
+        build_action_table(
+            _BASE_WEIGHTS | {actions.replicate: 4, fault_actions.crash_node: 4}, length=range(1, 3)
+        ),
+        {"wire": DELAYED_NETWORK, "inventory_ms": 60},
     ),
     "cancelled_calls_are_over_at_once": (
         build_action_table(
-            {do.put: 12, do.cancel_call: 12, do.advance: 4, do.release_request: 2}, length=range(2)
+            {
+                actions.put: 12,
+                actions.cancel_call: 12,
+                actions.advance: 4,
+                actions.release_request: 2,
+            },
+            length=range(2),
         ),
-        {"wire": STORM},
+        {"wire": LOSSY_NETWORK},
     ),
     "freeing_comes_back": (
         build_action_table(
-            {do.put: 8, do.release_request: 3, do.advance: 6, do.move: 14, do.cancel_move: 4}
+            {
+                actions.put: 8,
+                actions.release_request: 3,
+                actions.advance: 6,
+                actions.move: 14,
+                actions.cancel_move: 4,
+            }
         ),
         {},
     ),
-    absence_has_no_end.name: (
-        build_action_table(_PUTS | {do.wait: 3, go.crash_node: 2}, length=range(7, 8)),
-        {},
-    ),
-    a_late_sealed_counts.name: (
+    absent_copies_never_expire.name: (
         build_action_table(
-            _PUTS | {do.evict: 1, do.close_session: 2}, timeout=range(1), which=range(1)
+            _BASE_WEIGHTS | {actions.wait: 3, fault_actions.crash_node: 2}, length=range(7, 8)
         ),
-        {"wire": STORM},
-    ),
-    nobody_is_promoted.name: (
-        build_action_table(_PUTS | {do.replicate: 16, go.crash_node: 2}, length=range(2, 5)),
         {},
     ),
-    words_leave_before_they_are_durable.name: (
-        build_action_table(_PUTS | {go.commit_fault: 3}, kind=range(3, 4)),
+    late_seal_revives_write.name: (
+        build_action_table(
+            _BASE_WEIGHTS | {actions.evict: 1, actions.close_session: 2},
+            timeout=range(1),
+            which=range(1),
+        ),
+        {"wire": LOSSY_NETWORK},
+    ),
+    replica_is_not_promoted.name: (
+        build_action_table(
+            _BASE_WEIGHTS | {actions.replicate: 16, fault_actions.crash_node: 2}, length=range(2, 5)
+        ),
+        {},
+    ),
+    driver_sends_before_commit.name: (
+        build_action_table(_BASE_WEIGHTS | {fault_actions.commit_fault: 3}, kind=range(3, 4)),
         {},
     ),
 }
@@ -288,11 +321,11 @@ MUTANTS: list[Mutant] = [
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_mutant_dies(mutant: Mutant) -> None:
-    wheel, changes = DIETS.get(mutant.name, (None, {}))
+def test_simulator_detects_mutant(mutant: Mutant) -> None:
+    action_table, changes = TARGETED_RUNS.get(mutant.name, (None, {}))
     with mutant.inject():
         for seed in range(SEEDS_MAX):
-            outcome = run_steps(seed, generate_steps(seed, STEPS, wheel), **changes)
+            outcome = run_steps(seed, generate_steps(seed, STEPS, action_table), **changes)
             if isinstance(outcome, Failure):
                 assert isinstance(outcome.error, InvariantViolation), (
                     f"seed {seed}: {outcome.error!r}"
@@ -301,5 +334,5 @@ def test_a_mutant_dies(mutant: Mutant) -> None:
     pytest.fail(f"the mutant survived {SEEDS_MAX} seeds", pytrace=False)
 
 
-def test_there_are_mutants_of_many_kinds() -> None:
+def test_simulator_is_given_at_least_12_mutants() -> None:
     assert len(MUTANTS) >= 12

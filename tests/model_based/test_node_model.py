@@ -31,50 +31,50 @@ from pinfold.core.effects import (
 )
 from pinfold.core.ids import CopyId, Peer, Reason, Tier
 from pinfold.core.node.state import NodeConfig
-from tests.model_based.failure_transcript import Told, rule
+from tests.model_based.failure_transcript import RecordingMachine, rule
 from tests.support.node_harness import (
     N2,
     NODE2,
     READER,
     STORE,
     WRITER,
-    NodeWorld,
+    NodeHarness,
+    block_content,
     checksums_of,
-    config_of,
-    content,
-    copy_id,
+    make_config,
+    make_copy_id,
+    make_spec,
+    make_write,
     manifest_of,
-    spec_of,
-    write_of,
 )
 
 PICK = st.integers(0, 1_000)
-LOCAL = st.sampled_from([Tier.DRAM, Tier.SSD])
+LOCAL_TIERS = st.sampled_from([Tier.DRAM, Tier.SSD])
 FAILURES = st.sampled_from([Reason.FAILED, Reason.CORRUPT, Reason.LOST, Reason.NO_SPACE])
 
 
-class KeepingWorld(NodeWorld):
+class RestartableNodeHarness(NodeHarness):
     """A harness that tracks published SSD files, so that a restart can discard all other data."""
 
     def __init__(self, config: NodeConfig, boot: str) -> None:
         super().__init__(config, boot)
         self.published: dict[CopyId, tuple[Spec, bytes]] = {}
 
-    def perform(self, work: Any) -> Any:
-        event = super().perform(work)
-        target = getattr(work, "target", getattr(work, "instance", None))
+    def perform_io(self, operation: Any) -> Any:
+        event = super().perform_io(operation)
+        target = getattr(operation, "target", getattr(operation, "instance", None))
         if isinstance(target, Instance) and target.tier is Tier.SSD:
             if (
-                isinstance(work, VerifyInstance | CloneInstance)
-                and getattr(event, "manifest", b"") == work.manifest
+                isinstance(operation, VerifyInstance | CloneInstance)
+                and getattr(event, "manifest", b"") == operation.manifest
             ):
-                self.published[target.copy] = (work.spec, work.manifest)
-            elif isinstance(work, ReleaseInstance):
+                self.published[target.copy] = (operation.spec, operation.manifest)
+            elif isinstance(operation, ReleaseInstance):
                 self.published.pop(target.copy, None)
         return event
 
 
-class NodeAgainstDictionary(Told):
+class NodeModel(RecordingMachine):
     NAME = "node"
     COMMAND = "python -m pytest tests/model_based/test_node_model.py"
 
@@ -83,200 +83,212 @@ class NodeAgainstDictionary(Told):
         self.boots = 0
         self.copies = 0
         self.tokens = 0
-        self.names: dict[CopyId, tuple[str, int]] = {}
+        self.contents: dict[CopyId, tuple[str, int]] = {}
         """The content name and block count ordered for each copy. No other content may be read."""
-        self.whole: dict[CopyId, None] = {}
+        self.complete_copies: dict[CopyId, None] = {}
         """The copies that the node has reported as sealed or done."""
-        self.doubtful: dict[CopyId, None] = {}
+        self.may_be_refused: dict[CopyId, None] = {}
         """The copies that the test has freed, failed or damaged, whose reads may be refused."""
         self.reads: dict[str, CopyId] = {}
-        self.heard = 0
+        self.replies_checked = 0
         self.objects: dict[CopyId, CopyId] = {}
         """Maps each spilled copy to its source."""
-        self.asked: dict[str, int] = {}
+        self.request_counts: dict[str, int] = {}
         self.mapped: dict[int, tuple[CopyId, list[tuple[Any, bytes]]]] = {}
         """Maps each guard to its copy and to the memory contents at the time it was granted."""
-        self.start({}, {})
+        self.boot_node({}, {})
 
-    def start(self, kept: dict[Any, bytes], published: dict[CopyId, tuple[Spec, bytes]]) -> None:
+    def boot_node(
+        self, stored_bytes: dict[Any, bytes], published: dict[CopyId, tuple[Spec, bytes]]
+    ) -> None:
         self.boots += 1
-        self.world = KeepingWorld(
-            config_of(dram=10, ssd=8, fetch_chunk=2, fetches_bytes_max=50), f"b{self.boots}"
+        self.harness = RestartableNodeHarness(
+            make_config(dram=10, ssd=8, fetch_chunk=2, fetches_bytes_max=50), f"b{self.boots}"
         )
-        self.world.bytes, self.world.published = kept, published
-        self.world.incarnation = self.boots
+        self.harness.bytes, self.harness.published = stored_bytes, published
+        self.harness.incarnation = self.boots
         for copy, (spec, manifest) in published.items():
-            self.world.step(events.InstanceFound(copy, spec, manifest, Tier.SSD))
-        self.world.register()
-        self.asked = {}
+            self.harness.step(events.InstanceFound(copy, spec, manifest, Tier.SSD))
+        self.harness.register()
+        self.request_counts = {}
         self.mapped = {}
-        self.heard = 0
+        self.replies_checked = 0
 
-    def token(self) -> str:
+    def next_token(self) -> str:
         self.tokens += 1
         return f"t{self.tokens}"
 
-    def new_copy(self) -> CopyId:
+    def next_copy_id(self) -> CopyId:
         self.copies += 1
-        return copy_id(self.copies)
+        return make_copy_id(self.copies)
 
-    def request(self, request: Any) -> None:
-        self.asked[request.token] = self.asked.get(request.token, 0) + 1
-        self.world.step(request)
+    def send_request(self, request: Any) -> None:
+        self.request_counts[request.token] = self.request_counts.get(request.token, 0) + 1
+        self.harness.step(request)
 
-    def request_done(self, request: Any) -> None:
-        self.asked[request.token] = 1
-        self.world.do(request)
+    def send_and_complete(self, request: Any) -> None:
+        self.request_counts[request.token] = 1
+        self.harness.step_and_complete(request)
 
-    def wanted(self) -> list[CopyId]:
-        return [copy for copy in self.whole if copy not in self.doubtful]
+    def readable_copies(self) -> list[CopyId]:
+        return [copy for copy in self.complete_copies if copy not in self.may_be_refused]
 
-    def pick(self, number: int) -> CopyId:
-        return list(self.names)[number % len(self.names)]
+    def pick_copy(self, number: int) -> CopyId:
+        return list(self.contents)[number % len(self.contents)]
 
-    @rule(blocks=st.integers(1, 4), tier=LOCAL)
+    @rule(blocks=st.integers(1, 4), tier=LOCAL_TIERS)
     def reserve(self, blocks: int, tier: Tier) -> None:
-        copy = self.new_copy()
-        self.names[copy] = (f"content {copy}", blocks)
-        self.world.reserve(copy, f"content {copy}", blocks, tier)
+        copy = self.next_copy_id()
+        self.contents[copy] = (f"content {copy}", blocks)
+        self.harness.reserve(copy, f"content {copy}", blocks, tier)
 
-    @rule(blocks=st.integers(1, 4), tier=LOCAL)
+    @rule(blocks=st.integers(1, 4), tier=LOCAL_TIERS)
     def put(self, blocks: int, tier: Tier) -> None:
         """Write a whole copy, so that other rules have something to read, move and lose.
 
         Other storage operations stay pending.
         """
         self.reserve(blocks, tier)
-        copy = copy_id(self.copies)
-        if self.world.node.state.copies[copy].places:
-            self.request_done(write_of(copy, f"content {copy}", range(blocks), self.token()))
-            self.request_done(
+        copy = make_copy_id(self.copies)
+        if self.harness.node.state.copies[copy].places:
+            self.send_and_complete(
+                make_write(copy, f"content {copy}", range(blocks), self.next_token())
+            )
+            self.send_and_complete(
                 requests.EndWrite(
-                    WRITER, self.token(), copy, manifest_of(f"content {copy}", blocks)
+                    WRITER, self.next_token(), copy, manifest_of(f"content {copy}", blocks)
                 )
             )
 
-    @precondition(lambda self: self.wanted())
+    @precondition(lambda self: self.readable_copies())
     @rule(number=PICK)
     def read_wanted(self, number: int) -> None:
         """Read a copy that must be readable."""
-        wanted = self.wanted()
+        wanted = self.readable_copies()
         self.read_blocks(wanted[number % len(wanted)], 0)
 
-    @rule(blocks=st.integers(1, 4), tier=LOCAL)
+    @rule(blocks=st.integers(1, 4), tier=LOCAL_TIERS)
     def fetch(self, blocks: int, tier: Tier) -> None:
-        copy = self.new_copy()
+        copy = self.next_copy_id()
         name = f"content {copy}"
-        self.names[copy] = (name, blocks)
-        source = copy_id(copy.revision, 5)
-        spec, manifest = spec_of(name, blocks), manifest_of(name, blocks)
-        self.world.order(orders.Fetch(copy, spec, manifest, source, N2, NODE2, tier, 20_000))
+        self.contents[copy] = (name, blocks)
+        source = make_copy_id(copy.revision, 5)
+        spec, manifest = make_spec(name, blocks), manifest_of(name, blocks)
+        self.harness.send_order(orders.Fetch(copy, spec, manifest, source, N2, NODE2, tier, 20_000))
 
-    @precondition(lambda self: self.world.messages(requests.Read))
+    @precondition(lambda self: self.harness.sent_messages(requests.Read))
     @rule(number=PICK, right=st.integers(0, 9))
     def peer_answers(self, number: int, right: int) -> None:
         """Answer one of the node's recent `Read` requests, possibly twice or with wrong bytes."""
-        asks = self.world.messages(requests.Read)
-        ask = asks[-1 - number % min(len(asks), 4)]
-        name, blocks = self.names[copy_id(ask.copy.revision)]
+        reads = self.harness.sent_messages(requests.Read)
+        read = reads[-1 - number % min(len(reads), 4)]
+        name, blocks = self.contents[make_copy_id(read.copy.revision)]
         if right == 0:
             name = "wrong"
-        given = tuple(checksums_of(name, blocks)[block] for block in ask.blocks)
-        data = tuple(content(name, block) for block in ask.blocks)
+        checksums = tuple(checksums_of(name, blocks)[block] for block in read.blocks)
+        data = tuple(block_content(name, block) for block in read.blocks)
         sizes = tuple(map(len, data))
-        self.world.step(
+        self.harness.step(
             requests.Blocks(
-                N2, ask.token, ask.copy, ask.blocks, sizes, "crc32", given, Tier.DRAM, data
+                N2, read.token, read.copy, read.blocks, sizes, "crc32", checksums, Tier.DRAM, data
             )
         )
 
-    @precondition(lambda self: self.names)
+    @precondition(lambda self: self.contents)
     @rule(number=PICK)
     def spill(self, number: int) -> None:
-        source, copy = self.pick(number), self.new_copy()
-        name, blocks = self.names[source]
+        source, copy = self.pick_copy(number), self.next_copy_id()
+        name, blocks = self.contents[source]
         self.objects[copy] = source
-        self.world.order(
+        self.harness.send_order(
             orders.Spill(
-                copy, spec_of(name, blocks), manifest_of(name, blocks), source, STORE, 20_000
+                copy, make_spec(name, blocks), manifest_of(name, blocks), source, STORE, 20_000
             )
         )
 
     @precondition(lambda self: self.objects)
-    @rule(number=PICK, tier=LOCAL)
+    @rule(number=PICK, tier=LOCAL_TIERS)
     def fetch_from_store(self, number: int, tier: Tier) -> None:
         item = list(self.objects)[number % len(self.objects)]
-        copy = self.new_copy()
-        name, blocks = self.names[copy] = self.names[self.objects[item]]
-        spec, manifest = spec_of(name, blocks), manifest_of(name, blocks)
-        self.world.order(orders.Fetch(copy, spec, manifest, item, STORE, Peer(""), tier, 20_000))
+        copy = self.next_copy_id()
+        name, blocks = self.contents[copy] = self.contents[self.objects[item]]
+        spec, manifest = make_spec(name, blocks), manifest_of(name, blocks)
+        self.harness.send_order(
+            orders.Fetch(copy, spec, manifest, item, STORE, Peer(""), tier, 20_000)
+        )
 
-    @precondition(lambda self: self.names)
+    @precondition(lambda self: self.contents)
     @rule(number=PICK)
     def free(self, number: int) -> None:
-        copy = self.pick(number)
-        self.doubtful[copy] = None
-        self.world.order(orders.Free(copy))
+        copy = self.pick_copy(number)
+        self.may_be_refused[copy] = None
+        self.harness.send_order(orders.Free(copy))
 
     @precondition(lambda self: self.objects)
     @rule(number=PICK)
     def free_object(self, number: int) -> None:
-        self.world.order(orders.FreeObject(list(self.objects)[number % len(self.objects)], STORE))
+        self.harness.send_order(
+            orders.FreeObject(list(self.objects)[number % len(self.objects)], STORE)
+        )
 
-    @precondition(lambda self: self.names and self.world.numbers)
+    @precondition(lambda self: self.contents and self.harness.order_number)
     @rule(number=PICK, incarnation=st.integers(-1, 1))
     def late_order(self, number: int, incarnation: int) -> None:
         """Send an order with a stale number or a wrong incarnation, which must change nothing."""
-        world = self.world
-        stale = world.numbers if incarnation == 0 else world.numbers + 5
-        body = orders.Free(self.pick(number))
-        world.changes_nothing(
-            orders.Order(0, world.term, world.incarnation + incarnation, stale, body)
+        harness = self.harness
+        stale = harness.order_number if incarnation == 0 else harness.order_number + 5
+        body = orders.Free(self.pick_copy(number))
+        harness.expect_no_change(
+            orders.Order(0, harness.term, harness.incarnation + incarnation, stale, body)
         )
 
-    @precondition(lambda self: self.names)
+    @precondition(lambda self: self.contents)
     @rule(number=PICK, wrong=st.integers(0, 9), first=st.integers(0, 1))
     def write(self, number: int, wrong: int, first: int) -> None:
-        copy = self.pick(number)
-        name, blocks = self.names[copy]
+        copy = self.pick_copy(number)
+        name, blocks = self.contents[copy]
         numbers = range(first if blocks > 1 else 0, blocks)
-        self.request(write_of(copy, name if wrong else "wrong", numbers, self.token()))
+        self.send_request(make_write(copy, name if wrong else "wrong", numbers, self.next_token()))
 
-    @precondition(lambda self: self.names)
+    @precondition(lambda self: self.contents)
     @rule(number=PICK)
     def end_write(self, number: int) -> None:
-        copy = self.pick(number)
-        self.request(requests.EndWrite(WRITER, self.token(), copy, manifest_of(*self.names[copy])))
+        copy = self.pick_copy(number)
+        self.send_request(
+            requests.EndWrite(WRITER, self.next_token(), copy, manifest_of(*self.contents[copy]))
+        )
 
-    @precondition(lambda self: self.names)
+    @precondition(lambda self: self.contents)
     @rule(number=PICK)
     def abort_write(self, number: int) -> None:
-        self.request(requests.AbortWrite(WRITER, self.token(), self.pick(number)))
+        self.send_request(requests.AbortWrite(WRITER, self.next_token(), self.pick_copy(number)))
 
-    @precondition(lambda self: self.names)
+    @precondition(lambda self: self.contents)
     @rule(number=PICK, block=st.integers(0, 3))
     def read(self, number: int, block: int) -> None:
-        self.read_blocks(self.pick(number), block)
+        self.read_blocks(self.pick_copy(number), block)
 
     def read_blocks(self, copy: CopyId, block: int) -> None:
-        count = self.names[copy][1]
+        count = self.contents[copy][1]
         blocks = (block % count,) if block else tuple(range(count))
-        token = self.token()
+        token = self.next_token()
         self.reads[token] = copy
-        self.request(requests.Read(READER, token, copy, blocks))
+        self.send_request(requests.Read(READER, token, copy, blocks))
 
-    @precondition(lambda self: self.names)
+    @precondition(lambda self: self.contents)
     @rule(number=PICK, stay=st.booleans())
     def acquire(self, number: int, stay: bool) -> None:
-        token = self.token()
-        self.request(requests.Acquire(READER, token, "process:1/1", self.pick(number), False, stay))
-        answer = self.world.replies[-1][1]
+        token = self.next_token()
+        self.send_request(
+            requests.Acquire(READER, token, "process:1/1", self.pick_copy(number), False, stay)
+        )
+        answer = self.harness.replies[-1][1]
         if isinstance(answer, requests.Guarded):
             instance = Instance(answer.copy, answer.tier, answer.slots)
-            keys = self.world.keys(instance, self.names[answer.copy][1])
+            keys = self.harness.storage_keys(instance, self.contents[answer.copy][1])
             self.mapped[answer.guard] = (
                 answer.copy,
-                [(key, self.world.bytes.get(key, b"")) for key in keys],
+                [(key, self.harness.bytes.get(key, b"")) for key in keys],
             )
 
     @precondition(lambda self: self.mapped)
@@ -285,89 +297,94 @@ class NodeAgainstDictionary(Told):
         """Release one guard."""
         guard = list(self.mapped)[number % len(self.mapped)]
         del self.mapped[guard]
-        self.request(requests.Let(READER, self.token(), guard))
+        self.send_request(requests.Let(READER, self.next_token(), guard))
 
     @rule()
     def process_exits(self) -> None:
         self.mapped.clear()
-        self.world.step(events.ProcessExited("process:1/1"))
+        self.harness.step(events.ProcessExited("process:1/1"))
 
-    @precondition(lambda self: self.world.works)
+    @precondition(lambda self: self.harness.operations)
     @rule(number=PICK)
     def complete(self, number: int) -> None:
-        works = list(self.world.works.values())
-        self.world.complete(works[number % len(works)])
+        operations = list(self.harness.operations.values())
+        self.harness.complete_io(operations[number % len(operations)])
 
-    @precondition(lambda self: self.world.works)
+    @precondition(lambda self: self.harness.operations)
     @rule()
     def complete_all(self) -> None:
-        self.world.complete_all()
+        self.harness.complete_all()
 
-    @precondition(lambda self: self.world.works)
+    @precondition(lambda self: self.harness.operations)
     @rule(number=PICK, reason=FAILURES)
     def fail(self, number: int, reason: Reason) -> None:
-        works = list(self.world.works.values())
-        work = works[number % len(works)]
-        if isinstance(work, CloneInstance):
-            self.doubtful[work.source.copy] = None
-            self.doubtful[work.target.copy] = None
-        elif isinstance(work, LoadBlocks | VerifyInstance | StoreBlocks):
-            self.doubtful[work.instance.copy] = None
-        self.world.fail(work, reason)
+        operations = list(self.harness.operations.values())
+        operation = operations[number % len(operations)]
+        if isinstance(operation, CloneInstance):
+            self.may_be_refused[operation.source.copy] = None
+            self.may_be_refused[operation.target.copy] = None
+        elif isinstance(operation, LoadBlocks | VerifyInstance | StoreBlocks):
+            self.may_be_refused[operation.instance.copy] = None
+        self.harness.fail_io(operation, reason)
 
-    @precondition(lambda self: self.world.bytes)
+    @precondition(lambda self: self.harness.bytes)
     @rule(number=PICK)
     def damage(self, number: int) -> None:
         """Corrupt a stored copy that no process has mapped, then read it."""
-        watched = [key for _, seen in self.mapped.values() for key, _ in seen]
-        for copy in list(self.world.node.state.copies.values()):
+        guarded_keys = [key for _, snapshot in self.mapped.values() for key, _ in snapshot]
+        for copy in list(self.harness.node.state.copies.values()):
             for place in copy.places:
-                keys = self.world.keys(place.instance, 4)
+                keys = self.harness.storage_keys(place.instance, 4)
                 if copy.id.revision == number % (self.copies or 1) + 1 and not any(
-                    k in watched for k in keys
+                    key in guarded_keys for key in keys
                 ):
-                    self.doubtful[copy.id] = None
-                    self.world.scribble(place.instance)
-                    if copy.id in self.names:
+                    self.may_be_refused[copy.id] = None
+                    self.harness.corrupt_blocks(place.instance)
+                    if copy.id in self.contents:
                         self.read_blocks(copy.id, 0)
 
-    @precondition(lambda self: self.names)
+    @precondition(lambda self: self.contents)
     @rule(number=PICK)
     def writer_is_uncertain(self, number: int) -> None:
-        self.world.step(events.WriterUncertain(self.pick(number)))
+        self.harness.step(events.WriterUncertain(self.pick_copy(number)))
 
-    @precondition(lambda self: self.names)
+    @precondition(lambda self: self.contents)
     @rule(number=PICK)
     def quarantine_is_lifted(self, number: int) -> None:
-        self.world.step(events.QuarantineLifted(self.pick(number)))
+        self.harness.step(events.QuarantineLifted(self.pick_copy(number)))
 
     @rule(after_ms=st.sampled_from([0, 50, 1_000, 25_000]))
     def tick(self, after_ms: int) -> None:
-        self.world.tick(after_ms)
+        self.harness.tick(after_ms)
 
     @rule()
     def lapse_and_return(self) -> None:
         """Expire the node's lease, then register the node again in a new term."""
-        world = self.world
-        world.step(orders.RegisterAgain(0, world.term, world.incarnation))
-        world.term += 1
-        world.numbers = 0
-        world.step(
+        harness = self.harness
+        harness.step(orders.RegisterAgain(0, harness.term, harness.incarnation))
+        harness.term += 1
+        harness.order_number = 0
+        harness.step(
             orders.Registered(
-                0, world.term, world.node.config.name, world.node.boot, world.incarnation, 10_000
+                0,
+                harness.term,
+                harness.node.config.name,
+                harness.node.boot,
+                harness.incarnation,
+                10_000,
             )
         )
 
-    @precondition(lambda self: self.world.node.state.copies)
+    @precondition(lambda self: self.harness.node.state.copies)
     @rule(sure=st.integers(0, 3))
     def lose_the_fastest_tier(self, sure: int) -> None:
         if sure != 3:
             return
-        tier = self.world.node.config.tiers[0].tier
-        self.doubtful |= dict.fromkeys(self.world.node.state.lru[tier])
-        self.world.step(events.TierWithdrawn(tier))
+        tier = self.harness.node.config.tiers[0].tier
+        self.may_be_refused |= dict.fromkeys(self.harness.node.state.lru[tier])
+        self.harness.step(events.TierWithdrawn(tier))
 
-    @precondition(lambda self: self.world.node.state.copies)
+    @precondition(lambda self: self.harness.node.state.copies)
     @rule(sure=st.integers(0, 3))
     def restart(self, sure: int) -> None:
         """Restart the node, which loses volatile tiers and unfinished files, if `sure` is 0.
@@ -375,81 +392,89 @@ class NodeAgainstDictionary(Told):
         If `sure` is 3, request a graceful stop instead. The node must keep serving.
         """
         if sure == 3:
-            self.world.step(events.EndAsked())
+            self.harness.step(events.EndAsked())
         if sure:
             return
-        published = dict(self.world.published)
-        kept = {
+        published = dict(self.harness.published)
+        stored_bytes = {
             key: data
-            for key, data in self.world.bytes.items()
+            for key, data in self.harness.bytes.items()
             if key[0] is Tier.REMOTE_SSD or (key[0] is Tier.SSD and key[2] in published)
         }
-        for copy in self.names:
-            self.doubtful[copy] = None
-        self.start(kept, published)
+        for copy in self.contents:
+            self.may_be_refused[copy] = None
+        self.boot_node(stored_bytes, published)
 
     @invariant()
-    def facts_are_true(self) -> None:
+    def check_reported_facts(self) -> None:
         """Check the reported facts, and record the copies that must be readable from now on."""
-        for message in self.world.messages(reports.Report):
+        for message in self.harness.sent_messages(reports.Report):
             for fact in message.facts:
-                if isinstance(fact, reports.Sealed | reports.CopyDone) and fact.copy in self.names:
-                    assert fact.manifest == manifest_of(*self.names[fact.copy])
-                    self.whole[fact.copy] = None
+                if (
+                    isinstance(fact, reports.Sealed | reports.CopyDone)
+                    and fact.copy in self.contents
+                ):
+                    assert fact.manifest == manifest_of(*self.contents[fact.copy])
+                    self.complete_copies[fact.copy] = None
                 if isinstance(fact, reports.Freed):
                     held = [copy for copy, _ in self.mapped.values()]
                     assert fact.copy not in held, "Freed was reported while a guard was held"
-        self.world.sent = [sent for sent in self.world.sent if isinstance(sent[1], requests.Read)]
+        self.harness.sent = [
+            sent for sent in self.harness.sent if isinstance(sent[1], requests.Read)
+        ]
 
     @invariant()
-    def bytes_are_the_sealed_ones(self) -> None:
-        for answer in self.world.answers(requests.Blocks):
-            name, _ = self.names[answer.copy]
-            assert answer.data == tuple(content(name, block) for block in answer.blocks)
+    def check_reads_return_sealed_bytes(self) -> None:
+        for answer in self.harness.sent_responses(requests.Blocks):
+            name, _ = self.contents[answer.copy]
+            assert answer.data == tuple(block_content(name, block) for block in answer.blocks)
 
     @invariant()
-    def what_is_whole_and_wanted_can_be_read(self) -> None:
-        new, self.heard = self.world.replies[self.heard :], len(self.world.replies)
+    def check_complete_copies_readable(self) -> None:
+        new, self.replies_checked = (
+            self.harness.replies[self.replies_checked :],
+            len(self.harness.replies),
+        )
         for _, answer in new:
             copy = self.reads.get(answer.token)
-            if isinstance(answer, requests.NodeRefused) and copy in self.whole:
-                assert copy in self.doubtful, (
+            if isinstance(answer, requests.NodeRefused) and copy in self.complete_copies:
+                assert copy in self.may_be_refused, (
                     f"{copy} must be readable, but the read was refused: {answer.refusal}"
                 )
 
     @invariant()
-    def memory_under_a_guard_stays_as_it_was(self) -> None:
-        for copy, seen in self.mapped.values():
-            for key, data in seen:
-                assert self.world.bytes.get(key) == data, (
+    def check_guarded_memory_unchanged(self) -> None:
+        for copy, snapshot in self.mapped.values():
+            for key, data in snapshot:
+                assert self.harness.bytes.get(key) == data, (
                     f"{copy} was changed under a guard at {key}"
                 )
 
     @invariant()
-    def what_the_inventory_calls_verified_can_be_read(self) -> None:
-        for copy in self.world.node.state.copies.values():
+    def check_verified_manifests(self) -> None:
+        for copy in self.harness.node.state.copies.values():
             if copy.condition is reports.Condition.VERIFIED and not copy.failed:
-                assert copy.manifest == manifest_of(*self.names[copy.id])
+                assert copy.manifest == manifest_of(*self.contents[copy.id])
 
-    def end(self) -> None:
+    def check_final_state(self) -> None:
         """Stop all faults, release everything, and check for unanswered requests and leaks."""
-        world = self.world
+        harness = self.harness
         self.process_exits()
-        world.complete_all()
-        for copy in list(world.node.state.copies):
-            world.order(orders.Free(copy))
+        harness.complete_all()
+        for copy in list(harness.node.state.copies):
+            harness.send_order(orders.Free(copy))
         for _ in range(20):
-            world.complete_all()
-            world.tick(10_000)
-        state = world.node.state
+            harness.complete_all()
+            harness.tick(10_000)
+        state = harness.node.state
         assert not state.copies
-        assert not world.works
+        assert not harness.operations
         for tier, slots in state.slots.items():
             assert slots.used == slots.quarantined, f"{tier.name} leaks"
         answered: dict[str, int] = {}
-        for _, answer in world.replies:
+        for _, answer in harness.replies:
             answered[answer.token] = answered.get(answer.token, 0) + 1
-        assert answered == self.asked
+        assert answered == self.request_counts
 
 
-TestNodeAgainstDictionary = NodeAgainstDictionary.TestCase
+TestNodeModel = NodeModel.TestCase

@@ -42,10 +42,10 @@ from pinfold.testing.stores import StoreKit, type_structure
 from pinfold.verify.simulator.config import Rng
 
 STEPS = 120
-NAMED = (CopyId(1, 2, 3), Tier.SSD)
-KINDS = [key for kind in ORDERED_KEYS for key in kind]
-ALL_KEYS = (*KEYS, *KINDS, *NAMED, *range(8), *range(8))
-UNFIT: tuple[Any, ...] = (
+SUBCLASS_KEYS = (CopyId(1, 2, 3), Tier.SSD)
+SORTABLE_KEYS = [key for kind in ORDERED_KEYS for key in kind]
+ALL_KEYS = (*KEYS, *SORTABLE_KEYS, *SUBCLASS_KEYS, *range(8), *range(8))
+INVALID_WRITES: tuple[Any, ...] = (
     ("small", 1, Small(2**70)),
     ("nowhere", 1, Small(1)),
     ("small", 1.5, Small(1)),
@@ -58,11 +58,11 @@ class LmdbKit(StoreKit):
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        self.made = 0
+        self.stores_made = 0
 
     def make_store(self, schema: Any) -> MetadataStore:
-        self.made += 1
-        return LmdbStore(self.folder / str(self.made), schema)
+        self.stores_made += 1
+        return LmdbStore(self.folder / str(self.stores_made), schema)
 
     def reopen(self, store: Any) -> MetadataStore:
         store.close()
@@ -71,14 +71,14 @@ class LmdbKit(StoreKit):
     crash = reopen
 
 
-class Walk:
+class StoreWalk:
     """A random walk over one store, with the contents that the store must have.
 
     `with_faults` means that `kit` can inject faults and simulate a rival writer.
     """
 
     def __init__(self, seed: int, kit: StoreKit, with_faults: bool) -> None:
-        self.chance = Rng(seed)
+        self.rng = Rng(seed)
         self.kit = kit
         self.store = kit.new()
         self.identity = self.store.identity
@@ -86,193 +86,197 @@ class Walk:
         self.term = 0
         self.tables: dict[str, dict[Any, Any]] = {table: {} for table in KIT_SCHEMA}
 
-    def record(self, table: str) -> Any:
-        pick = self.chance.pick
+    def random_record(self, table: str) -> Any:
+        pick = self.rng.pick
         if table == "facts":
             return pick(list(TUPLE_RECORDS.values()))
         if table == "samples":
             return deepcopy(pick(list(SAMPLES.values())))
-        size = 70_000 if self.chance.below(40) == 0 else self.chance.below(5)
-        return Small(pick(INTEGERS) // (1 + self.chance.below(2)), "t" * size, b"\xff" * size)
+        size = 70_000 if self.rng.below(40) == 0 else self.rng.below(5)
+        return Small(pick(INTEGERS) // (1 + self.rng.below(2)), "t" * size, b"\xff" * size)
 
-    def writes(self, count: int) -> list[Any]:
-        made = []
+    def random_writes(self, count: int) -> list[Any]:
+        writes = []
         for _ in range(count):
-            table = self.chance.pick(list(KIT_SCHEMA))
-            gone = self.chance.below(4) == 0
-            made.append((table, self.chance.pick(ALL_KEYS), None if gone else self.record(table)))
-        return made
+            table = self.rng.pick(list(KIT_SCHEMA))
+            is_delete = self.rng.below(4) == 0
+            writes.append(
+                (table, self.rng.pick(ALL_KEYS), None if is_delete else self.random_record(table))
+            )
+        return writes
 
-    def applied(self, writes: list[Any]) -> dict[str, dict[Any, Any]]:
+    def expected_after(self, writes: list[Any]) -> dict[str, dict[Any, Any]]:
         after = {table: dict(found) for table, found in self.tables.items()}
         for table, key, record in writes:
             if record is None:
-                after[table].pop(plain(key), None)
+                after[table].pop(normalize_key(key), None)
             else:
-                after[table][plain(key)] = deepcopy(record)
+                after[table][normalize_key(key)] = deepcopy(record)
         return after
 
     def commit(self) -> None:
-        writes = self.writes(300 if self.chance.below(15) == 0 else self.chance.below(7))
-        after = self.applied(writes)
+        writes = self.random_writes(300 if self.rng.below(15) == 0 else self.rng.below(7))
+        after = self.expected_after(writes)
         assert self.store.commit(writes) is Outcome.DONE
         assert self.store.failure is None
         self.tables = after
-        spoil(record for _, _, record in writes)
+        mutate_records(record for _, _, record in writes)
 
-    def is_unfit(self) -> None:
+    def check_invalid_write_rejected(self) -> None:
         with pytest.raises(StoreUnfit):
-            self.store.commit([*self.writes(3), self.chance.pick(UNFIT), *self.writes(2)])
+            self.store.commit(
+                [*self.random_writes(3), self.rng.pick(INVALID_WRITES), *self.random_writes(2)]
+            )
 
-    def look(self) -> None:
+    def check_load(self) -> None:
         loaded = self.store.load()
         assert sorted(loaded) == sorted(self.tables), "load must return exactly the schema's tables"
-        for table, wanted in self.tables.items():
-            found = {plain(key): record for key, record in loaded[table].items()}
-            assert found == wanted, table
+        for table, expected in self.tables.items():
+            found = {normalize_key(key): record for key, record in loaded[table].items()}
+            assert found == expected, table
             assert type_structure(tuple(found.values())) == type_structure(
-                tuple(wanted[key] for key in found)
+                tuple(expected[key] for key in found)
             ), table
-            spoil(loaded[table].values())
+            mutate_records(loaded[table].values())
             loaded[table].clear()
 
-    def look_along(self) -> None:
+    def check_scan(self) -> None:
         """Check that a scan is a sorted snapshot, unaffected by concurrent commits."""
-        wanted = self.tables
+        expected = self.tables
         scan = self.store.scan()
-        if self.with_faults and self.chance.below(2):
+        if self.with_faults and self.rng.below(2):
             self.commit()
-        found: dict[str, list[Any]] = {table: [] for table in wanted}
+        found: dict[str, list[Any]] = {table: [] for table in expected}
         tables = []
         for table, key, record in scan:
             tables.append(table)
             found[table].append(key)
-            assert wanted[table][plain(key)] == record
+            assert expected[table][normalize_key(key)] == record
         assert tables == sorted(tables)
         for table, keys in found.items():
-            assert len(keys) == len(wanted[table])
+            assert len(keys) == len(expected[table])
             for kind in (str, bytes, int, tuple):
-                mine = [key for key in keys if type(key) is kind]
-                assert mine == sorted(
-                    mine, key=lambda key: key.encode() if isinstance(key, str) else key
+                keys_of_kind = [key for key in keys if type(key) is kind]
+                assert keys_of_kind == sorted(
+                    keys_of_kind, key=lambda key: key.encode() if isinstance(key, str) else key
                 ), table
 
-    def again(self, how: Callable[[MetadataStore], MetadataStore]) -> None:
-        self.store = how(self.store)
+    def reopen_and_check(self, reopen: Callable[[MetadataStore], MetadataStore]) -> None:
+        self.store = reopen(self.store)
         assert self.store.identity == self.identity
         assert self.store.term == self.term
-        self.look()
+        self.check_load()
         if self.term:
             with pytest.raises(StoreFenced):
-                self.store.commit(self.writes(2))
-            self.claim()
+                self.store.commit(self.random_writes(2))
+            self.claim_next_term()
 
-    def claim(self) -> None:
+    def claim_next_term(self) -> None:
         with pytest.raises(StoreFenced):
             self.store.fence(self.term - 1 if self.term > 1 else 0)
-        self.term += 1 + self.chance.below(3)
+        self.term += 1 + self.rng.below(3)
         self.store.fence(self.term)
         self.store.fence(self.term)
         assert self.store.term == self.term
 
-    def closed(self) -> None:
+    def check_closed_store(self) -> None:
         self.store.close()
         for call in (
             self.store.load,
-            lambda: self.store.commit(self.writes(1)),
+            lambda: self.store.commit(self.random_writes(1)),
             lambda: self.store.fence(self.term + 1),
         ):
             with pytest.raises(StoreClosed):
                 call()
-        self.again(self.kit.reopen)
+        self.reopen_and_check(self.kit.reopen)
 
-    def rival(self) -> None:
+    def check_fenced_by_rival(self) -> None:
         if not self.term:
-            self.claim()
+            self.claim_next_term()
         self.term += 1
         self.kit.usurp(self.store, self.term)
         with pytest.raises(StoreFenced):
-            self.store.commit(self.writes(3))
-        self.again(self.kit.reopen)
+            self.store.commit(self.random_writes(3))
+        self.reopen_and_check(self.kit.reopen)
 
-    def fault(self) -> None:
-        fault = self.chance.pick(list(Fault))
+    def commit_with_fault(self) -> None:
+        fault = self.rng.pick(list(Fault))
         self.kit.inject(self.store, fault)
         writes = [
-            *self.writes(self.chance.pick((0, 4, 4, 300))),
-            ("small", "always", Small(self.chance.below(1 << 40))),
+            *self.random_writes(self.rng.pick((0, 4, 4, 300))),
+            ("small", "always", Small(self.rng.below(1 << 40))),
         ]
-        after = self.applied(writes)
+        after = self.expected_after(writes)
         outcome = self.store.commit(writes)
         assert isinstance(self.store.failure, StoreError)
         if fault is Fault.REFUSED:
             assert outcome is Outcome.NOT_DONE
-            self.look()
+            self.check_load()
             assert self.store.commit(writes) is Outcome.DONE
             assert self.store.failure is None
             self.tables = after
             return
         assert outcome is Outcome.UNKNOWN
-        for call in (self.store.load, lambda: self.store.commit(self.writes(1))):
+        for call in (self.store.load, lambda: self.store.commit(self.random_writes(1))):
             with pytest.raises(StoreUncertain):
                 call()
         if fault is Fault.UNKNOWN_DONE:
             self.tables = after
-        self.again(self.kit.reopen)
+        self.reopen_and_check(self.kit.reopen)
 
     def step(self) -> None:
         steps: list[Callable[[], None]] = [self.commit] * 6 + [
-            self.look,
-            self.look_along,
-            self.is_unfit,
+            self.check_load,
+            self.check_scan,
+            self.check_invalid_write_rejected,
         ]
         steps += [
-            lambda: self.again(self.kit.reopen),
-            lambda: self.again(self.kit.crash),
-            self.claim,
-            self.closed,
+            lambda: self.reopen_and_check(self.kit.reopen),
+            lambda: self.reopen_and_check(self.kit.crash),
+            self.claim_next_term,
+            self.check_closed_store,
         ]
         if self.with_faults:
-            steps += [self.rival, self.fault, self.fault]
+            steps += [self.check_fenced_by_rival, self.commit_with_fault, self.commit_with_fault]
         try:
-            self.chance.pick(steps)()
+            self.rng.pick(steps)()
         except StoreError as error:
             raise AssertionError(f"the store failed a valid operation: {error}") from error
 
 
-def plain(key: Any) -> tuple[str, Any]:
+def normalize_key(key: Any) -> tuple[str, Any]:
     """Normalize a key as a store must: a subclass of str, bytes, int or tuple becomes its base."""
     kind = next(kind for kind in (str, bytes, int, tuple) if isinstance(key, kind))
     return kind.__name__, kind(key)
 
 
-def spoil(records: Any) -> None:
+def mutate_records(records: Any) -> None:
     for record in records:
         if isinstance(record, Small):
             record.value, record.text = 4711, "spoilt"
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_the_store_in_memory_does_what_a_dictionary_does(seed: int) -> None:
-    walk = Walk(seed, MemoryStoreKit(), with_faults=True)
+def test_memory_store_matches_dictionary_model(seed: int) -> None:
+    walk = StoreWalk(seed, MemoryStoreKit(), with_faults=True)
     for _ in range(STEPS):
         walk.step()
-    walk.look()
-    walk.look_along()
+    walk.check_load()
+    walk.check_scan()
     with walk.kit.new() as other:
         assert other.identity.store_id != walk.identity.store_id
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_the_store_on_disk_does_what_a_dictionary_does(seed: int, tmp_path: Path) -> None:
-    walk = Walk(seed, LmdbKit(tmp_path), with_faults=False)
+def test_lmdb_store_matches_dictionary_model(seed: int, tmp_path: Path) -> None:
+    walk = StoreWalk(seed, LmdbKit(tmp_path), with_faults=False)
     for _ in range(STEPS // 2):
         walk.step()
-    walk.look()
+    walk.check_load()
     walk.store.close()
 
 
-def test_whoever_scans_holds_little_of_what_is_there() -> None:
+def test_store_scan_uses_bounded_memory() -> None:
     """A scan yields its first record without materializing the rest."""
     store = MemoryStoreKit().new()
     store.commit([("small", number, Small(number, "", bytes(10_000))) for number in range(400)])

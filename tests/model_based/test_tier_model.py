@@ -28,11 +28,11 @@ from pinfold.verify.simulator.config import Rng
 STEPS = 160
 COPIES = range(1, 7)
 BLOCKS = 4
-STRANGER = "README"
+FOREIGN_FILE = "README"
 
 
 @define
-class Kept:
+class ExpectedInstance:
     """The expected state of one instance: its written blocks, and whether it is sealed.
 
     `damaged` lists the blocks in which a bit was flipped.
@@ -44,54 +44,58 @@ class Kept:
     damaged: set[int] = field(factory=set)
 
 
-class Walk:
+class TierWalk:
     """A random walk over one tier, with the contents that the tier must have."""
 
     def __init__(self, seed: int, kit: TierConformance) -> None:
-        self.chance = Rng(seed)
+        self.rng = Rng(seed)
         self.kit = kit
         self.tier: ByteTier = kit.fresh()
-        self.kept: dict[int, Kept] = {}
-        self.gone: list[Sample] = []
-        self.given: list[tuple[bytes, Any]] = []
+        self.instances: dict[int, ExpectedInstance] = {}
+        self.released: list[Sample] = []
+        self.returned_buffers: list[tuple[bytes, Any]] = []
         self.on_disk = isinstance(kit, SsdTierKit)
         if self.on_disk:
-            (kit.folder / "tier" / STRANGER).write_text("not ours")
+            (kit.folder / "tier" / FOREIGN_FILE).write_text("not ours")
 
-    def sample(self, number: int) -> Sample:
+    def make_sample(self, number: int) -> Sample:
         """Return sample copy `number`, placed in unused slots if the tier has slots."""
-        taken = {slot for one in self.kept.values() for slot, _ in one.sample.instance.slots}
+        taken = {
+            slot
+            for expected in self.instances.values()
+            for slot, _ in expected.sample.instance.slots
+        }
         free = [slot for slot in range(self.kit.slots) if slot not in taken]
-        at = self.chance.below(max(1, len(free) - BLOCKS))
+        start = self.rng.below(max(1, len(free) - BLOCKS))
         sizes = (100, 50, 0, 70) if number % 2 else ()
         return self.kit.sample(
-            number, sizes, slots=tuple([(slot, 1) for slot in free[at : at + BLOCKS]])
+            number, sizes, slots=tuple([(slot, 1) for slot in free[start : start + BLOCKS]])
         )
 
-    def any(self) -> Kept | None:
-        return self.chance.pick(list(self.kept.values())) if self.kept else None
+    def pick_instance(self) -> ExpectedInstance | None:
+        return self.rng.pick(list(self.instances.values())) if self.instances else None
 
-    def some_blocks(self) -> tuple[int, ...]:
-        return tuple(self.chance.below(BLOCKS) for _ in range(self.chance.below(BLOCKS + 2)))
+    def pick_blocks(self) -> tuple[int, ...]:
+        return tuple(self.rng.below(BLOCKS) for _ in range(self.rng.below(BLOCKS + 2)))
 
-    def write(self) -> None:
-        number = self.chance.pick(COPIES)
-        one = self.kept.get(number) or Kept(self.sample(number))
-        blocks = tuple(dict.fromkeys(self.some_blocks()))
-        good = self.chance.below(4) > 0
+    def write_blocks(self) -> None:
+        number = self.rng.pick(COPIES)
+        expected = self.instances.get(number) or ExpectedInstance(self.make_sample(number))
+        blocks = tuple(dict.fromkeys(self.pick_blocks()))
+        good = self.rng.below(4) > 0
         data = [
-            one.sample.data[block] if good else bytes(len(one.sample.data[block]))
+            expected.sample.data[block] if good else bytes(len(expected.sample.data[block]))
             for block in blocks
         ]
-        sums = [one.sample.checksums[block] for block in blocks]
-        if not good and self.chance.below(2):
+        sums = [expected.sample.checksums[block] for block in blocks]
+        if not good and self.rng.below(2):
             sums = list(compute_checksums(self.kit.checksum, data))
         lent = tuple(bytearray(each) for each in data)
-        if one.sealed:
+        if expected.sealed:
             with pytest.raises(TierError):
                 self.tier.write(
-                    one.sample.instance,
-                    one.sample.spec,
+                    expected.sample.instance,
+                    expected.sample.spec,
                     blocks or (0,),
                     tuple(sums) or (0,),
                     lent or (b"",),
@@ -99,26 +103,28 @@ class Walk:
             return
         if not blocks:
             return
-        self.tier.write(one.sample.instance, one.sample.spec, blocks, tuple(sums), lent)
+        self.tier.write(expected.sample.instance, expected.sample.spec, blocks, tuple(sums), lent)
         for buffer in lent:
             buffer[:] = b"\xee" * len(buffer)
-        self.kept[number] = one
-        one.blocks.update(zip(blocks, data, strict=True))
-        one.damaged -= set(blocks)
+        self.instances[number] = expected
+        expected.blocks.update(zip(blocks, data, strict=True))
+        expected.damaged -= set(blocks)
 
-    def put(self) -> None:
+    def put_copy(self) -> None:
         """Write and seal a whole copy, overwriting any earlier unsealed blocks."""
-        number = self.chance.pick(COPIES)
-        one = self.kept.get(number) or Kept(self.sample(number))
-        if not one.sealed:
-            self.kit.put(self.tier, one.sample)
-            self.kept[number] = Kept(one.sample, dict(enumerate(one.sample.data)), True)
+        number = self.rng.pick(COPIES)
+        expected = self.instances.get(number) or ExpectedInstance(self.make_sample(number))
+        if not expected.sealed:
+            self.kit.put(self.tier, expected.sample)
+            self.instances[number] = ExpectedInstance(
+                expected.sample, dict(enumerate(expected.sample.data)), True
+            )
 
-    def malformed(self) -> None:
-        one = self.any()
-        if one is None or one.sealed:
+    def check_malformed_writes(self) -> None:
+        expected = self.pick_instance()
+        if expected is None or expected.sealed:
             return
-        sample, data = one.sample, one.sample.data[0]
+        sample, data = expected.sample, expected.sample.data[0]
         for blocks, buffers in (
             ((0,), (data + b"x",)),
             ((0,), (data[:-1],)),
@@ -128,82 +134,85 @@ class Walk:
             with pytest.raises(TierRefused):
                 self.tier.write(sample.instance, sample.spec, blocks, sample.checksums[:1], buffers)
 
-    def verify(self) -> None:
-        one = self.any()
-        if one is None:
+    def verify_instance(self) -> None:
+        expected = self.pick_instance()
+        if expected is None:
             return
-        sample = one.sample
-        right = self.chance.below(4) > 0
+        sample = expected.sample
+        right = self.rng.below(4) > 0
         manifest = sample.manifest if right else bytes(reversed(sample.manifest))
-        intact = not one.damaged and all(
-            one.blocks.get(block) == sample.data[block] for block in range(BLOCKS)
+        intact = not expected.damaged and all(
+            expected.blocks.get(block) == sample.data[block] for block in range(BLOCKS)
         )
-        if len(one.blocks) < BLOCKS:
+        if len(expected.blocks) < BLOCKS:
             with pytest.raises(TierLost):
                 self.tier.verify(sample.instance, sample.spec, manifest)
         elif right and intact:
             assert self.tier.verify(sample.instance, sample.spec, manifest) == manifest
-            one.sealed = True
+            expected.sealed = True
         else:
             with pytest.raises(TierCorrupt):
                 self.tier.verify(sample.instance, sample.spec, manifest)
 
-    def load(self) -> None:
-        one = self.any()
-        if one is None:
+    def load_blocks(self) -> None:
+        expected = self.pick_instance()
+        if expected is None:
             return
-        sample, blocks = one.sample, self.some_blocks()
-        if not one.sealed:
+        sample, blocks = expected.sample, self.pick_blocks()
+        if not expected.sealed:
             with pytest.raises(TierLost):
                 self.tier.load(sample.instance, sample.spec, blocks or (0,))
-        elif one.damaged & set(blocks):
+        elif expected.damaged & set(blocks):
             with pytest.raises(TierCorrupt):
                 self.tier.load(sample.instance, sample.spec, blocks)
         else:
             sums, data = self.tier.load(sample.instance, sample.spec, blocks)
             assert tuple(sums) == tuple(sample.checksums[block] for block in blocks)
             assert [bytes(each) for each in data] == [sample.data[block] for block in blocks]
-            self.given += [(bytes(each), each) for each in data]
+            self.returned_buffers += [(bytes(each), each) for each in data]
 
-    def release(self) -> None:
-        number = self.chance.pick(COPIES)
-        one = self.kept.pop(number, None)
-        sample = one.sample if one is not None else self.sample(number)
+    def release_instance(self) -> None:
+        number = self.rng.pick(COPIES)
+        expected = self.instances.pop(number, None)
+        sample = expected.sample if expected is not None else self.make_sample(number)
         self.tier.release(sample.instance)
-        self.gone.append(sample)
+        self.released.append(sample)
         with pytest.raises(TierLost):
             self.tier.load(sample.instance, sample.spec, (0,))
 
-    def release_late(self) -> None:
+    def release_again(self) -> None:
         """Release old instances again. A newer instance of the same copy must be unaffected."""
-        held = [one.sample.instance for one in self.kept.values()]
-        for sample in self.gone[-3:]:
+        held = [expected.sample.instance for expected in self.instances.values()]
+        for sample in self.released[-3:]:
             if sample.instance not in held:
                 self.tier.release(sample.instance)
 
-    def damage(self) -> None:
-        one = self.any()
-        if one is None:
+    def corrupt_block(self) -> None:
+        expected = self.pick_instance()
+        if expected is None:
             return
-        block = self.chance.pick([block for block in range(BLOCKS) if one.sample.data[block]])
-        if one.blocks.get(block) == one.sample.data[block] and block not in one.damaged:
-            self.kit.turn_a_bit(self.tier, one.sample, block)
-            one.damaged.add(block)
+        block = self.rng.pick([block for block in range(BLOCKS) if expected.sample.data[block]])
+        if (
+            expected.blocks.get(block) == expected.sample.data[block]
+            and block not in expected.damaged
+        ):
+            self.kit.turn_a_bit(self.tier, expected.sample, block)
+            expected.damaged.add(block)
 
-    def tell(self) -> None:
+    def check_scan(self) -> None:
         found = [each.copy.revision for each in self.tier.scan().found]
         # A disk scan reads the data and finds corruption; a memory scan does not.
-        looks = self.on_disk
+        reads_data = self.on_disk
         assert found == [
             number
-            for number, one in sorted(self.kept.items())
-            if one.sealed and not (looks and one.damaged)
+            for number, expected in sorted(self.instances.items())
+            if expected.sealed and not (reads_data and expected.damaged)
         ]
-        assert [copy.revision for copy in self.tier.copies()] == sorted(self.kept)
+        assert [copy.revision for copy in self.tier.copies()] == sorted(self.instances)
         if self.on_disk:
-            assert (self.kit.folder / "tier" / STRANGER).read_text() == "not ours"
+            assert (self.kit.folder / "tier" / FOREIGN_FILE).read_text() == "not ours"
 
-    def again(self) -> None:
+    def reopen_and_check(self) -> None:
         """Close and reopen the tier. Only sealed copies on disk must survive."""
         if self.on_disk:
             with pytest.raises(TierRefused):
@@ -212,35 +221,40 @@ class Walk:
         for call in (
             self.tier.scan,
             self.tier.copies,
-            lambda: self.tier.release(Instance(self.sample(1).copy, self.kit.tier)),
+            lambda: self.tier.release(Instance(self.make_sample(1).copy, self.kit.tier)),
         ):
             with pytest.raises(TierRefused):
                 call()
         self.tier = self.kit.fresh()
-        self.kept = {
-            number: one for number, one in self.kept.items() if self.on_disk and one.sealed
+        self.instances = {
+            number: expected
+            for number, expected in self.instances.items()
+            if self.on_disk and expected.sealed
         }
-        self.tell()
+        self.check_scan()
 
     def step(self) -> None:
         steps: list[Callable[[], None]] = (
-            [self.write] * 5 + [self.put] * 3 + [self.verify] * 3 + [self.load] * 4
+            [self.write_blocks] * 5
+            + [self.put_copy] * 3
+            + [self.verify_instance] * 3
+            + [self.load_blocks] * 4
         )
         steps += [
-            self.release,
-            self.release_late,
-            self.damage,
-            self.damage,
-            self.damage,
-            self.tell,
-            self.tell,
-            self.malformed,
+            self.release_instance,
+            self.release_again,
+            self.corrupt_block,
+            self.corrupt_block,
+            self.corrupt_block,
+            self.check_scan,
+            self.check_scan,
+            self.check_malformed_writes,
         ]
-        if self.chance.below(40) == 0:
-            self.again()
-        step = self.chance.pick(steps)
+        if self.rng.below(40) == 0:
+            self.reopen_and_check()
+        step = self.rng.pick(steps)
         try:
-            if self.chance.below(8) == 0:
+            if self.rng.below(8) == 0:
                 with ThreadPoolExecutor(1) as other:
                     other.submit(step).result()
             else:
@@ -252,7 +266,7 @@ class Walk:
 
 
 @contextmanager
-def opened(kit: type[TierConformance]) -> Iterator[TierConformance]:
+def set_up_suite(kit: type[TierConformance]) -> Iterator[TierConformance]:
     case = kit()
     case.setup_method()
     try:
@@ -263,29 +277,31 @@ def opened(kit: type[TierConformance]) -> Iterator[TierConformance]:
 
 @pytest.mark.parametrize("kit", [MemoryTierKit, SsdTierKit])
 @pytest.mark.parametrize("seed", range(4))
-def test_a_tier_does_what_a_dictionary_does(kit: type[TierConformance], seed: int) -> None:
-    with opened(kit) as case:
-        walk = Walk(seed, case)
+def test_tier_matches_dictionary_model(kit: type[TierConformance], seed: int) -> None:
+    with set_up_suite(kit) as case:
+        walk = TierWalk(seed, case)
         for _ in range(STEPS):
             walk.step()
-        walk.tell()
-        assert [bytes(each) for _, each in walk.given] == [seen for seen, _ in walk.given]
+        walk.check_scan()
+        assert [bytes(each) for _, each in walk.returned_buffers] == [
+            seen for seen, _ in walk.returned_buffers
+        ]
 
 
 @pytest.mark.parametrize("kit", [MemoryTierKit, SsdTierKit])
-def test_a_tier_that_is_full_has_room_for_as_much_as_before(kit: type[TierConformance]) -> None:
-    with opened(kit) as case:
+def test_full_tier_does_not_leak_capacity(kit: type[TierConformance]) -> None:
+    with set_up_suite(kit) as case:
         tier = case.open_small_tier()
         assert tier is not None
         case.keep(tier)
-        chance = Rng(5)
+        rng = Rng(5)
         for _ in range(12):
             first, second = case.sample(1, slots=((0, 4),)), case.sample(2, slots=((4, 4),))
             try:
                 case.put(tier, first)
             except TierFull as error:
                 raise AssertionError("the tier is empty but reports that it is full") from error
-            for _ in range(chance.below(3)):
+            for _ in range(rng.below(3)):
                 with pytest.raises(TierFull):
                     case.write(tier, second)
             case.assert_readable(tier, first)
@@ -294,24 +310,24 @@ def test_a_tier_that_is_full_has_room_for_as_much_as_before(kit: type[TierConfor
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_after_a_power_loss_what_was_sealed_is_there_and_nothing_else(seed: int) -> None:
+def test_ssd_tier_keeps_sealed_copies_after_power_loss(seed: int) -> None:
     """Copies are written, sealed and released at random, and the power fails at random points."""
-    chance = Rng(seed)
-    with opened(SsdTierKit) as case:
+    rng = Rng(seed)
+    with set_up_suite(SsdTierKit) as case:
         assert isinstance(case, SsdTierKit)
         files = RecordingFiles(case.folder / "tier")
         tier = case.keep(case.open_in(case.folder / "tier", files))
         samples = {number: case.sample(number, (40, 0, 30, 20)) for number in COPIES}
         sealed: set[int] = set()
         for _ in range(14):
-            number = chance.pick(COPIES)
+            number = rng.pick(COPIES)
             if number in sealed:
                 files.mark(f"-{number}")
                 sealed.remove(number)
                 tier.release(samples[number].instance)
             else:
                 case.write(tier, samples[number])
-                if chance.below(4):
+                if rng.below(4):
                     tier.verify(
                         samples[number].instance, samples[number].spec, samples[number].manifest
                     )
@@ -320,16 +336,18 @@ def test_after_a_power_loss_what_was_sealed_is_there_and_nothing_else(seed: int)
                 else:
                     tier.release(samples[number].instance)
         tier.close()
-        for at, image in enumerate(crash_images(files.log)):
-            if chance.below(3):
+        for index, image in enumerate(crash_images(files.log)):
+            if rng.below(3):
                 continue
-            image.write_to(case.folder / f"image-{at}")
-            after = case.keep(case.open_in(case.folder / f"image-{at}"))
-            report = after.scan()
+            image.write_to(case.folder / f"image-{index}")
+            recovered_tier = case.keep(case.open_in(case.folder / f"image-{index}"))
+            report = recovered_tier.scan()
             last = {int(mark[1:]): mark[0] for mark in image.marks}
-            told = {found.copy.revision for found in report.found}
-            assert told >= {number for number, sign in last.items() if sign == "+"}, image.story
+            recovered = {found.copy.revision for found in report.found}
+            assert recovered >= {number for number, sign in last.items() if sign == "+"}, (
+                image.story
+            )
             assert report.damaged == (), image.story
             for found in report.found:
-                case.assert_readable(after, samples[found.copy.revision])
-            after.close()
+                case.assert_readable(recovered_tier, samples[found.copy.revision])
+            recovered_tier.close()

@@ -17,7 +17,7 @@ from __future__ import annotations
 import argparse
 import sys
 
-from tests.mutants.program import Given, program
+from tests.mutants.program import Arguments, run_matrix
 
 
 def main(arguments: list[str]) -> int:
@@ -60,7 +60,7 @@ def main(arguments: list[str]) -> int:
         action="store_true",
         help="write specs/mutants.md; with --deep: also save the killers found",
     )
-    return program(Given(**vars(parser.parse_args(arguments))))
+    return run_matrix(Arguments(**vars(parser.parse_args(arguments))))
 
 
 if __name__ == "__main__":

@@ -14,108 +14,126 @@ from typing import Any
 from attrs import define, field
 
 from tests.mutants.checks import Check
-from tests.mutants.forked import Done, Job, Say, run_all
-from tests.mutants.reach import names, watched
-from tests.mutants.record import NOTHING
+from tests.mutants.forked import Job, JobResult, SendMessage, run_all
+from tests.mutants.reach import list_code_names, trace_calls
+from tests.mutants.record import NULL_MUTANT
 
-CHUNK = 12
-CHUNK_CPU_S = 600.0
+POINTS_PER_JOB = 12
+JOB_CPU_S = 600.0
 
 
 @define
-class Point:
+class PointProfile:
     """The CPU time of one input, and the IDs of the functions that it calls (empty if not
     traced).
     """
 
     seconds: float
-    runs: frozenset[int] = frozenset()
+    called_ids: frozenset[int] = frozenset()
 
 
 @define
-class Survey:
+class Baseline:
     """The results of the baseline run.
 
     `points[check][point]` has each input's measurements, and `function_ids` maps function names to
     IDs. `failures` lists the failures on the unmodified code, each of which is an error.
     """
 
-    points: dict[str, dict[str, Point]] = field(factory=dict)
-    codes: dict[str, int] = field(factory=dict)
-    died: list[str] = field(factory=list)
+    points: dict[str, dict[str, PointProfile]] = field(factory=dict)
+    function_ids: dict[str, int] = field(factory=dict)
+    failures: list[str] = field(factory=list)
 
-    def note(self, check: str, point: str, seconds: float, runs: list[str]) -> None:
-        numbers = frozenset([self.codes.setdefault(name, len(self.codes)) for name in runs])
-        self.points.setdefault(check, {})[point] = Point(seconds, numbers)
+    def record_point(
+        self, check: str, point: str, seconds: float, function_names: list[str]
+    ) -> None:
+        ids = frozenset(
+            [self.function_ids.setdefault(name, len(self.function_ids)) for name in function_names]
+        )
+        self.points.setdefault(check, {})[point] = PointProfile(seconds, ids)
 
-    def numbers(self, names_: set[str]) -> frozenset[int]:
-        return frozenset([self.codes[name] for name in names_ if name in self.codes])
+    def lookup_ids(self, function_names: set[str]) -> frozenset[int]:
+        return frozenset(
+            [self.function_ids[name] for name in function_names if name in self.function_ids]
+        )
 
     def save(self, path: Path) -> None:
         points = {
             check: {
-                point: [round(one.seconds, 4), sorted(one.runs)] for point, one in found.items()
+                point: [round(profile.seconds, 4), sorted(profile.called_ids)]
+                for point, profile in profiles.items()
             }
-            for check, found in self.points.items()
+            for check, profiles in self.points.items()
         }
-        path.write_text(json.dumps({"codes": self.codes, "points": points, "died": self.died}))
+        path.write_text(
+            json.dumps({"codes": self.function_ids, "points": points, "died": self.failures})
+        )
 
     @classmethod
-    def load(cls, path: Path) -> Survey:
-        told = json.loads(path.read_text())
+    def load(cls, path: Path) -> Baseline:
+        data = json.loads(path.read_text())
         points = {
             check: {
-                point: Point(seconds, frozenset(runs)) for point, (seconds, runs) in found.items()
+                point: PointProfile(seconds, frozenset(function_names))
+                for point, (seconds, function_names) in profiles.items()
             }
-            for check, found in told["points"].items()
+            for check, profiles in data["points"].items()
         }
-        return cls(points, told["codes"], told["died"])
+        return cls(points, data["codes"], data["died"])
 
 
-def survey(
-    checks: list[Check], parallel: int, tell: Callable[[str], None], known: Survey, path: Path
-) -> Survey:
+def extend_baseline(
+    checks: list[Check], parallel: int, log: Callable[[str], None], baseline: Baseline, path: Path
+) -> Baseline:
     """Run the inputs that `baseline` lacks, add their results to it, and save it in `path`."""
-    jobs = list(_jobs(checks, known))
-    for at, done in enumerate(run_all(iter(jobs), parallel), 1):
-        _hear(known, done)
-        if at % 5 == 0 or at == len(jobs):
-            tell(f"baseline: {at} of {len(jobs)} jobs")
-            known.save(path)
-    return known
+    jobs = list(_make_baseline_jobs(checks, baseline))
+    for index, result in enumerate(run_all(iter(jobs), parallel), 1):
+        _record_job_result(baseline, result)
+        if index % 5 == 0 or index == len(jobs):
+            log(f"baseline: {index} of {len(jobs)} jobs")
+            baseline.save(path)
+    return baseline
 
 
-def _jobs(checks: list[Check], known: Survey) -> Iterator[Job]:
+def _make_baseline_jobs(checks: list[Check], baseline: Baseline) -> Iterator[Job]:
     for check in checks:
-        missing = [point for point in check.points if point not in known.points.get(check.name, {})]
-        for at in range(0, len(missing), CHUNK):
-            yield Job((check.name, at), _work(check, missing[at : at + CHUNK]), CHUNK_CPU_S)
+        missing = [
+            point for point in check.points if point not in baseline.points.get(check.name, {})
+        ]
+        for index in range(0, len(missing), POINTS_PER_JOB):
+            yield Job(
+                (check.name, index),
+                _make_baseline_task(check, missing[index : index + POINTS_PER_JOB]),
+                JOB_CPU_S,
+            )
 
 
-def _work(check: Check, points: list[str]) -> Callable[[Say], None]:
-    def work(say: Say) -> None:
+def _make_baseline_task(check: Check, points: list[str]) -> Callable[[SendMessage], None]:
+    def profile_points(send: SendMessage) -> None:
         for point in points:
-            begun = time.process_time()
-            with watched() as seen:
-                death = check.run(point, NOTHING)
-            said: dict[str, Any] = {
+            started = time.process_time()
+            with trace_calls() as seen:
+                kill = check.run(point, NULL_MUTANT)
+            message: dict[str, Any] = {
                 "point": point,
-                "seconds": time.process_time() - begun,
-                "runs": names(seen),
+                "seconds": time.process_time() - started,
+                "runs": list_code_names(seen),
             }
-            say({**said, "died": death.said} if death is not None else said)
+            send({**message, "died": kill.said} if kill is not None else message)
 
-    return work
+    return profile_points
 
 
-def _hear(known: Survey, done: Done) -> None:
-    check, at = done.key
-    for said in done.said:
-        if "point" not in said:
-            known.died.append(f"{check}: {said['error']}")
+def _record_job_result(baseline: Baseline, result: JobResult) -> None:
+    check, index = result.key
+    for message in result.messages:
+        if "point" not in message:
+            baseline.failures.append(f"{check}: {message['error']}")
             continue
-        known.note(check, said["point"], said["seconds"], said["runs"])
-        if "died" in said:
-            known.died.append(f"{check} {said['point']}: {said['died']}")
-    if done.ended:
-        known.died.append(f"{check}: the job that starts at input {at} ended early: {done.ended}")
+        baseline.record_point(check, message["point"], message["seconds"], message["runs"])
+        if "died" in message:
+            baseline.failures.append(f"{check} {message['point']}: {message['died']}")
+    if result.end_reason:
+        baseline.failures.append(
+            f"{check}: the job that starts at input {index} ended early: {result.end_reason}"
+        )

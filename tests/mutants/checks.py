@@ -13,10 +13,10 @@ from attrs import define
 
 from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants import model_check, proof_check, simulator_check, tla_check
-from tests.mutants.kills import Death
+from tests.mutants.kills import Kill
 from tests.mutants.tests_run import TestPoints
 
-Judge = Callable[[str, Mutant], Death | None]
+PointRunner = Callable[[str, Mutant], Kill | None]
 
 
 @define
@@ -32,63 +32,71 @@ class Check:
 
     name: str
     driver: str
-    about: str
+    description: str
     points: list[str]
-    run: Judge
-    first: Callable[[Mutant], Iterable[str]] = lambda mutant: ()
-    only: Callable[[Mutant], Iterable[str]] | None = None
-    warm: Callable[[], None] = lambda: None
+    run: PointRunner
+    preferred_points: Callable[[Mutant], Iterable[str]] = lambda mutant: ()
+    applicable_points: Callable[[Mutant], Iterable[str]] | None = None
+    warm_up: Callable[[], None] = lambda: None
     traced: bool = True
     seconds: float = 0.0
     """The CPU seconds allowed per mutant. 0 means the matrix's default limit."""
 
-    def of(self, mutant: Mutant) -> list[str]:
+    def points_for(self, mutant: Mutant) -> list[str]:
         """Return the inputs to try for `mutant`, in order."""
-        if self.only is not None:
-            return list(self.only(mutant))
-        known = dict.fromkeys(self.points)
+        if self.applicable_points is not None:
+            return list(self.applicable_points(mutant))
+        all_points = dict.fromkeys(self.points)
         return list(
             dict.fromkeys(
-                [*[point for point in self.first(mutant) if point in known], *self.points]
+                [
+                    *[point for point in self.preferred_points(mutant) if point in all_points],
+                    *self.points,
+                ]
             )
         )
 
 
-def checks(tests: TestPoints) -> dict[str, Check]:
+def build_checks(tests: TestPoints) -> dict[str, Check]:
     """Return all checks by name. `tests` holds the tests that pytest collected."""
 
-    def tested(name: str, driver: str, about: str) -> Check:
+    def make_pytest_check(name: str, driver: str, description: str) -> Check:
         return Check(
-            name, driver, about, tests.of_check(name), tests.judge(name, driver), tests.first(name)
+            name,
+            driver,
+            description,
+            tests.list_test_ids(name),
+            tests.make_test_runner(name, driver),
+            tests.make_test_selector(name),
         )
 
     listed = [
-        tested(
+        make_pytest_check(
             "table",
             "product",
             "each table cell, against a second state machine built from the table",
         ),
-        tested("transcripts", "stories", "the recorded transcripts in tests/scenarios"),
-        tested(
+        make_pytest_check("transcripts", "stories", "the recorded transcripts in tests/scenarios"),
+        make_pytest_check(
             "Hypothesis", "chance", "node, client and cluster models, random walks of the directory"
         ),
         Check(
             "explorer",
             "every order",
             "the worlds in specs/worlds, up to a state limit",
-            model_check.points(),
-            model_check.run,
-            model_check.first,
+            model_check.list_fast_worlds(),
+            model_check.run_model_checker,
+            model_check.list_worlds_for,
         ),
         Check(
             "CrossHair",
             "symbols",
             "the contracts of the transitions that a mutant changes",
             [],
-            proof_check.run,
-            proof_check.contracts_of,
-            proof_check.contracts_of,
-            warm=proof_check.warm,
+            proof_check.run_crosshair,
+            proof_check.list_contracts_for,
+            proof_check.list_contracts_for,
+            warm_up=proof_check.preload_crosshair,
             traced=False,
             seconds=60,
         ),
@@ -96,20 +104,20 @@ def checks(tests: TestPoints) -> dict[str, Check]:
             "TLC",
             "slices",
             "the implementation's states against those of the TLA+ model",
-            tla_check.points(),
-            tla_check.run,
-            warm=tla_check.warm,
+            tla_check.list_slices(),
+            tla_check.compare_with_model,
+            warm_up=tla_check.cache_model_states,
         ),
         Check(
             "simulator",
             "seeds",
             "whole clusters on virtual time, from seeds",
-            simulator_check.points(),
-            simulator_check.run,
-            simulator_check.first,
+            simulator_check.list_seed_points(),
+            simulator_check.run_simulator,
+            simulator_check.list_targeted_seeds,
         ),
-        tested("conformance", "kits", "the conformance suites, on every store and tier"),
-        tested("cases", "casebook", "tests/cases: 72 bug reports from other systems"),
-        tested("unit", "examples", "the unit tests"),
+        make_pytest_check("conformance", "kits", "the conformance suites, on every store and tier"),
+        make_pytest_check("cases", "casebook", "tests/cases: 72 bug reports from other systems"),
+        make_pytest_check("unit", "examples", "the unit tests"),
     ]
     return {check.name: check for check in listed}

@@ -15,212 +15,236 @@ from attrs import define, evolve, field
 from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants import report
 from tests.mutants.checks import Check
-from tests.mutants.forked import Job, Say, run_all
-from tests.mutants.kills import ROOT, Death, independent
+from tests.mutants.forked import Job, SendMessage, run_all
+from tests.mutants.kills import ROOT, Kill, are_independent
 from tests.mutants.matrix import Cell, Verdict
-from tests.mutants.record import NOTHING
-from tests.mutants.without_invariants import blind
+from tests.mutants.record import NULL_MUTANT
+from tests.mutants.without_invariants import disable_invariants
 
-KNOWN = ROOT / "tests" / "mutants" / "killers.json"
+KILLERS_FILE = ROOT / "tests" / "mutants" / "killers.json"
 CPU_S = 120.0
-TIMES = 10.0
+TIME_MARGIN = 10.0
 """A job may use `CPU_S` CPU seconds, or this multiple of its recorded time if that is longer.
 
 The margin allows for slower hosts.
 """
-CHUNK = 16
+POINTS_PER_JOB = 16
 
-Killers = dict[str, list[Death]]
+Killers = dict[str, list[Kill]]
 
 
-def known() -> Killers:
+def load_killers() -> Killers:
     """Return each mutant's two fastest killers, as saved by the last complete deep run."""
-    told = json.loads(KNOWN.read_text())
-    return {name: [Death(**death) for death in deaths] for name, deaths in told.items()}
+    data = json.loads(KILLERS_FILE.read_text())
+    return {name: [Kill(**kill) for kill in kills] for name, kills in data.items()}
 
 
-def write(verdict: Verdict, names: Iterable[str]) -> None:
+def save_killers(verdict: Verdict, names: Iterable[str]) -> None:
     """Save the verdict's killers. Keep earlier ones only for the mutants in `names`."""
-    pairs = {**known(), **{name: list(pair) for name, pair in verdict.pairs.items()}}
-    told = {
-        name: [death.as_dict() for death in pairs[name]] for name in sorted(set(names) & set(pairs))
+    pairs = {**load_killers(), **{name: list(pair) for name, pair in verdict.pairs.items()}}
+    data = {
+        name: [kill.as_dict() for kill in pairs[name]] for name in sorted(set(names) & set(pairs))
     }
-    lines = [f"{json.dumps(name)}: {json.dumps(deaths)}" for name, deaths in told.items()]
-    KNOWN.write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    lines = [f"{json.dumps(name)}: {json.dumps(kills)}" for name, kills in data.items()]
+    KILLERS_FILE.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
-def files(chosen: list[Mutant]) -> list[str]:
+def list_killer_files(chosen: list[Mutant]) -> list[str]:
     """Return the test files that contain the known killers of the chosen mutants."""
-    points = [death.point for mutant in chosen for death in known().get(mutant.name, [])]
+    points = [kill.point for mutant in chosen for kill in load_killers().get(mutant.name, [])]
     return sorted({point.partition("::")[0] for point in points if "::" in point}) or [
         "tests/core/directory/test_table.py"
     ]
 
 
 @define
-class Tried:
+class FastResult:
     """The result of a fast run: one line per problem, and each mutant's kills."""
 
-    wrong: list[str] = field(factory=list)
-    died: Killers = field(factory=dict)
+    problems: list[str] = field(factory=list)
+    kills: Killers = field(factory=dict)
 
-    def table(self) -> report.Table:
+    def as_table(self) -> report.Table:
         """Return the kills as cells of the matrix."""
         return {
-            (name, death.check): Cell(name, death.check, [death], 1, 1, "", death.seconds)
-            for name, deaths in self.died.items()
-            for death in deaths
+            (name, kill.check): Cell(name, kill.check, [kill], 1, 1, "", kill.seconds)
+            for name, kills in self.kills.items()
+            for kill in kills
         }
 
 
-def run(
+def run_fast(
     chosen: list[Mutant],
     checks: dict[str, Check],
     parallel: int,
     as_json: bool,
-    tell: Callable[[str], None],
+    log: Callable[[str], None],
     commit: str = "",
 ) -> int:
     """Run the known killers, print the result, and return the exit code.
 
     If `commit` is not empty, also write `specs/mutants.md` and name that commit in it.
     """
-    begun = time.monotonic()
-    tried = attempt(chosen, checks, known(), parallel, tell)
-    seconds = round(time.monotonic() - begun, 1)
+    started = time.monotonic()
+    result = replay_killers(chosen, checks, load_killers(), parallel, log)
+    seconds = round(time.monotonic() - started, 1)
     line = (
         f"{len(chosen)} mutants, each against its two fastest killers: "
-        f"{len(tried.wrong)} problems, {seconds} s"
+        f"{len(result.problems)} problems, {seconds} s"
     )
-    table = tried.table()
+    table = result.as_table()
     if commit:
-        report.write(report.pairs_page(chosen, table, line, commit))
+        report.write_page(report.format_killers_page(chosen, table, line, commit))
     if as_json:
         cells = [cell.as_dict() for cell in table.values()]
-        told = {
-            "ok": not tried.wrong,
+        data = {
+            "ok": not result.problems,
             "mutants": len(chosen),
             "seconds": seconds,
-            "wrong": tried.wrong,
+            "wrong": result.problems,
             "cells": cells,
         }
-        print(json.dumps(told, indent=1))
+        print(json.dumps(data, indent=1))
     else:
-        print("\n".join([*report.matrix(chosen, checks.values(), table), *tried.wrong, line]))
-    return 1 if tried.wrong else 0
+        print(
+            "\n".join(
+                [*report.format_matrix(chosen, checks.values(), table), *result.problems, line]
+            )
+        )
+    return 1 if result.problems else 0
 
 
-def attempt(
+def replay_killers(
     chosen: list[Mutant],
     checks: dict[str, Check],
     killers: Killers,
     parallel: int,
-    tell: Callable[[str], None],
-) -> Tried:
+    log: Callable[[str], None],
+) -> FastResult:
     """Run each mutant against its known killers, and those killers on the unmodified code."""
-    tried = Tried()
-    wrong, died = tried.wrong, tried.died
-    used = {death.check for mutant in chosen for death in killers.get(mutant.name, [])}
+    result = FastResult()
+    problems, kills = result.problems, result.kills
+    used = {kill.check for mutant in chosen for kill in killers.get(mutant.name, [])}
     absent = sorted(
-        name for name in used & set(checks) if not checks[name].points and checks[name].only is None
+        name
+        for name in used & set(checks)
+        if not checks[name].points and checks[name].applicable_points is None
     )
     for name in sorted((used & set(checks)) - set(absent)):
-        checks[name].warm()
-    alone = {
-        name for name, deaths in killers.items() if any(death.check in absent for death in deaths)
+        checks[name].warm_up()
+    with_absent_check = {
+        name for name, kills in killers.items() if any(kill.check in absent for kill in kills)
     }
     killers = {
-        name: [death for death in deaths if death.check not in absent]
-        for name, deaths in killers.items()
+        name: [kill for kill in kills if kill.check not in absent]
+        for name, kills in killers.items()
     }
     if absent:
-        names = sorted(alone & {mutant.name for mutant in chosen})
-        tell(
+        names = sorted(with_absent_check & {mutant.name for mutant in chosen})
+        log(
             f"{', '.join(absent)}: unavailable, so these mutants have at most one killer: "
             f"{', '.join(names)}"
         )
-    jobs = [*_with_faults(chosen, checks, killers, wrong), *_without(chosen, checks, killers)]
-    for at, done in enumerate(run_all(iter(jobs), parallel), 1):
-        name = done.key
-        for said in done.said:
-            if "error" in said:
-                wrong.append(f"{name}: {said['error']}")
-            elif name == NOTHING.name:
-                wrong.append(
-                    f"{said['check']} fails on the unmodified code: {said['point']}: {said['said']}"
+    jobs = [
+        *_make_mutant_jobs(chosen, checks, killers, problems),
+        *_make_baseline_jobs(chosen, checks, killers),
+    ]
+    for index, job_result in enumerate(run_all(iter(jobs), parallel), 1):
+        name = job_result.key
+        for message in job_result.messages:
+            if "error" in message:
+                problems.append(f"{name}: {message['error']}")
+            elif name == NULL_MUTANT.name:
+                problems.append(
+                    f"{message['check']} fails on the unmodified code: {message['point']}: "
+                    f"{message['said']}"
                 )
             else:
-                died.setdefault(name, []).append(Death(**said))
-        if done.ended:
-            wrong.append(f"{name}: {done.ended}")
-        if at % 50 == 0:
-            tell(f"{at} of {len(jobs)}")
+                kills.setdefault(name, []).append(Kill(**message))
+        if job_result.end_reason:
+            problems.append(f"{name}: {job_result.end_reason}")
+        if index % 50 == 0:
+            log(f"{index} of {len(jobs)}")
     for mutant in chosen:
-        mine = died.get(mutant.name, [])
-        enough = (
-            mine
-            if mutant.name in alone
-            else [one for one in mine if any(independent(one, other) for other in mine)]
-        )
-        if killers.get(mutant.name) and not enough:
-            killing = {(one.check, one.point) for one in mine}
-            lives = [
-                death for death in killers[mutant.name] if (death.check, death.point) not in killing
+        mutant_kills = kills.get(mutant.name, [])
+        counted = (
+            mutant_kills
+            if mutant.name in with_absent_check
+            else [
+                each
+                for each in mutant_kills
+                if any(are_independent(each, other) for other in mutant_kills)
             ]
-            where = (
-                "; ".join(f"{death.check} {death.point}" for death in lives)
+        )
+        if killers.get(mutant.name) and not counted:
+            killing_points = {(each.check, each.point) for each in mutant_kills}
+            survived = [
+                kill
+                for kill in killers[mutant.name]
+                if (kill.check, kill.point) not in killing_points
+            ]
+            details = (
+                "; ".join(f"{kill.check} {kill.point}" for kill in survived)
                 or "the same oracle twice"
             )
-            wrong.append(f"{mutant.name} is not killed by two independent checks: {where}")
-    return tried
+            problems.append(f"{mutant.name} is not killed by two independent checks: {details}")
+    return result
 
 
-def _with_faults(
-    chosen: list[Mutant], checks: dict[str, Check], killers: Killers, wrong: list[str]
+def _make_mutant_jobs(
+    chosen: list[Mutant], checks: dict[str, Check], killers: Killers, problems: list[str]
 ) -> Iterator[Job]:
     for mutant in chosen:
         if mutant.name not in killers:
-            wrong.append(f"{mutant.name} has no two known killers: run with --deep --write")
-        for death in killers.get(mutant.name, []):
-            if death.check not in checks:
-                wrong.append(f"{mutant.name}: there is no check {death.check}")
+            problems.append(f"{mutant.name} has no two known killers: run with --deep --write")
+        for kill in killers.get(mutant.name, []):
+            if kill.check not in checks:
+                problems.append(f"{mutant.name}: there is no check {kill.check}")
             else:
                 yield Job(
                     mutant.name,
-                    _kill(mutant, checks[death.check], death),
-                    max(CPU_S, TIMES * death.seconds),
+                    _make_kill_task(mutant, checks[kill.check], kill),
+                    max(CPU_S, TIME_MARGIN * kill.seconds),
                 )
 
 
-def _kill(mutant: Mutant, check: Check, known: Death) -> Callable[[Say], None]:
-    def work(say: Say) -> None:
-        begun = time.process_time()
-        with mutant.inject(), blind(known.blind):
-            death = check.run(known.point, mutant)
-            if death is not None:
-                say(evolve(death, seconds=round(time.process_time() - begun, 3)).as_dict())
+def _make_kill_task(mutant: Mutant, check: Check, recorded: Kill) -> Callable[[SendMessage], None]:
+    def run_with_mutant(send: SendMessage) -> None:
+        started = time.process_time()
+        with mutant.inject(), disable_invariants(recorded.blind):
+            kill = check.run(recorded.point, mutant)
+            if kill is not None:
+                send(evolve(kill, seconds=round(time.process_time() - started, 3)).as_dict())
 
-    return work
+    return run_with_mutant
 
 
-def _without(chosen: list[Mutant], checks: dict[str, Check], killers: Killers) -> Iterator[Job]:
+def _make_baseline_jobs(
+    chosen: list[Mutant], checks: dict[str, Check], killers: Killers
+) -> Iterator[Job]:
     """Yield jobs that run the killers' inputs on the unmodified code, in batches per check."""
     points: dict[str, dict[str, Any]] = {}
     for mutant in chosen:
-        for death in killers.get(mutant.name, []):
-            if death.check in checks:
-                points.setdefault(death.check, {})[death.point] = mutant
+        for kill in killers.get(mutant.name, []):
+            if kill.check in checks:
+                points.setdefault(kill.check, {})[kill.point] = mutant
     for name, found in points.items():
         listed = list(found.items())
-        for at in range(0, len(listed), CHUNK):
-            yield Job(NOTHING.name, _pass(checks[name], listed[at : at + CHUNK]), CPU_S * CHUNK)
+        for index in range(0, len(listed), POINTS_PER_JOB):
+            yield Job(
+                NULL_MUTANT.name,
+                _make_baseline_task(checks[name], listed[index : index + POINTS_PER_JOB]),
+                CPU_S * POINTS_PER_JOB,
+            )
 
 
-def _pass(check: Check, points: list[tuple[str, Mutant]]) -> Callable[[Say], None]:
-    def work(say: Say) -> None:
+def _make_baseline_task(
+    check: Check, points: list[tuple[str, Mutant]]
+) -> Callable[[SendMessage], None]:
+    def run_without_mutant(send: SendMessage) -> None:
         for point, mutant in points:
-            death = check.run(point, mutant)
-            if death is not None:
-                say(death.as_dict())
+            kill = check.run(point, mutant)
+            if kill is not None:
+                send(kill.as_dict())
 
-    return work
+    return run_without_mutant

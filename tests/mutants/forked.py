@@ -20,8 +20,8 @@ from typing import Any, NoReturn
 
 from attrs import define, field
 
-Say = Callable[[Any], None]
-WALL = 6.0
+SendMessage = Callable[[Any], None]
+WALL_S_PER_CPU_S = 6.0
 """The wall-clock seconds that a child may take per CPU second.
 
 A child waits for sockets and subprocesses, and shares the cores with other processes.
@@ -37,17 +37,17 @@ class Job:
     """
 
     key: Any
-    work: Callable[[Say], None]
+    work: Callable[[SendMessage], None]
     cpu_s: float
 
 
 @define
-class Done:
+class JobResult:
     """The messages that a child sent, and why it ended early ("" if it exited normally)."""
 
     key: Any
-    said: list[Any]
-    ended: str
+    messages: list[Any]
+    end_reason: str
     cpu_s: float
     wall_s: float
 
@@ -57,47 +57,47 @@ class _Child:
     job: Job
     pid: int
     pipe: int
-    begun: float
-    text: bytearray = field(factory=bytearray)
+    started: float
+    output: bytearray = field(factory=bytearray)
     killed: bool = False
 
     @property
-    def until(self) -> float:
-        return self.begun + self.job.cpu_s * WALL + GRACE_S
+    def deadline(self) -> float:
+        return self.started + self.job.cpu_s * WALL_S_PER_CPU_S + GRACE_S
 
 
-def run_all(jobs: Iterator[Job], parallel: int) -> Iterator[Done]:
+def run_all(jobs: Iterator[Job], parallel: int) -> Iterator[JobResult]:
     """Run the jobs, `parallel` at a time, and yield each result when its job ends."""
     gc.collect()
     gc.freeze()
     children: dict[int, _Child] = {}
     with selectors.DefaultSelector() as selector:
-        more = True
-        while more or children:
-            while more and len(children) < parallel:
+        has_more_jobs = True
+        while has_more_jobs or children:
+            while has_more_jobs and len(children) < parallel:
                 job = next(jobs, None)
                 if job is None:
-                    more = False
+                    has_more_jobs = False
                     break
-                child = _start(job)
+                child = _fork_child(job)
                 children[child.pipe] = child
                 selector.register(child.pipe, selectors.EVENT_READ)
             for ready, _ in selector.select(0.5):
                 child = children[ready.fd]
                 data = os.read(child.pipe, 1 << 16)
                 if data:
-                    child.text += data
+                    child.output += data
                     continue
                 selector.unregister(child.pipe)
                 del children[child.pipe]
-                yield _end(child)
+                yield _reap_child(child)
             for child in children.values():
-                if time.monotonic() > child.until and not child.killed:
+                if time.monotonic() > child.deadline and not child.killed:
                     child.killed = True
-                    _kill(child.pid)
+                    _kill_process_group(child.pid)
 
 
-def _start(job: Job) -> _Child:
+def _fork_child(job: Job) -> _Child:
     reader, writer = os.pipe()
     sys.stdout.flush()
     sys.stderr.flush()
@@ -106,31 +106,31 @@ def _start(job: Job) -> _Child:
         os.close(writer)
         return _Child(job, pid, reader, time.monotonic())
     os.close(reader)
-    return _be_a_child(job, writer)
+    return _run_in_child(job, writer)
 
 
-def _be_a_child(job: Job, writer: int) -> NoReturn:
+def _run_in_child(job: Job, writer: int) -> NoReturn:
     try:
         os.setpgid(0, 0)
-        silence = os.open(os.devnull, os.O_RDWR)
+        devnull = os.open(os.devnull, os.O_RDWR)
         for descriptor in (0, 1, 2):
-            os.dup2(silence, descriptor)
+            os.dup2(devnull, descriptor)
         limit = max(1, round(job.cpu_s))
         resource.setrlimit(resource.RLIMIT_CPU, (limit, limit + 5))
         signal.signal(signal.SIGXCPU, signal.SIG_DFL)
 
-        def say(thing: Any) -> None:
-            os.write(writer, json.dumps(thing).encode() + b"\n")
+        def send_to_parent(message: Any) -> None:
+            os.write(writer, json.dumps(message).encode() + b"\n")
 
         try:
-            job.work(say)
+            job.work(send_to_parent)
         except BaseException as error:  # noqa: BLE001  # the parent must receive every error
-            say({"error": f"{type(error).__name__}: {error}"[:500]})
+            send_to_parent({"error": f"{type(error).__name__}: {error}"[:500]})
     finally:
         os._exit(0)
 
 
-def _kill(pid: int) -> None:
+def _kill_process_group(pid: int) -> None:
     """Kill a child and its subprocesses, which share its process group."""
     try:
         os.killpg(pid, signal.SIGKILL)
@@ -138,19 +138,23 @@ def _kill(pid: int) -> None:
         return
 
 
-def _end(child: _Child) -> Done:
+def _reap_child(child: _Child) -> JobResult:
     _, status, usage = os.wait4(child.pid, 0)
-    _kill(child.pid)
+    _kill_process_group(child.pid)
     os.close(child.pipe)
-    said = [json.loads(line) for line in bytes(child.text).splitlines()]
-    ended = ""
+    messages = [json.loads(line) for line in bytes(child.output).splitlines()]
+    end_reason = ""
     if os.WIFSIGNALED(status):
-        number = os.WTERMSIG(status)
-        ended = (
+        signal_number = os.WTERMSIG(status)
+        end_reason = (
             "out of time"
-            if child.killed or number in (signal.SIGXCPU, signal.SIGKILL)
-            else f"signal {number}"
+            if child.killed or signal_number in (signal.SIGXCPU, signal.SIGKILL)
+            else f"signal {signal_number}"
         )
-    return Done(
-        child.job.key, said, ended, usage.ru_utime + usage.ru_stime, time.monotonic() - child.begun
+    return JobResult(
+        child.job.key,
+        messages,
+        end_reason,
+        usage.ru_utime + usage.ru_stime,
+        time.monotonic() - child.started,
     )

@@ -10,11 +10,11 @@ from functools import partial
 
 from pinfold.core.directory.records.table import On
 from pinfold.verify.mutants.declaration import Mutant
-from pinfold.verify.mutants.patching import Planting
+from pinfold.verify.mutants.patching import Patcher
 from proofs.canaries import BY_NAME, CANARIES, Canary
-from tests.mutants.from_kits import line
+from tests.mutants.from_kits import describe_from_docstring
 
-FAMILY: dict[On, str] = {
+FAMILY_BY_EVENT: dict[On, str] = {
     On.CREATE: "writing",
     On.SEALED: "writing",
     On.PIN: "holds",
@@ -34,7 +34,7 @@ FAMILY: dict[On, str] = {
     On.DELETE: "writing",
     On.FOUND: "restore",
 }
-RULE: dict[str, str] = {
+RULE_BY_FAMILY: dict[str, str] = {
     "writing": "Writes",
     "holds": "Holds",
     "move": "Migration",
@@ -43,7 +43,7 @@ RULE: dict[str, str] = {
 }
 
 
-def name_of(canary: Canary) -> str:
+def format_canary_name(canary: Canary) -> str:
     return f"{canary.transition.name} {canary.name}"
 
 
@@ -55,19 +55,29 @@ def describe_canary(canary: Canary) -> str:
     function = faulty.others if faulty.body is shipped.body else faulty.body
     if function is None:
         return "does not update the group's other copies"
-    return f"is changed to {line(function)}"
+    return f"is changed to {describe_from_docstring(function)}"
 
 
-def in_the_table(canary: Canary, patcher: Planting) -> None:
+def install_canary(canary: Canary, patcher: Patcher) -> None:
     shipped = BY_NAME[canary.transition.name]
-    patcher.rows(lambda row: canary.transition if row is shipped else row)
+    patcher.replace_transitions(
+        lambda transition: canary.transition if transition is shipped else transition
+    )
 
 
-def from_rows() -> list[Mutant]:
-    made = []
+def make_canary_mutants() -> list[Mutant]:
+    mutants = []
     for canary in CANARIES:
-        family = FAMILY[canary.transition.event]
-        what = describe_canary(canary)
-        breaks = f"{RULE[family]}; {canary.breaks}"
-        made.append(Mutant(name_of(canary), family, breaks, what, partial(in_the_table, canary)))
-    return made
+        family = FAMILY_BY_EVENT[canary.transition.event]
+        description = describe_canary(canary)
+        breaks = f"{RULE_BY_FAMILY[family]}; {canary.breaks}"
+        mutants.append(
+            Mutant(
+                format_canary_name(canary),
+                family,
+                breaks,
+                description,
+                partial(install_canary, canary),
+            )
+        )
+    return mutants

@@ -15,11 +15,11 @@ from pathlib import Path
 
 from attrs import asdict, define
 
-from tests.support.directory_harness import World
-from tests.support.node_harness import NodeWorld
+from tests.support.directory_harness import DirectoryHarness
+from tests.support.node_harness import NodeHarness
 
 ROOT = Path(__file__).resolve().parents[2]
-ELSEWHERE = re.compile(rf"{re.escape(tempfile.gettempdir())}/\S*?(?=[\s'\",:]|$)")
+TEMP_PATH = re.compile(rf"{re.escape(tempfile.gettempdir())}/\S*?(?=[\s'\",:]|$)")
 """Matches a path in the temporary folder."""
 
 INVARIANTS = "invariants"
@@ -29,7 +29,7 @@ It covers both `invariants.py` modules, and the violations that the core raises 
 """
 CRASH = "crash"
 """The oracle for an unexpected exception, which any check can encounter."""
-SHARED = (INVARIANTS, CRASH)
+SHARED_ORACLES = (INVARIANTS, CRASH)
 """The oracles that all checks share. A check that killed only through these may look for
 another.
 """
@@ -37,8 +37,8 @@ another.
 PRODUCT = ("core/", "backends/", "transport/", "pinfold/")
 OWN_ORACLES = ("pinfold/testing/", "pinfold/verify/")
 """Path prefixes of the package's checking tools. Each of their files is a separate oracle."""
-BAD = "pinfold/testing/faulty_"
-FAULTS = (
+FAULTY_BACKENDS = "pinfold/testing/faulty_"
+MUTANT_MODULES = (
     "pinfold/verify/mutants/",
     "proofs/canaries",
     "tests/cases/faults_",
@@ -51,22 +51,22 @@ FAULTS = (
 An exception that a mutant's own code raises counts as a crash, not as an oracle's verdict.
 """
 
-WORLDS = ("tests/support/directory_harness.py", "tests/support/node_harness.py")
-VOICES = frozenset(
+HARNESSES = ("tests/support/directory_harness.py", "tests/support/node_harness.py")
+EXPECTATION_METHODS = frozenset(
     method.__name__
     for method in (
-        World.changes_nothing,
-        World.refused,
-        World.create,
-        World.put,
-        World.pin,
-        World.ref,
-        World.move,
-        World.replica,
-        NodeWorld.changes_nothing,
-        NodeWorld.refused,
-        NodeWorld.put,
-        NodeWorld.read,
+        DirectoryHarness.expect_no_change,
+        DirectoryHarness.expect_refusal,
+        DirectoryHarness.create,
+        DirectoryHarness.put,
+        DirectoryHarness.pin,
+        DirectoryHarness.ref,
+        DirectoryHarness.start_move,
+        DirectoryHarness.add_replica,
+        NodeHarness.expect_no_change,
+        NodeHarness.expect_refusal,
+        NodeHarness.put,
+        NodeHarness.read,
     )
 )
 """The harness methods that assert their caller's expectation, so that the caller is the oracle.
@@ -76,7 +76,7 @@ For any other assertion in a harness, the harness is the oracle.
 
 
 @define(frozen=True)
-class Death:
+class Kill:
     """One detection of a mutant by a check.
 
     - `point` is the input: a test, world, seed, contract or slice.
@@ -97,40 +97,42 @@ class Death:
         return asdict(self)
 
 
-def independent(one: Death, other: Death) -> bool:
-    return one.driver != other.driver and one.oracle != other.oracle
+def are_independent(kill: Kill, other: Kill) -> bool:
+    return kill.driver != other.driver and kill.oracle != other.oracle
 
 
-def pair_of(deaths: list[Death]) -> tuple[Death, Death] | None:
+def find_fastest_pair(kills: list[Kill]) -> tuple[Kill, Kill] | None:
     """Return the two independent kills with the least total time, or None if no two are
     independent.
     """
-    pairs = [(a, b) for at, a in enumerate(deaths) for b in deaths[at + 1 :] if independent(a, b)]
+    pairs = [
+        (a, b) for index, a in enumerate(kills) for b in kills[index + 1 :] if are_independent(a, b)
+    ]
     return min(pairs, key=lambda pair: pair[0].seconds + pair[1].seconds, default=None)
 
 
-def oracle_of(error: BaseException) -> str:
+def identify_oracle(error: BaseException) -> str:
     """Return an exception's oracle, based on the innermost repository file in its traceback."""
     if isinstance(error, BaseExceptionGroup):
-        return oracle_of(error.exceptions[0])
+        return identify_oracle(error.exceptions[0])
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
         path = Path(frame.filename).resolve()
         if not path.is_relative_to(ROOT) or ".venv" in path.parts:
             continue
         name = path.relative_to(ROOT).as_posix()
-        if name in WORLDS and frame.name in VOICES:
+        if name in HARNESSES and frame.name in EXPECTATION_METHODS:
             continue
-        if name.startswith(FAULTS):
+        if name.startswith(MUTANT_MODULES):
             return CRASH
         if not name.startswith(PRODUCT) or (
-            name.startswith(OWN_ORACLES) and not name.startswith(BAD)
+            name.startswith(OWN_ORACLES) and not name.startswith(FAULTY_BACKENDS)
         ):
             return name
         return INVARIANTS if type(error).__name__ == "InvariantViolation" else CRASH
     return CRASH
 
 
-def line_of(error: BaseException) -> str:
+def format_failure(error: BaseException) -> str:
     """Format an exception on one line, without paths that are specific to this host."""
-    text = ELSEWHERE.sub("", " ".join(str(error).replace(f"{ROOT}/", "").split()))
+    text = TEMP_PATH.sub("", " ".join(str(error).replace(f"{ROOT}/", "").split()))
     return f"{type(error).__name__}: {text}"[:160]

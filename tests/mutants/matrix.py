@@ -9,16 +9,16 @@ from typing import Any
 from attrs import asdict, define, evolve, field
 
 from pinfold.verify.mutants.declaration import Mutant
-from tests.mutants.baseline import Survey
+from tests.mutants.baseline import Baseline
 from tests.mutants.checks import Check
-from tests.mutants.forked import Done, Job, Say
-from tests.mutants.kills import SHARED, Death, pair_of
-from tests.mutants.reach import replaced_by
-from tests.mutants.without_invariants import blind
+from tests.mutants.forked import Job, JobResult, SendMessage
+from tests.mutants.kills import SHARED_ORACLES, Kill, find_fastest_pair
+from tests.mutants.reach import find_replaced_functions
+from tests.mutants.without_invariants import disable_invariants
 
-SECOND_LOOK = 12
+EXTRA_POINTS_MAX = 12
 """The most inputs to try after a kill by a shared oracle, in search of the check's own oracle."""
-AGAIN = 4.0
+TIME_MARGIN = 4.0
 """A cell may run for this multiple of its known killer's time, if that exceeds the usual limit."""
 
 
@@ -32,7 +32,7 @@ class Cell:
 
     mutant: str
     check: str
-    deaths: list[Death] = field(factory=list)
+    deaths: list[Kill] = field(factory=list)
     tried: int = 0
     of: int = 0
     ended: str = ""
@@ -42,15 +42,15 @@ class Cell:
         return asdict(self)
 
     @classmethod
-    def from_dict(cls, told: dict[str, Any]) -> Cell:
-        return cls(**{**told, "deaths": [Death(**death) for death in told["deaths"]]})
+    def from_dict(cls, data: dict[str, Any]) -> Cell:
+        return cls(**{**data, "deaths": [Kill(**kill) for kill in data["deaths"]]})
 
     @property
-    def word(self) -> str:
+    def label(self) -> str:
         """The cell's text in the matrix.
 
         It is the CPU seconds until the first kill, `-` if no input reaches the mutated code, `~` if
-        the mutant survived until a limit, or `alive` if it survived all inputs.
+        the mutant survived until a limit, or `survivors` if it survived all inputs.
         """
         if self.deaths:
             return f"{self.deaths[0].seconds:.1f}"
@@ -59,67 +59,78 @@ class Cell:
         return "~" if self.ended else "alive"
 
 
-def points_of(
-    mutant: Mutant, check: Check, found: Survey, names: set[str], known: list[Death]
+def select_points(
+    mutant: Mutant, check: Check, baseline: Baseline, names: set[str], known_kills: list[Kill]
 ) -> list[str]:
     """Return the inputs that call any of the replaced functions in `names`.
 
     Known killers and the inputs that target the mutant come first, then the rest, fastest first.
     """
-    listed = check.of(mutant)
-    surveyed = found.points.get(check.name, {})
-    if not check.traced or not surveyed:
-        mine = [death.point for death in known if death.point in listed]
-        return list(dict.fromkeys([*mine, *listed]))
+    listed = check.points_for(mutant)
+    profiles = baseline.points.get(check.name, {})
+    if not check.traced or not profiles:
+        killer_points = [kill.point for kill in known_kills if kill.point in listed]
+        return list(dict.fromkeys([*killer_points, *listed]))
     first = [
         point
-        for point in (*(death.point for death in known), *check.first(mutant))
-        if point in surveyed
+        for point in (*(kill.point for kill in known_kills), *check.preferred_points(mutant))
+        if point in profiles
     ]
-    numbers = found.numbers(names)
-    rest = [
+    function_ids = baseline.lookup_ids(names)
+    reaching = [
         point
         for point in listed
-        if point in surveyed and (not names or surveyed[point].runs & numbers)
+        if point in profiles and (not names or profiles[point].called_ids & function_ids)
     ]
-    return list(dict.fromkeys([*first, *sorted(rest, key=lambda point: surveyed[point].seconds)]))
+    return list(
+        dict.fromkeys([*first, *sorted(reaching, key=lambda point: profiles[point].seconds)])
+    )
 
 
-def jobs(
+def make_cell_jobs(
     mutants: list[Mutant],
     checks: list[Check],
-    found: Survey,
-    have: Callable[[str, str], bool],
+    baseline: Baseline,
+    is_done: Callable[[str, str], bool],
     limit_s: float,
-    blank: Callable[[Cell], None],
-    killers: dict[str, list[Death]],
+    record_empty: Callable[[Cell], None],
+    killers: dict[str, list[Kill]],
 ) -> Iterator[Job]:
     """Yield a job for each missing cell. Pass cells without any input to `record_empty` instead.
 
     A cell with a known killer gets enough time to repeat that kill.
     """
     for mutant in mutants:
-        missing = [check for check in checks if not have(mutant.name, check.name)]
+        missing = [check for check in checks if not is_done(mutant.name, check.name)]
         # Checks with inputs that target this mutant run first.
-        missing.sort(key=lambda check: not list(check.first(mutant)))
-        names = replaced_by(mutant) if missing else set()
+        missing.sort(key=lambda check: not list(check.preferred_points(mutant)))
+        names = find_replaced_functions(mutant) if missing else set()
         for check in missing:
-            if have(mutant.name, check.name):
+            if is_done(mutant.name, check.name):
                 continue
-            known = [death for death in killers.get(mutant.name, []) if death.check == check.name]
-            points = points_of(mutant, check, found, names, known)
+            known_kills = [
+                kill for kill in killers.get(mutant.name, []) if kill.check == check.name
+            ]
+            points = select_points(mutant, check, baseline, names, known_kills)
             if points:
-                cpu_s = max([check.seconds or limit_s, *(death.seconds * AGAIN for death in known)])
+                cpu_s = max(
+                    [
+                        check.seconds or limit_s,
+                        *(kill.seconds * TIME_MARGIN for kill in known_kills),
+                    ]
+                )
                 yield Job(
                     (mutant.name, check.name, len(points)),
-                    work(mutant, check, points, cpu_s),
+                    make_cell_task(mutant, check, points, cpu_s),
                     cpu_s * 1.5 + 10,
                 )
             else:
-                blank(Cell(mutant.name, check.name))
+                record_empty(Cell(mutant.name, check.name))
 
 
-def work(mutant: Mutant, check: Check, points: list[str], cpu_s: float) -> Callable[[Say], None]:
+def make_cell_task(
+    mutant: Mutant, check: Check, points: list[str], cpu_s: float
+) -> Callable[[SendMessage], None]:
     """Return a child's task: try inputs until the check's own oracle kills the mutant or time runs
     out.
 
@@ -127,54 +138,56 @@ def work(mutant: Mutant, check: Check, points: list[str], cpu_s: float) -> Calla
     cannot cause a kill.
     """
 
-    def planted(point: str) -> Death | None:
+    def run_with_mutant(point: str) -> Kill | None:
         with mutant.inject():
             return check.run(point, mutant)
 
-    def run(say: Say) -> None:
-        begun = time.process_time()
-        more = len(points)
-        for at, point in enumerate(points, 1):
-            death = planted(point)
-            spent = time.process_time() - begun
-            say({"tried": at})
-            if death is not None:
-                say(evolve(death, seconds=round(spent, 3)).as_dict())
-                if death.oracle not in SHARED:
+    def try_points(send: SendMessage) -> None:
+        started = time.process_time()
+        remaining = len(points)
+        for tried, point in enumerate(points, 1):
+            kill = run_with_mutant(point)
+            spent = time.process_time() - started
+            send({"tried": tried})
+            if kill is not None:
+                send(evolve(kill, seconds=round(spent, 3)).as_dict())
+                if kill.oracle not in SHARED_ORACLES:
                     return
-                with blind():
-                    seen = planted(point)
-                if seen is not None and seen.oracle not in SHARED:
-                    say(
+                with disable_invariants():
+                    own_kill = run_with_mutant(point)
+                if own_kill is not None and own_kill.oracle not in SHARED_ORACLES:
+                    send(
                         evolve(
-                            seen, seconds=round(time.process_time() - begun, 3), blind=True
+                            own_kill, seconds=round(time.process_time() - started, 3), blind=True
                         ).as_dict()
                     )
                     return
-                more = min(more, SECOND_LOOK)
-            more -= 1
-            if more <= 0:
+                remaining = min(remaining, EXTRA_POINTS_MAX)
+            remaining -= 1
+            if remaining <= 0:
                 return
             if spent > cpu_s:
-                say({"ended": f"{cpu_s:.0f} s"})
+                send({"ended": f"{cpu_s:.0f} s"})
                 return
 
-    return run
+    return try_points
 
 
-def cell_of(done: Done) -> Cell:
+def build_cell(result: JobResult) -> Cell:
     """Build a cell from the messages of the child that ran it."""
-    mutant, check, of = done.key
-    cell = Cell(mutant, check, of=of, ended=done.ended, seconds=round(done.cpu_s, 3))
-    for said in done.said:
-        if "tried" in said:
-            cell.tried = said["tried"]
-        elif "ended" in said:
-            cell.ended = said["ended"]
-        elif "error" in said:
-            cell.ended = said["error"]
+    mutant, check, point_count = result.key
+    cell = Cell(
+        mutant, check, of=point_count, ended=result.end_reason, seconds=round(result.cpu_s, 3)
+    )
+    for message in result.messages:
+        if "tried" in message:
+            cell.tried = message["tried"]
+        elif "ended" in message:
+            cell.ended = message["ended"]
+        elif "error" in message:
+            cell.ended = message["error"]
         else:
-            cell.deaths.append(Death(**said))
+            cell.deaths.append(Kill(**message))
     return cell
 
 
@@ -182,35 +195,39 @@ def cell_of(done: Done) -> Cell:
 class Verdict:
     """The outcome of a deep run. The run passes only if all four lists are empty."""
 
-    alive: list[str] = field(factory=list)
+    survivors: list[str] = field(factory=list)
     """Mutants that no check killed."""
-    lonely: list[str] = field(factory=list)
+    without_pair: list[str] = field(factory=list)
     """Mutants that were killed, but not by two independent checks."""
-    idle: list[str] = field(factory=list)
+    idle_checks: list[str] = field(factory=list)
     """Checks that killed no mutant."""
-    null: list[str] = field(factory=list)
+    baseline_failures: list[str] = field(factory=list)
     """Failures on the unmodified code."""
-    pairs: dict[str, tuple[Death, Death]] = field(factory=dict)
+    pairs: dict[str, tuple[Kill, Kill]] = field(factory=dict)
 
     @property
-    def well(self) -> bool:
-        return not (self.alive or self.lonely or self.idle or self.null)
+    def passed(self) -> bool:
+        return not (
+            self.survivors or self.without_pair or self.idle_checks or self.baseline_failures
+        )
 
 
-def judge(mutants: list[Mutant], checks: list[str], cells: list[Cell], null: list[str]) -> Verdict:
-    verdict = Verdict(null=null)
-    deaths: dict[str, list[Death]] = {}
+def compute_verdict(
+    mutants: list[Mutant], checks: list[str], cells: list[Cell], baseline_failures: list[str]
+) -> Verdict:
+    verdict = Verdict(baseline_failures=baseline_failures)
+    kills: dict[str, list[Kill]] = {}
     for cell in cells:
-        deaths.setdefault(cell.mutant, []).extend(cell.deaths)
+        kills.setdefault(cell.mutant, []).extend(cell.deaths)
     for mutant in mutants:
-        mine = deaths.get(mutant.name, [])
-        pair = pair_of(mine)
+        mutant_kills = kills.get(mutant.name, [])
+        pair = find_fastest_pair(mutant_kills)
         if pair is not None:
             verdict.pairs[mutant.name] = pair
-        elif mine:
-            verdict.lonely.append(mutant.name)
+        elif mutant_kills:
+            verdict.without_pair.append(mutant.name)
         else:
-            verdict.alive.append(mutant.name)
-    killing = {cell.check for cell in cells if cell.deaths}
-    verdict.idle = [check for check in checks if check not in killing]
+            verdict.survivors.append(mutant.name)
+    killing_checks = {cell.check for cell in cells if cell.deaths}
+    verdict.idle_checks = [check for check in checks if check not in killing_checks]
     return verdict

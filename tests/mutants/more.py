@@ -12,7 +12,7 @@ from pinfold.core.directory.handlers import pinning, sessions
 from pinfold.core.directory.records import ledger
 from pinfold.core.evolve import evolve
 from pinfold.loops.directory import DirectoryLoop
-from tests.cases.switches import wrapped, wrapped_method
+from tests.cases.switches import wrap_function, wrap_method
 from tests.mutants.record import declare_test_mutant
 
 
@@ -20,17 +20,15 @@ from tests.mutants.record import declare_test_mutant
     "lease expiry",
     "Directory restart and restore; Paused directory; HOLD-2",
     "the whole length of a directory pause counts against leases",
-    tests=(
-        "test_a_pause_is_one_step_in_every_life_of_a_directory_and_what_is_between_them_is_none",
-    ),
+    tests=("test_clock_caps_pauses_and_ignores_downtime",),
 )
 def pause_advances_lease_clock(patch: pytest.MonkeyPatch) -> None:
 
-    def step(whole: Any, directory: Directory, event: Any, now: int) -> Any:
+    def step_without_time_limit(original: Any, directory: Directory, event: Any, now: int) -> Any:
         directory.config = evolve(directory.config, max_step_ms=10**12)
-        return whole(directory, event, now)
+        return original(directory, event, now)
 
-    wrapped_method(patch, Directory, "step", step)
+    wrap_method(patch, Directory, "step", step_without_time_limit)
 
 
 @declare_test_mutant(
@@ -40,30 +38,30 @@ def pause_advances_lease_clock(patch: pytest.MonkeyPatch) -> None:
 )
 def moves_never_back_off(patch: pytest.MonkeyPatch) -> None:
 
-    def read_off(whole: Any, *given: Any, **known: Any) -> Any:
-        found = whole(*given, **known)
-        found.backoff_ms = 0
-        return found
+    def gather_without_backoff(original: Any, *args: Any, **overrides: Any) -> Any:
+        facts = original(*args, **overrides)
+        facts.backoff_ms = 0
+        return facts
 
-    wrapped(patch, ledger.gather_facts, read_off)
+    wrap_function(patch, ledger.gather_facts, gather_without_backoff)
 
 
 @declare_test_mutant(
     "exactly-once",
     "Limits; Exactly-once, ordered commands; Repeated command",
     "the directory accepts sequence numbers beyond a session's window",
-    tests=("[window_full]", "test_a_number_beyond_the_window_is_refused_and_stays_unused"),
+    tests=("[window_full]", "test_command_beyond_window_leaves_its_number_unused"),
 )
-def windows_have_no_end(patch: pytest.MonkeyPatch) -> None:
+def sequence_window_is_unbounded(patch: pytest.MonkeyPatch) -> None:
 
-    def admit(whole: Any, turn: Any, command: Any) -> Any:
-        turn.config, before = evolve(turn.config, window=10**9), turn.config
+    def check_without_window(original: Any, ctx: Any, command: Any) -> Any:
+        ctx.config, before = evolve(ctx.config, window=10**9), ctx.config
         try:
-            return whole(turn, command)
+            return original(ctx, command)
         finally:
-            turn.config = before
+            ctx.config = before
 
-    wrapped(patch, sessions.check_sequence, admit)
+    wrap_function(patch, sessions.check_sequence, check_without_window)
 
 
 @declare_test_mutant(
@@ -71,29 +69,29 @@ def windows_have_no_end(patch: pytest.MonkeyPatch) -> None:
     "Exactly-once, ordered commands; REFUSE-1",
     "a refused command counts as a use of its group",
 )
-def refusals_leave_a_trace(patch: pytest.MonkeyPatch) -> None:
+def refusal_counts_as_use(patch: pytest.MonkeyPatch) -> None:
 
-    def refuse(whole: Any, turn: Any, g: Any, *given: Any) -> Any:
-        pinning.record_use(turn, g.id)
-        return whole(turn, g, *given)
+    def record_use_then_refuse(original: Any, ctx: Any, group: Any, *args: Any) -> Any:
+        pinning.record_use(ctx, group.id)
+        return original(ctx, group, *args)
 
-    wrapped(patch, ledger._make_refusal, refuse)
+    wrap_function(patch, ledger._make_refusal, record_use_then_refuse)
 
 
 @declare_test_mutant(
     "client",
     "Reads; Superseded directory; LIN-1; ROUTE-1",
     "a superseded directory keeps responding, and clients accept its stale responses",
-    tests=("test_a_deposed_directory_cannot_resume_a_session_as_it_was_before_its_successor",),
+    tests=("test_superseded_directory_cannot_resume_old_session",),
 )
-def old_answers_are_used(patch: pytest.MonkeyPatch) -> None:
+def stale_responses_are_accepted(patch: pytest.MonkeyPatch) -> None:
 
-    def told(whole: Any, turn: Any, event: Any) -> Any:
-        state = turn.state
+    def accept_stale_response(original: Any, ctx: Any, event: Any) -> Any:
+        state = ctx.state
         newest = state.term, state.revision
         state.term, state.revision = 0, 0
-        whole(turn, event)
+        original(ctx, event)
         state.term, state.revision = max(newest, (state.term, state.revision))
 
-    wrapped(patch, client.on_query_answer, told)
+    wrap_function(patch, client.on_query_answer, accept_stale_response)
     patch.setattr(DirectoryLoop, "_check_not_superseded", lambda _: None)

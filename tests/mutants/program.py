@@ -14,16 +14,16 @@ from attrs import define
 
 from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants import fast, report
-from tests.mutants.baseline import Survey, survey
-from tests.mutants.checks import Check, checks
+from tests.mutants.baseline import Baseline, extend_baseline
+from tests.mutants.checks import Check, build_checks
 from tests.mutants.forked import run_all
-from tests.mutants.kills import ROOT, Death, pair_of
-from tests.mutants.matrix import Cell, cell_of, jobs, judge
-from tests.mutants.registry import mutants
+from tests.mutants.kills import ROOT, Kill, find_fastest_pair
+from tests.mutants.matrix import Cell, build_cell, compute_verdict, make_cell_jobs
+from tests.mutants.registry import load_mutants
 from tests.mutants.tests_run import TestPoints
 
-KEPT = ROOT / "build" / "mutants"
-OPTIONS = (
+RESULTS_FOLDER = ROOT / "build" / "mutants"
+PYTEST_OPTIONS = (
     "-s",
     "-p",
     "no:terminal",
@@ -41,7 +41,7 @@ OPTIONS = (
 
 
 @define(frozen=True)
-class Given:
+class Arguments:
     """The parsed command-line arguments."""
 
     deep: bool = False
@@ -55,148 +55,182 @@ class Given:
     write: bool = False
 
 
-class Instead:
+class MatrixPlugin:
     """A pytest plugin that calls `body` with the collected tests instead of running them."""
 
     def __init__(self, body: Callable[[TestPoints], int]) -> None:
         self.points = TestPoints()
         self.body = body
-        self.code = 2
+        self.exit_code = 2
 
     def pytest_sessionstart(self, session: pytest.Session) -> None:
         session.config.pluginmanager.register(self.points)
 
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
         if session.testsfailed:
-            tell(f"{session.testsfailed} test modules could not be collected")
+            log_progress(f"{session.testsfailed} test modules could not be collected")
             return True
-        self.points.take(session.items)
+        self.points.add_tests(session.items)
         # Create one temporary folder for all children.
         session.config._tmp_path_factory.getbasetemp()  # type: ignore[attr-defined]
-        self.code = self.body(self.points)
+        self.exit_code = self.body(self.points)
         return True
 
 
-def tell(line: str) -> None:
+def log_progress(line: str) -> None:
     print(line, file=sys.stderr, flush=True)
 
 
-def program(given: Given) -> int:
+def run_matrix(arguments: Arguments) -> int:
     """Run the kill matrix and return the exit code."""
-    unknown = [name for name in given.mutant if name not in mutants()]
+    unknown = [name for name in arguments.mutant if name not in load_mutants()]
     if unknown:
-        tell(f"unknown mutant {unknown[0]}; choose from: {', '.join(mutants())}")
+        log_progress(f"unknown mutant {unknown[0]}; choose from: {', '.join(load_mutants())}")
         return 2
     chosen = [
-        mutant for name, mutant in mutants().items() if not given.mutant or name in given.mutant
+        mutant
+        for name, mutant in load_mutants().items()
+        if not arguments.mutant or name in arguments.mutant
     ]
-    if given.deep:
-        instead = Instead(lambda tests: deep(given, chosen, tests))
+    if arguments.deep:
+        plugin = MatrixPlugin(lambda tests: run_deep(arguments, chosen, tests))
         files: Iterable[str] = ["tests"]
     else:
-        named = commit() if given.write and not given.mutant else ""
-        instead = Instead(
-            lambda tests: fast.run(chosen, checks(tests), given.jobs, given.json, tell, named)
+        commit = read_git_commit() if arguments.write and not arguments.mutant else ""
+        plugin = MatrixPlugin(
+            lambda tests: fast.run_fast(
+                chosen, build_checks(tests), arguments.jobs, arguments.json, log_progress, commit
+            )
         )
-        files = fast.files(chosen)
-    ended = pytest.main([*OPTIONS, *(str(ROOT / file) for file in files)], plugins=[instead])
-    if instead.code == 2:
-        tell(f"pytest ended with {ended}")
-    return instead.code
+        files = fast.list_killer_files(chosen)
+    pytest_exit_code = pytest.main(
+        [*PYTEST_OPTIONS, *(str(ROOT / file) for file in files)], plugins=[plugin]
+    )
+    if plugin.exit_code == 2:
+        log_progress(f"pytest ended with {pytest_exit_code}")
+    return plugin.exit_code
 
 
-def deep(given: Given, chosen: list[Mutant], tests: TestPoints) -> int:
+def run_deep(arguments: Arguments, chosen: list[Mutant], tests: TestPoints) -> int:
     listed = [
-        check for name, check in checks(tests).items() if not given.check or name in given.check
+        check
+        for name, check in build_checks(tests).items()
+        if not arguments.check or name in arguments.check
     ]
-    KEPT.mkdir(parents=True, exist_ok=True)
-    if given.fresh:
-        for path in KEPT.glob("*.json*"):
+    RESULTS_FOLDER.mkdir(parents=True, exist_ok=True)
+    if arguments.fresh:
+        for path in RESULTS_FOLDER.glob("*.json*"):
             path.unlink()
-    begun = time.monotonic()
+    started = time.monotonic()
     for check in listed:
-        check.warm()
-    found = _surveyed(listed, given.jobs, not given.pairs)
-    cells = _celled(given, chosen, listed, found)
+        check.warm_up()
+    baseline = _prepare_baseline(listed, arguments.jobs, not arguments.pairs)
+    cells = _run_missing_cells(arguments, chosen, listed, baseline)
     names = {check.name for check in listed}
     cells = [cell for cell in cells if cell.check in names]
-    verdict = judge(chosen, [check.name for check in listed], cells, found.died)
-    told = report.Told(
-        chosen, listed, cells, verdict, found, time.monotonic() - begun, commit(), given.seconds
+    verdict = compute_verdict(chosen, [check.name for check in listed], cells, baseline.failures)
+    run_report = report.RunReport(
+        chosen,
+        listed,
+        cells,
+        verdict,
+        baseline,
+        time.monotonic() - started,
+        read_git_commit(),
+        arguments.seconds,
     )
-    if given.write:
-        fast.write(verdict, mutants())
-        if not (given.mutant or given.check or given.pairs):
-            report.write(report.page(told))
-    if given.json:
-        print(json.dumps(report.document(told), indent=1))
+    if arguments.write:
+        fast.save_killers(verdict, load_mutants())
+        if not (arguments.mutant or arguments.check or arguments.pairs):
+            report.write_page(report.format_matrix_page(run_report))
+    if arguments.json:
+        print(json.dumps(report.build_json_report(run_report), indent=1))
     else:
-        print("\n".join(report.lines(told)))
-    return 0 if verdict.well else 1
+        print("\n".join(report.format_report(run_report)))
+    return 0 if verdict.passed else 1
 
 
-def _surveyed(listed: list[Check], parallel: int, extend: bool) -> Survey:
-    path = KEPT / "survey.json"
-    known = Survey.load(path) if path.exists() else Survey()
-    known.died = [
-        line for line in known.died if not any(line.startswith(check.name) for check in listed)
+def _prepare_baseline(listed: list[Check], parallel: int, extend: bool) -> Baseline:
+    path = RESULTS_FOLDER / "survey.json"
+    baseline = Baseline.load(path) if path.exists() else Baseline()
+    baseline.failures = [
+        line
+        for line in baseline.failures
+        if not any(line.startswith(check.name) for check in listed)
     ]
     for check in listed:
-        kept = known.points.get(check.name, {})
-        known.points[check.name] = {
-            point: one for point, one in kept.items() if point in set(check.points)
+        saved = baseline.points.get(check.name, {})
+        baseline.points[check.name] = {
+            point: profile for point, profile in saved.items() if point in set(check.points)
         }
     if not extend:
-        return known
-    return survey([check for check in listed if check.traced], parallel, tell, known, path)
+        return baseline
+    return extend_baseline(
+        [check for check in listed if check.traced], parallel, log_progress, baseline, path
+    )
 
 
-def _celled(given: Given, chosen: list[Mutant], listed: list[Check], found: Survey) -> list[Cell]:
-    path = KEPT / "cells.jsonl"
-    cells = read(path)
+def _run_missing_cells(
+    arguments: Arguments, chosen: list[Mutant], listed: list[Check], baseline: Baseline
+) -> list[Cell]:
+    path = RESULTS_FOLDER / "cells.jsonl"
+    cells = load_cells(path)
     names = {mutant.name for mutant in chosen}
-    wanted = len(names) * len(listed)
+    total = len(names) * len(listed)
 
-    def have(mutant: str, check: str) -> bool:
+    def is_cell_done(mutant: str, check: str) -> bool:
         if (
-            given.pairs
-            and pair_of(
-                [death for one in listed for death in deaths(cells.get((mutant, one.name)))]
+            arguments.pairs
+            and find_fastest_pair(
+                [
+                    kill
+                    for each in listed
+                    for kill in list_cell_kills(cells.get((mutant, each.name)))
+                ]
             )
             is not None
         ):
             return True
         return (mutant, check) in cells
 
-    at = sum(
-        1 for mutant, check in cells if mutant in names and check in {one.name for one in listed}
+    done_count = sum(
+        1 for mutant, check in cells if mutant in names and check in {each.name for each in listed}
     )
     with path.open("a") as file:
 
-        def keep(cell: Cell) -> None:
-            nonlocal at
+        def save_cell(cell: Cell) -> None:
+            nonlocal done_count
             cells[cell.mutant, cell.check] = cell
             file.write(json.dumps(cell.as_dict()) + "\n")
             file.flush()
-            at += 1
+            done_count += 1
             if cell.of:
-                tell(
-                    f"[{at}/{wanted}] {cell.mutant} x {cell.check}: {cell.word} "
+                log_progress(
+                    f"[{done_count}/{total}] {cell.mutant} x {cell.check}: {cell.label} "
                     f"{cell.deaths[0].said if cell.deaths else ''}"
                 )
 
-        for done in run_all(
-            jobs(chosen, listed, found, have, given.seconds, keep, fast.known()), given.jobs
+        for result in run_all(
+            make_cell_jobs(
+                chosen,
+                listed,
+                baseline,
+                is_cell_done,
+                arguments.seconds,
+                save_cell,
+                fast.load_killers(),
+            ),
+            arguments.jobs,
         ):
-            keep(cell_of(done))
+            save_cell(build_cell(result))
     return [cell for (mutant, _), cell in cells.items() if mutant in names]
 
 
-def deaths(cell: Cell | None) -> list[Death]:
+def list_cell_kills(cell: Cell | None) -> list[Kill]:
     return cell.deaths if cell is not None else []
 
 
-def read(path: Path) -> dict[tuple[str, str], Cell]:
+def load_cells(path: Path) -> dict[tuple[str, str], Cell]:
     """Return the cells that earlier runs saved. Skip a truncated line."""
     found: dict[tuple[str, str], Cell] = {}
     for line in path.read_text().splitlines() if path.exists() else ():
@@ -208,12 +242,12 @@ def read(path: Path) -> dict[tuple[str, str], Cell]:
     return found
 
 
-def commit() -> str:
-    done = subprocess.run(
+def read_git_commit() -> str:
+    result = subprocess.run(
         ["git", "rev-parse", "--short", "HEAD"],
         cwd=ROOT,
         capture_output=True,
         text=True,
         check=False,
     )
-    return done.stdout.strip() or "none"
+    return result.stdout.strip() or "none"

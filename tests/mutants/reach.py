@@ -22,7 +22,7 @@ from tests.mutants.kills import PRODUCT, ROOT
 
 
 @cache
-def name_of(code: CodeType) -> str:
+def format_code_name(code: CodeType) -> str:
     """Return a name such as `core/driver.py:Driver.flush`, or "" for code outside the product."""
     path = Path(code.co_filename)
     if ".venv" in path.parts or not path.is_absolute():
@@ -35,15 +35,15 @@ def name_of(code: CodeType) -> str:
 
 
 @contextmanager
-def watched() -> Iterator[set[CodeType]]:
+def trace_calls() -> Iterator[set[CodeType]]:
     """Collect the code objects of all functions called in a `with` block, also in new threads."""
     seen: set[CodeType] = set()
 
-    def called(frame: FrameType, event: str, argument: Any) -> None:
+    def on_call(frame: FrameType, event: str, argument: Any) -> None:
         seen.add(frame.f_code)
 
-    threading.settrace(called)
-    sys.settrace(called)
+    threading.settrace(on_call)
+    sys.settrace(on_call)
     try:
         yield seen
     finally:
@@ -51,33 +51,33 @@ def watched() -> Iterator[set[CodeType]]:
         threading.settrace(None)  # type: ignore[arg-type]
 
 
-def names(seen: set[CodeType]) -> list[str]:
+def list_code_names(seen: set[CodeType]) -> list[str]:
     # Copy the set, because other threads may still add to it.
-    return sorted({name for code in seen.copy() if (name := name_of(code))})
+    return sorted({name for code in seen.copy() if (name := format_code_name(code))})
 
 
-Place = tuple[str, Any]
+Binding = tuple[str, Any]
 
 
-def _things() -> dict[Place, Any]:
+def _snapshot_bindings() -> dict[Binding, Any]:
     """Return the current value of every module global, dict entry and class attribute of
     pinfold.
     """
-    found: dict[Place, Any] = {}
+    found: dict[Binding, Any] = {}
     for module_name, module in list(sys.modules.items()):
         if module_name.partition(".")[0] != "pinfold":
             continue
         for name, value in list(vars(module).items()):
             if name.startswith("__"):
                 continue
-            place = f"{module_name}.{name}"
-            found[place, None] = value
+            binding = f"{module_name}.{name}"
+            found[binding, None] = value
             if type(value) is dict:
-                found.update({(place, repr(key)): entry for key, entry in value.items()})
+                found.update({(binding, repr(key)): entry for key, entry in value.items()})
             elif isinstance(value, type) and value.__module__ == module_name:
                 found.update(
                     {
-                        (place, key): entry
+                        (binding, key): entry
                         for key, entry in vars(value).items()
                         if key[:2] != "__" or callable(entry)
                     }
@@ -85,44 +85,54 @@ def _things() -> dict[Place, Any]:
     return found
 
 
-def _code_of(thing: Any, other: Any) -> Iterator[CodeType]:
+def _iter_code_objects(original: Any, replacement: Any) -> Iterator[CodeType]:
     """Yield the code objects that run when `original` is used.
 
     For a class that is replaced by a subclass, yield only the methods that the subclass overrides.
     """
-    if isinstance(thing, functools.partial):
-        thing = thing.func
-    if isinstance(thing, Transition):
-        for function in (thing.body, thing.others, *(check.predicate for check in thing.checks)):
+    if isinstance(original, functools.partial):
+        original = original.func
+    if isinstance(original, Transition):
+        for function in (
+            original.body,
+            original.others,
+            *(check.predicate for check in original.checks),
+        ):
             if function is not None:
                 yield function.__code__
-    elif isinstance(thing, tuple):
-        for part in thing:
-            yield from _code_of(part, None)
-    elif isinstance(thing, type):
-        for base in getattr(other, "__mro__", ()):
-            if base is thing:
+    elif isinstance(original, tuple):
+        for part in original:
+            yield from _iter_code_objects(part, None)
+    elif isinstance(original, type):
+        for base in getattr(replacement, "__mro__", ()):
+            if base is original:
                 break
             for name in vars(base):
-                yield from _code_of(getattr(thing, name, None), None)
-    elif isinstance(thing, staticmethod | classmethod):
-        yield from _code_of(thing.__func__, None)
+                yield from _iter_code_objects(getattr(original, name, None), None)
+    elif isinstance(original, staticmethod | classmethod):
+        yield from _iter_code_objects(original.__func__, None)
     else:
-        code = getattr(thing, "__code__", None)
+        code = getattr(original, "__code__", None)
         if isinstance(code, CodeType):
             yield code
 
 
-def replaced_by(mutant: Mutant, things: Callable[[], dict[Place, Any]] = _things) -> set[str]:
+def find_replaced_functions(
+    mutant: Mutant, snapshot: Callable[[], dict[Binding, Any]] = _snapshot_bindings
+) -> set[str]:
     """Return the names of the functions that a mutant replaces, or an empty set if they are
     unknown.
     """
-    before = things()
+    before = snapshot()
     with mutant.inject():
-        after = things()
+        after = snapshot()
     found: set[str] = set()
-    for place, thing in before.items():
-        other = after.get(place)
-        if other is not thing:
-            found.update(name for code in _code_of(thing, other) if (name := name_of(code)))
+    for binding, original in before.items():
+        replacement = after.get(binding)
+        if replacement is not original:
+            found.update(
+                name
+                for code in _iter_code_objects(original, replacement)
+                if (name := format_code_name(code))
+            )
     return found

@@ -27,7 +27,7 @@ FAMILIES = (
     "client",
 )
 
-NOTHING = Mutant("nothing", "", "", "the unmodified code", lambda patcher: None)
+NULL_MUTANT = Mutant("nothing", "", "", "the unmodified code", lambda patcher: None)
 """The null mutant. Every check must pass under it, or a failure of that check proves nothing."""
 
 declare_test_mutant = partial(declare_mutant, make_patcher=pytest.MonkeyPatch)

@@ -8,26 +8,26 @@ from attrs import evolve
 
 from pinfold.verify.mutants import MUTANTS as SHIPPED
 from pinfold.verify.mutants.declaration import Mutant, find_mutants
-from pinfold.verify.mutants.patching import Planting
+from pinfold.verify.mutants.patching import Patcher
 from tests.cases import mutants as case_mutants
 from tests.model_based import test_mutants_die as model
 from tests.mutants import more
-from tests.mutants.from_kits import from_stores, from_tiers
-from tests.mutants.from_rows import from_rows
+from tests.mutants.from_kits import make_store_mutants, make_tier_mutants
+from tests.mutants.from_rows import make_canary_mutants
 
 # The model checker steps the state machines without the driver, so this one bug needs two patches.
 CHECKER_HALF = SHIPPED["speaks_before_the_commit"]
-DRIVER_HALF = model.words_leave_before_they_are_durable
+DRIVER_HALF = model.driver_sends_before_commit
 
 
-def apply_both_halves(patcher: Planting) -> None:
+def apply_both_halves(patcher: Patcher) -> None:
     """Make both the model checker and the driver send outputs before their commit."""
     CHECKER_HALF.apply(patcher)
     DRIVER_HALF.apply(patcher)
 
 
 @cache
-def mutants() -> dict[str, Mutant]:
+def load_mutants() -> dict[str, Mutant]:
     """Return all mutants by name. Raise `ValueError` if two have the same name."""
     listed = [
         *(
@@ -36,9 +36,9 @@ def mutants() -> dict[str, Mutant]:
         ),
         *(mutant for mutant in model.TEST_ONLY if mutant is not DRIVER_HALF),
         *case_mutants.TEST_ONLY,
-        *from_rows(),
-        *from_stores(),
-        *from_tiers(),
+        *make_canary_mutants(),
+        *make_store_mutants(),
+        *make_tier_mutants(),
         *find_mutants(vars(more)),
     ]
     by_name = {mutant.name: mutant for mutant in listed}

@@ -11,7 +11,7 @@ from pinfold.verify.simulator import make_plan
 from pinfold.verify.simulator.model import Run
 from pinfold.verify.simulator.run import PROFILES, Failure, generate_steps, run_steps
 from tests.model_based import test_mutants_die as model
-from tests.mutants.kills import Death, line_of, oracle_of
+from tests.mutants.kills import Kill, format_failure, identify_oracle
 
 DRIVER = "seeds"
 SEEDS = {"mixed": 12, "diet": 24, "memory": 4}
@@ -20,10 +20,10 @@ SEEDS = {"mixed": 12, "diet": 24, "memory": 4}
 "diet" stands for the mutant's entry in `TARGETED_RUNS`, whose actions lead to the bug.
 """
 STEPS = 150
-HISTORY = "pinfold/verify/history/check.py"
+HISTORY_ORACLE = "pinfold/verify/history/check.py"
 
 
-def points() -> list[str]:
+def list_seed_points() -> list[str]:
     return [
         f"{profile} {seed}"
         for profile in [*PROFILES, "diet"]
@@ -31,27 +31,41 @@ def points() -> list[str]:
     ]
 
 
-def first(mutant: Mutant) -> list[str]:
+def list_targeted_seeds(mutant: Mutant) -> list[str]:
     """Return the seeds of the mutant's targeted run, if it has one. They are tried first."""
-    return [f"diet {seed}" for seed in range(SEEDS["diet"])] if mutant.name in model.DIETS else []
+    return (
+        [f"diet {seed}" for seed in range(SEEDS["diet"])]
+        if mutant.name in model.TARGETED_RUNS
+        else []
+    )
 
 
-def run(point: str, mutant: Mutant) -> Death | None:
+def run_simulator(point: str, mutant: Mutant) -> Kill | None:
     profile, _, number = point.partition(" ")
     seed = int(number)
-    ended: Run | Failure
+    outcome: Run | Failure
     if profile != "diet":
-        ended = make_plan(seed, profile=profile, steps=STEPS).execute()
-    elif mutant.name in model.DIETS:
-        wheel, changes = model.DIETS[mutant.name]
-        ended = run_steps(seed, generate_steps(seed, STEPS, wheel), **changes)
+        outcome = make_plan(seed, profile=profile, steps=STEPS).execute()
+    elif mutant.name in model.TARGETED_RUNS:
+        action_table, changes = model.TARGETED_RUNS[mutant.name]
+        outcome = run_steps(seed, generate_steps(seed, STEPS, action_table), **changes)
     else:
         return None
-    if isinstance(ended, Failure):
-        return Death("simulator", DRIVER, point, oracle_of(ended.error), line_of(ended.error))
-    verdict = history_check.check_history(ended.world.recorder.history(complete=True))
+    if isinstance(outcome, Failure):
+        return Kill(
+            "simulator",
+            DRIVER,
+            point,
+            identify_oracle(outcome.error),
+            format_failure(outcome.error),
+        )
+    verdict = history_check.check_history(outcome.world.recorder.history(complete=True))
     if verdict.status != "violated":
         return None
-    return Death(
-        "simulator", DRIVER, point, HISTORY, " ".join(verdict.format_lines()[0].split())[:160]
+    return Kill(
+        "simulator",
+        DRIVER,
+        point,
+        HISTORY_ORACLE,
+        " ".join(verdict.format_lines()[0].split())[:160],
     )

@@ -14,9 +14,9 @@ from _pytest.runner import runtestprotocol
 
 from pinfold.testing import StoreConformance, TierConformance
 from pinfold.verify.mutants.declaration import Mutant
-from tests.mutants.kills import Death, line_of, oracle_of
+from tests.mutants.kills import Kill, format_failure, identify_oracle
 
-FILES: dict[str, tuple[str, ...]] = {
+FILES_BY_CHECK: dict[str, tuple[str, ...]] = {
     "table": ("tests/core/directory/test_table.py", "tests/core/directory/test_transitions.py"),
     "transcripts": ("tests/core/test_scenarios.py",),
     "Hypothesis": (
@@ -35,7 +35,7 @@ Bug cases are recognized by their folder, and conformance tests by their class. 
 tests.
 """
 
-ELSEWHERE = (
+EXCLUDED_FILES = (
     "tests/project/test_conventions.py",
     "tests/project/test_packaging.py",
     "tests/verify/test_mutants.py",
@@ -76,12 +76,12 @@ They test the other checks, the docs or the packaging, or run a whole cluster fo
 """
 
 EXCLUDED_TESTS = (
-    "test_several_processes_write_read_list_and_delete_at_once",
-    "test_a_walk_is_the_same_under_every_hash_seed",
-    "test_the_same_seed_gives_the_same_run_under_any_hash_seed",
-    "test_the_story_of_a_seeded_fault_breaks_where_the_fault_is",
-    "test_each_seeded_fault_has_its_story",
-    "test_the_explorer_writes_a_story_that_passes_and_breaks_with_the_fault",
+    "test_processes_use_shared_store_concurrently",
+    "test_random_walk_is_independent_of_hash_seed",
+    "test_inproc_wire_is_independent_of_hash_seed",
+    "test_counterexample_fails_under_its_mutant",
+    "test_every_mutant_has_a_counterexample",
+    "test_model_checker_reproduces_stored_counterexample",
 )
 """Tests that are not inputs of any check.
 
@@ -89,19 +89,19 @@ They either run subprocesses, which do not have the mutant, or inject or list mu
 """
 
 
-def check_of(item: pytest.Item) -> str:
+def classify_test(item: pytest.Item) -> str:
     """Return the name of the check that a test belongs to, or "" if there is none."""
     path, _, name = item.nodeid.partition("::")
-    if name.partition("[")[0] in EXCLUDED_TESTS or is_of_the_explorer(item):
+    if name.partition("[")[0] in EXCLUDED_TESTS or is_counterexample_replay(item):
         return ""
-    for check, files in FILES.items():
+    for check, files in FILES_BY_CHECK.items():
         if path in files:
             return check
-    if path in ELSEWHERE or not path.startswith("tests/"):
+    if path in EXCLUDED_FILES or not path.startswith("tests/"):
         return ""
     cls = getattr(item, "cls", None)
     if cls is not None and issubclass(cls, StoreConformance | TierConformance):
-        if getattr(item, "originalname", "") in kit_tests(cls):
+        if getattr(item, "originalname", "") in list_conformance_tests(cls):
             return "conformance"
     if path.startswith("tests/cases/"):
         return "cases"
@@ -110,7 +110,7 @@ def check_of(item: pytest.Item) -> str:
     return "unit"
 
 
-def is_of_the_explorer(item: pytest.Item) -> bool:
+def is_counterexample_replay(item: pytest.Item) -> bool:
     """Return whether a test replays a counterexample that the model checker found.
 
     Such a test is not a scripted scenario, and it is replayed with its own mutant.
@@ -120,7 +120,7 @@ def is_of_the_explorer(item: pytest.Item) -> bool:
     return isinstance(path, Path) and path.parent.name == "explorer"
 
 
-def kit_tests(cls: type) -> set[str]:
+def list_conformance_tests(cls: type) -> set[str]:
     """Return the names of the tests that a class inherits from a public conformance suite."""
     found: set[str] = set()
     for base in cls.__mro__:
@@ -136,44 +136,48 @@ class TestPoints:
 
     def __init__(self) -> None:
         self.items: dict[str, dict[str, pytest.Item]] = {}
-        self.failed: BaseException | None = None
+        self.failure: BaseException | None = None
 
-    def take(self, items: Iterable[pytest.Item]) -> None:
+    def add_tests(self, items: Iterable[pytest.Item]) -> None:
         for item in items:
-            check = check_of(item)
+            check = classify_test(item)
             if check:
                 self.items.setdefault(check, {})[item.nodeid] = item
 
-    def of_check(self, name: str) -> list[str]:
+    def list_test_ids(self, name: str) -> list[str]:
         return list(self.items.get(name, {}))
 
-    def first(self, name: str) -> Callable[[Mutant], list[str]]:
+    def make_test_selector(self, name: str) -> Callable[[Mutant], list[str]]:
         """Return a function that lists the tests of check `name` that target a mutant.
 
         These are the tests of the mutant's bug case, and those in `Mutant.tests`.
         """
 
-        def made_for(mutant: Mutant) -> list[str]:
-            wanted = [*mutant.tests, *([f"::test_{mutant.case.lower()}_"] if mutant.case else [])]
+        def list_targeting_tests(mutant: Mutant) -> list[str]:
+            patterns = [*mutant.tests, *([f"::test_{mutant.case.lower()}_"] if mutant.case else [])]
             return [
-                point for point in self.items.get(name, {}) if any(word in point for word in wanted)
+                point
+                for point in self.items.get(name, {})
+                if any(pattern in point for pattern in patterns)
             ]
 
-        return made_for
+        return list_targeting_tests
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_makereport(self, item: pytest.Item, call: pytest.CallInfo[None]) -> Any:
         report: pytest.TestReport = yield
-        if report.failed and call.excinfo is not None and self.failed is None:
-            self.failed = call.excinfo.value
+        if report.failed and call.excinfo is not None and self.failure is None:
+            self.failure = call.excinfo.value
         return report
 
-    def judge(self, name: str, driver: str) -> Callable[[str, Mutant], Death | None]:
-        def run(point: str, mutant: Mutant) -> Death | None:
-            self.failed = None
+    def make_test_runner(self, name: str, driver: str) -> Callable[[str, Mutant], Kill | None]:
+        def run_test(point: str, mutant: Mutant) -> Kill | None:
+            self.failure = None
             runtestprotocol(self.items[name][point], log=False, nextitem=None)
-            if self.failed is None:
+            if self.failure is None:
                 return None
-            return Death(name, driver, point, oracle_of(self.failed), line_of(self.failed))
+            return Kill(
+                name, driver, point, identify_oracle(self.failure), format_failure(self.failure)
+            )
 
-        return run
+        return run_test

@@ -14,7 +14,7 @@ from typing import Any
 
 from pinfold.core.errors import InvariantViolation
 from pinfold.verify.mutants.declaration import Mutant
-from tests.mutants.kills import CRASH, ROOT, Death, line_of, oracle_of
+from tests.mutants.kills import CRASH, ROOT, Kill, format_failure, identify_oracle
 
 BIND = ROOT / "specs" / "bind"
 CACHE = ROOT / "build" / "mutants" / "tlc"
@@ -34,7 +34,7 @@ DRIVER = "slices"
 ORACLE = "specs/pinfold.tla"
 
 
-def modules() -> Any:
+def import_bind_modules() -> Any:
     """Import and return the modules of specs/bind, which is not a package."""
     if str(BIND) not in sys.path:
         sys.path.insert(0, str(BIND))
@@ -46,15 +46,15 @@ def modules() -> Any:
     return equality, slices, tlc, values
 
 
-def slice_of(name: str) -> Any:
-    _, slices, _, _ = modules()
+def make_slice(name: str) -> Any:
+    _, slices, _, _ = import_bind_modules()
     nodes, sessions, copies, budget, pins, touch = SLICES[name]
     return slices.Slice(name, "of the kill matrix", nodes, sessions, copies, budget, pins, touch)
 
 
-def points() -> list[str]:
+def list_slices() -> list[str]:
     """Return the names of the slices, or an empty list if Java or TLC is missing."""
-    _, _, tlc, _ = modules()
+    _, _, tlc, _ = import_bind_modules()
     try:
         tlc.find_java()
         tlc.find_tlc_jar()
@@ -64,51 +64,51 @@ def points() -> list[str]:
 
 
 @cache
-def folder_of(name: str) -> Path:
+def locate_state_cache(name: str) -> Path:
     """Return the folder that caches TLC's states for a slice, named by a hash of the model.
 
     The hash is computed once, so that a whole run uses one version of the model.
     """
-    one = slice_of(name)
+    model_slice = make_slice(name)
     text = (
-        one.format_module()
-        + one.format_config()
+        model_slice.format_module()
+        + model_slice.format_config()
         + "".join(path.read_text() for path in sorted((ROOT / "specs").glob("pinfold*.tla")))
     )
     return CACHE / f"{name}-{hashlib.sha256(text.encode()).hexdigest()[:12]}"
 
 
-def warm() -> None:
+def cache_model_states() -> None:
     """Run TLC on each slice whose states are not cached yet."""
-    equality, _, tlc, _ = modules()
-    for name in points():
-        folder, one = folder_of(name), slice_of(name)
+    equality, _, tlc, _ = import_bind_modules()
+    for name in list_slices():
+        folder, model_slice = locate_state_cache(name), make_slice(name)
         if not (folder / "states.dump").exists():
-            settings = one.format_config("INVARIANT Safe", equality.ACTION_PROPERTIES)
+            settings = model_slice.format_config("INVARIANT Safe", equality.ACTION_PROPERTIES)
             tlc.write_model_files(
-                folder, **{f"{name}__tla": one.format_module(), f"{name}__cfg": settings}
+                folder, **{f"{name}__tla": model_slice.format_module(), f"{name}__cfg": settings}
             )
             tlc.run_tlc(folder, name, "-dump", "part")
             (folder / "part.dump").rename(folder / "states.dump")
 
 
-def run(point: str, mutant: Mutant) -> Death | None:
-    equality, _, tlc, values = modules()
+def compare_with_model(point: str, mutant: Mutant) -> Kill | None:
+    equality, _, tlc, values = import_bind_modules()
     states = values.StatePool()
     try:
-        found = equality.enumerate_implementation(slice_of(point), states)
+        enumerated = equality.enumerate_implementation(make_slice(point), states)
     # Any exception in a step that the model allows is a kill.
     except Exception as error:  # noqa: BLE001
-        oracle = oracle_of(error) if isinstance(error, InvariantViolation) else CRASH
-        return Death("TLC", DRIVER, point, oracle, line_of(error))
+        oracle = identify_oracle(error) if isinstance(error, InvariantViolation) else CRASH
+        return Kill("TLC", DRIVER, point, oracle, format_failure(error))
     reached = {
         equality.parse_view(states, text): None
-        for text in tlc.read_state_dump(folder_of(point) / "states.dump")
+        for text in tlc.read_state_dump(locate_state_cache(point) / "states.dump")
     }
     differences = [
-        *found.differences,
-        *equality.describe_differences(states, "state", found.states, reached),
+        *enumerated.differences,
+        *equality.describe_differences(states, "state", enumerated.states, reached),
     ]
     if not differences:
         return None
-    return Death("TLC", DRIVER, point, ORACLE, " ".join(differences[0].split())[:160])
+    return Kill("TLC", DRIVER, point, ORACLE, " ".join(differences[0].split())[:160])

@@ -12,9 +12,9 @@ import pytest
 
 from pinfold.core.directory import invariants
 from pinfold.core.node import invariants as node_invariants
-from tests.cases.switches import everywhere
+from tests.cases.switches import replace_everywhere
 
-CHECKS = (
+INVARIANT_CHECKS = (
     invariants.check_group,
     invariants.check_all,
     invariants.check_progress,
@@ -24,9 +24,9 @@ CHECKS = (
 
 
 @contextmanager
-def blind(on: bool = True) -> Iterator[None]:
+def disable_invariants(active: bool = True) -> Iterator[None]:
     """Disable the directory's and the node's invariants in a `with` block, if `active` is true."""
     with pytest.MonkeyPatch.context() as patch:
-        for check in CHECKS if on else ():
-            everywhere(patch, check, lambda *given, **named: None)
+        for check in INVARIANT_CHECKS if active else ():
+            replace_everywhere(patch, check, lambda *args, **kwargs: None)
         yield

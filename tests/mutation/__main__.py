@@ -29,7 +29,7 @@ import pytest
 from attrs import define
 
 from tests.mutants.forked import Job, run_all
-from tests.mutation.fresh import PYTEST, fresh_job, module_name
+from tests.mutation.fresh import PYTEST, fresh_job, import_name_of
 from tests.mutation.mutants import IMPORT_TIME, Mutant, mutants_of
 from tests.mutation.trial import (
     KILLED,
@@ -40,65 +40,67 @@ from tests.mutation.trial import (
     TIMED_OUT,
     Calls,
     Session,
-    Tests,
+    SuiteProfile,
     outcome_of,
 )
 
 ROOT = Path(__file__).resolve().parents[2]
-KEPT = ROOT / "build" / "mutation"
+RESULTS_FOLDER = ROOT / "build" / "mutation"
 ACCEPTED = Path(__file__).with_name("accepted.toml")
-LATE = KEPT / "at_import"
+DEFERRED_FILE = RESULTS_FOLDER / "at_import"
 """The keys of mutants that must be tried by a fresh import, although they are inside functions."""
 OUTCOMES = (KILLED, TIMED_OUT, SURVIVED, NOT_REACHED, NOT_PYTHON)
 
 
 @define
-class Ledger:
+class ModuleResults:
     """The saved results of one module's mutants."""
 
     module: str
     mutants: list[Mutant]
-    known: dict[str, dict[str, Any]]
+    by_key: dict[str, dict[str, Any]]
 
     @property
     def path(self) -> Path:
-        return KEPT / (self.module.replace("/", ".") + ".jsonl")
+        return RESULTS_FOLDER / (self.module.replace("/", ".") + ".jsonl")
 
     def load(self) -> None:
         if self.path.exists():
             for line in self.path.read_text().splitlines():
                 entry = json.loads(line)
-                self.known[entry["key"]] = entry
+                self.by_key[entry["key"]] = entry
 
-    def note(self, mutant: Mutant, outcome: str, killer: str, seconds: float, how: str) -> None:
+    def record_outcome(
+        self, mutant: Mutant, outcome: str, killer: str, seconds: float, method: str
+    ) -> None:
         line = {
             "key": mutant.key,
             "outcome": outcome,
             "by": killer,
             "seconds": round(seconds, 3),
-            "how": how,
+            "how": method,
             "line": mutant.line,
             "function": mutant.function,
             "change": mutant.change,
         }
-        self.known[mutant.key] = line
+        self.by_key[mutant.key] = line
         with self.path.open("a") as file:
             print(json.dumps(line), file=file)
 
-    def outcome(self, mutant: Mutant) -> str:
-        return str(self.known.get(mutant.key, {}).get("outcome", ""))
+    def outcome_of_mutant(self, mutant: Mutant) -> str:
+        return str(self.by_key.get(mutant.key, {}).get("outcome", ""))
 
-    def counts(self) -> Counter[str]:
-        return Counter(self.outcome(mutant) for mutant in self.mutants)
-
-
-def ledger_of(module: str) -> Ledger:
-    ledger = Ledger(module, mutants_of(module, (ROOT / module).read_text()), {})
-    ledger.load()
-    return ledger
+    def count_outcomes(self) -> Counter[str]:
+        return Counter(self.outcome_of_mutant(mutant) for mutant in self.mutants)
 
 
-def accepted() -> dict[tuple[str, str, str], dict[str, str]]:
+def load_module_results(module: str) -> ModuleResults:
+    results = ModuleResults(module, mutants_of(module, (ROOT / module).read_text()), {})
+    results.load()
+    return results
+
+
+def load_exemptions() -> dict[tuple[str, str, str], dict[str, str]]:
     """Return the entries of `accepted.toml` by `(module, function, change)`."""
     entries = tomllib.loads(ACCEPTED.read_text()).get("accepted", [])
     return {
@@ -109,27 +111,27 @@ def accepted() -> dict[tuple[str, str, str], dict[str, str]]:
 
 
 class Progress:
-    def __init__(self, ledger: Ledger, quiet: bool) -> None:
-        self.ledger, self.quiet, self.told = ledger, quiet, 0.0
+    def __init__(self, results: ModuleResults, quiet: bool) -> None:
+        self.results, self.quiet, self.printed_at = results, quiet, 0.0
 
-    def show(self) -> None:
-        if self.quiet or time.monotonic() - self.told < 5:
+    def print_progress(self) -> None:
+        if self.quiet or time.monotonic() - self.printed_at < 5:
             return
-        self.told = time.monotonic()
-        counts = self.ledger.counts()
+        self.printed_at = time.monotonic()
+        counts = self.results.count_outcomes()
         done = sum(counts[outcome] for outcome in OUTCOMES)
-        words = ", ".join(f"{counts[outcome]} {outcome}" for outcome in OUTCOMES)
+        summary = ", ".join(f"{counts[outcome]} {outcome}" for outcome in OUTCOMES)
         print(
-            f"{self.ledger.module}: {done} of {len(self.ledger.mutants)}: {words}",
+            f"{self.results.module}: {done} of {len(self.results.mutants)}: {summary}",
             file=sys.stderr,
             flush=True,
         )
 
 
-Late = Callable[[Mutant, str, str], bool]
+Defer = Callable[[Mutant, str, str], bool]
 
 
-def state_of(part: dict[str, list[str]]) -> str:
+def digest_test_inputs(part: dict[str, list[str]]) -> str:
     """Return a digest of the configuration and of all files that affect the tests' results."""
     digest = blake2b(repr(part).encode(), digest_size=8)
     folders = ("core", "backends", "transport", "pinfold", "tests", "specs/worlds")
@@ -143,63 +145,65 @@ def state_of(part: dict[str, list[str]]) -> str:
     return digest.hexdigest()
 
 
-Wanted = list[tuple[Ledger, list[Mutant]]]
+Worklist = list[tuple[ModuleResults, list[Mutant]]]
 """The mutants to try, by module."""
 
 
-def try_all(
-    ledger: Ledger,
+def run_and_record_jobs(
+    results: ModuleResults,
     jobs: Iterator[Job],
-    how: str,
+    method: str,
     quiet: bool,
-    until: float,
-    late: Late | None = None,
+    deadline: float,
+    defer: Defer | None = None,
 ) -> None:
-    progress = Progress(ledger, quiet)
-    for done in run_all(itertools.takewhile(lambda _: time.monotonic() < until, jobs), 2):
+    progress = Progress(results, quiet)
+    for done in run_all(itertools.takewhile(lambda _: time.monotonic() < deadline, jobs), 2):
         outcome, killer = outcome_of(done)
-        if late is None or not late(done.key, outcome, killer):
-            ledger.note(done.key, outcome, killer, done.cpu_s, how)
-        progress.show()
+        if defer is None or not defer(done.key, outcome, killer):
+            results.record_outcome(done.key, outcome, killer, done.cpu_s, method)
+        progress.print_progress()
 
 
-def in_functions(
-    wanted: Wanted, part: dict[str, list[str]], seconds: float, until: float, quiet: bool
+def try_mutants_in_place(
+    worklist: Worklist, part: dict[str, list[str]], seconds: float, deadline: float, quiet: bool
 ) -> None:
     """Try the mutants inside functions, all in one pytest session.
 
     Mutants that need a fresh import are left to `try_mutants_by_import`.
     """
 
-    def body(known: Tests, session: Session) -> None:
-        def late(mutant: Mutant, outcome: str, killer: str) -> bool:
+    def run_trials(profile: SuiteProfile, session: Session) -> None:
+        def defer_to_import(mutant: Mutant, outcome: str, killer: str) -> bool:
             function = (mutant.module, mutant.function)
             if killer:
-                known.killed(*function, killer)
-            seen_by_import = outcome in (SURVIVED, NOT_REACHED) and function in known.at_import
-            if outcome != ONLY_BY_IMPORT and not seen_by_import:
+                profile.record_kill(*function, killer)
+            runs_at_import = outcome in (SURVIVED, NOT_REACHED) and function in profile.at_import
+            if outcome != ONLY_BY_IMPORT and not runs_at_import:
                 return False
-            with LATE.open("a") as file:
+            with DEFERRED_FILE.open("a") as file:
                 print(mutant.key, file=file)
             return True
 
-        for ledger, mutants in wanted:
-            for entry in ledger.known.values():
+        for results, mutants in worklist:
+            for entry in results.by_key.values():
                 if entry["by"]:
-                    known.killed(ledger.module, entry["function"], entry["by"])
+                    profile.record_kill(results.module, entry["function"], entry["by"])
             inside = [mutant for mutant in mutants if mutant.function != IMPORT_TIME]
             jobs = (
-                session.job(known, mutant, str((ROOT / ledger.module).resolve()), seconds)
+                session.job(profile, mutant, str((ROOT / results.module).resolve()), seconds)
                 for mutant in inside
             )
-            try_all(ledger, jobs, "in place", quiet, until, late)
+            run_and_record_jobs(results, jobs, "in place", quiet, deadline, defer_to_import)
 
-    LATE.unlink(missing_ok=True)
+    DEFERRED_FILE.unlink(missing_ok=True)
     child = os.fork()  # the parent must not import pinfold
     if child == 0:
         calls = Calls(ROOT, part["modules"])
         sys.settrace(calls)
-        session = Session(calls, KEPT / f"calls-{state_of(part)}.json", body)
+        session = Session(
+            calls, RESULTS_FOLDER / f"calls-{digest_test_inputs(part)}.json", run_trials
+        )
         code = pytest.main(
             [*PYTEST, "-m", "not nightly and not processes", *part["tests"]], plugins=[session]
         )
@@ -208,55 +212,65 @@ def in_functions(
         sys.exit("the test session failed: run the tests without a mutant first")
 
 
-def at_import(wanted: Wanted, tests: Sequence[str], until: float, quiet: bool) -> None:
+def try_mutants_by_import(
+    worklist: Worklist, tests: Sequence[str], deadline: float, quiet: bool
+) -> None:
     """Try each mutant of import-time code, and each deferred mutant, with a fresh import."""
-    late = set(LATE.read_text().split()) if LATE.exists() else set()
-    for ledger, mutants in wanted:
+    deferred = set(DEFERRED_FILE.read_text().split()) if DEFERRED_FILE.exists() else set()
+    for results, mutants in worklist:
         chosen = [
-            mutant for mutant in mutants if mutant.function == IMPORT_TIME or mutant.key in late
+            mutant for mutant in mutants if mutant.function == IMPORT_TIME or mutant.key in deferred
         ]
         jobs = (
-            fresh_job(mutant, module_name(ledger.module), ROOT / ledger.module, tests)
+            fresh_job(mutant, import_name_of(results.module), ROOT / results.module, tests)
             for mutant in chosen
         )
-        try_all(ledger, jobs, "by import", quiet, until)
+        run_and_record_jobs(results, jobs, "by import", quiet, deadline)
 
 
-def pending(ledger: Ledger, again: bool, sample: int) -> list[Mutant]:
-    open_ones = (SURVIVED, NOT_REACHED)
+def select_pending_mutants(results: ModuleResults, again: bool, sample: int) -> list[Mutant]:
+    surviving_outcomes = (SURVIVED, NOT_REACHED)
     return [
         mutant
-        for mutant in ledger.mutants
-        if (again and ledger.outcome(mutant) in open_ones)
-        or (not ledger.outcome(mutant) and int(mutant.key, 16) % sample == 0)
+        for mutant in results.mutants
+        if (again and results.outcome_of_mutant(mutant) in surviving_outcomes)
+        or (not results.outcome_of_mutant(mutant) and int(mutant.key, 16) % sample == 0)
     ]
 
 
-def report(ledgers: Sequence[Ledger]) -> list[dict[str, Any]]:
-    known = accepted()
+def summarize_results(all_results: Sequence[ModuleResults]) -> list[dict[str, Any]]:
+    exemptions = load_exemptions()
     rows = []
-    for ledger in ledgers:
-        counts = ledger.counts()
-        alive = [
-            mutant for mutant in ledger.mutants if ledger.outcome(mutant) in (SURVIVED, NOT_REACHED)
+    for results in all_results:
+        counts = results.count_outcomes()
+        survivors = [
+            mutant
+            for mutant in results.mutants
+            if results.outcome_of_mutant(mutant) in (SURVIVED, NOT_REACHED)
         ]
-        open_ones = [one for one in alive if (one.module, one.function, one.change) not in known]
-        made = {(one.function, one.change) for one in ledger.mutants}
+        unexplained = [
+            each
+            for each in survivors
+            if (each.module, each.function, each.change) not in exemptions
+        ]
+        current = {(each.function, each.change) for each in results.mutants}
         stale = [
-            key for module, *key in known if module == ledger.module and tuple(key) not in made
+            key
+            for module, *key in exemptions
+            if module == results.module and tuple(key) not in current
         ]
         rows.append(
             {
-                "module": ledger.module,
-                "made": len(ledger.mutants) - counts[NOT_PYTHON],
+                "module": results.module,
+                "made": len(results.mutants) - counts[NOT_PYTHON],
                 "killed": counts[KILLED],
                 "timed_out": counts[TIMED_OUT],
-                "survived": len(alive),
-                "accepted": len(alive) - len(open_ones),
+                "survived": len(survivors),
+                "accepted": len(survivors) - len(unexplained),
                 "not_tried": counts[""],
-                "open": [one.name for one in open_ones],
+                "open": [each.name for each in unexplained],
                 "stale": [
-                    (f"{ACCEPTED.name} has an obsolete entry: {ledger.module} {': '.join(key)}")
+                    (f"{ACCEPTED.name} has an obsolete entry: {results.module} {': '.join(key)}")
                     for key in stale
                 ],
             }
@@ -291,26 +305,31 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("--report", action="store_true", help="only print the saved results")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args(argv)
-    until = time.monotonic() + options.minutes * 60
-    KEPT.mkdir(parents=True, exist_ok=True)
-    ledgers = [ledger_of(module) for module in options.module or modules]
-    wanted = (
+    deadline = time.monotonic() + options.minutes * 60
+    RESULTS_FOLDER.mkdir(parents=True, exist_ok=True)
+    all_results = [load_module_results(module) for module in options.module or modules]
+    worklist = (
         []
         if options.report
-        else [(ledger, pending(ledger, options.again, options.sample)) for ledger in ledgers]
+        else [
+            (results, select_pending_mutants(results, options.again, options.sample))
+            for results in all_results
+        ]
     )
     for part in parts:
-        mine = [
-            (ledger, mutants)
-            for ledger, mutants in wanted
-            if mutants and ledger.module in part["modules"]
+        selected = [
+            (results, mutants)
+            for results, mutants in worklist
+            if mutants and results.module in part["modules"]
         ]
-        if mine:
-            in_functions(mine, part, options.seconds, until, options.json)
-            for ledger, _ in mine:
-                ledger.load()  # a child process wrote the results
-            at_import(mine, part.get("tests_at_import", part["tests"]), until, options.json)
-    rows = report(ledgers)
+        if selected:
+            try_mutants_in_place(selected, part, options.seconds, deadline, options.json)
+            for results, _ in selected:
+                results.load()  # a child process wrote the results
+            try_mutants_by_import(
+                selected, part.get("tests_at_import", part["tests"]), deadline, options.json
+            )
+    rows = summarize_results(all_results)
     if options.json:
         print(json.dumps({"modules": rows}, indent=1))
     else:

@@ -12,7 +12,7 @@ from types import CodeType
 
 import pytest
 
-from tests.mutants.forked import Job, Say
+from tests.mutants.forked import Job, SendMessage
 from tests.mutation.mutants import Mutant
 from tests.mutation.trial import ENDED, NOT_PYTHON
 
@@ -30,7 +30,7 @@ PYTEST = (
 FRESH_CPU_S_MAX = 120.0
 
 
-class _Loader(SourceFileLoader):
+class _MutantLoader(SourceFileLoader):
     def __init__(self, name: str, path: str, text: str) -> None:
         super().__init__(name, path)
         self._text = text
@@ -39,7 +39,7 @@ class _Loader(SourceFileLoader):
         return compile(self._text, self.path, "exec", dont_inherit=True)
 
 
-class _Finder(MetaPathFinder):
+class _MutantFinder(MetaPathFinder):
     """An import finder that substitutes the mutant's source for one module."""
 
     def __init__(self, name: str, path: Path, text: str) -> None:
@@ -51,29 +51,29 @@ class _Finder(MetaPathFinder):
         if fullname != self._name:
             return None
         return spec_from_file_location(
-            fullname, self._path, loader=_Loader(fullname, self._path, self._text)
+            fullname, self._path, loader=_MutantLoader(fullname, self._path, self._text)
         )
 
 
-class _Watch:
+class _TestReporter:
     """A pytest plugin that reports to the parent process when a test starts or fails."""
 
-    def __init__(self, say: Say) -> None:
-        self._say = say
+    def __init__(self, send: SendMessage) -> None:
+        self._send = send
 
     def pytest_runtest_logstart(self, nodeid: str) -> None:
-        self._say(("began", nodeid))
+        self._send(("began", nodeid))
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.failed:
-            self._say(("failed", report.nodeid))
+            self._send(("failed", report.nodeid))
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.failed:
-            self._say(("failed", report.nodeid or "collection"))
+            self._send(("failed", report.nodeid or "collection"))
 
 
-def module_name(module: str) -> str:
+def import_name_of(module: str) -> str:
     """Return a file's import name, such as `pinfold.core.ids` for `core/ids.py`."""
     return "pinfold." + module.removeprefix("pinfold/").removesuffix(".py").removesuffix(
         "/__init__"
@@ -88,15 +88,15 @@ def fresh_job(
     `path` is the module's source file.
     """
 
-    def work(say: Say) -> None:
+    def run_trial(send: SendMessage) -> None:
         try:
             compile(mutant.source, str(path), "exec", dont_inherit=True)
         except SyntaxError:
-            say((NOT_PYTHON, ""))
+            send((NOT_PYTHON, ""))
             return
-        sys.meta_path.insert(0, _Finder(name, path, mutant.source))
-        code = pytest.main([*PYTEST, "-x", *tests], plugins=[_Watch(say)])
+        sys.meta_path.insert(0, _MutantFinder(name, path, mutant.source))
+        code = pytest.main([*PYTEST, "-x", *tests], plugins=[_TestReporter(send)])
         if code is pytest.ExitCode.OK:
-            say((ENDED, ""))
+            send((ENDED, ""))
 
-    return Job(mutant, work, cpu_s)
+    return Job(mutant, run_trial, cpu_s)

@@ -18,8 +18,8 @@ from pathlib import Path
 import hypothesis  # noqa: F401  # saves half of each child's import time
 from attrs import frozen
 
-from tests.mutants.forked import Done, Job, run_all
-from tests.mutation.fresh import fresh_job, module_name
+from tests.mutants.forked import Job, JobResult, run_all
+from tests.mutation.fresh import fresh_job, import_name_of
 from tests.mutation.mutants import IMPORT_TIME, Mutant
 from tests.mutation.trial import ENDED
 
@@ -46,7 +46,7 @@ class Guard:
     test: str
     loses: str
 
-    def taken_out(self) -> Mutant:
+    def make_mutant(self) -> Mutant:
         """Return the mutant without this guard. Raise `ValueError` unless `line` occurs once."""
         source = (ROOT / self.file).read_text(encoding="utf-8")
         if source.count(self.line) != 1:
@@ -65,7 +65,7 @@ class Guard:
         )
 
 
-def guards() -> dict[str, Guard]:
+def load_guards() -> dict[str, Guard]:
     """Return the entries of `guards.toml` by name."""
     return {
         entry["name"]: Guard(**entry)
@@ -73,33 +73,49 @@ def guards() -> dict[str, Guard]:
     }
 
 
-def jobs(chosen: Sequence[Guard]) -> list[Job]:
+def make_guard_jobs(chosen: Sequence[Guard]) -> list[Job]:
     """Return one job that runs all tests on the unedited code, then one job per guard."""
     tests = sorted({guard.test for guard in chosen})
     file = chosen[0].file
-    as_it_is = Mutant(file, IMPORT_TIME, 0, "", (ROOT / file).read_text(encoding="utf-8"), "")
-    trials = [(as_it_is, tests), *((guard.taken_out(), [guard.test]) for guard in chosen)]
+    unedited = Mutant(file, IMPORT_TIME, 0, "", (ROOT / file).read_text(encoding="utf-8"), "")
+    trials = [(unedited, tests), *((guard.make_mutant(), [guard.test]) for guard in chosen)]
     return [
-        fresh_job(one, module_name(one.module), ROOT / one.module, named, CPU_S_MAX * len(named))
-        for one, named in trials
+        fresh_job(
+            mutant,
+            import_name_of(mutant.module),
+            ROOT / mutant.module,
+            trial_tests,
+            CPU_S_MAX * len(trial_tests),
+        )
+        for mutant, trial_tests in trials
     ]
 
 
-def wrong(done: Done, chosen: dict[str, Guard]) -> list[str]:
+def find_problems(done: JobResult, chosen: dict[str, Guard]) -> list[str]:
     """Return the problems that a finished job revealed, one line each."""
-    broken = [f"{done.key.key}: {one['error']}" for one in done.said if isinstance(one, dict)]
-    said = {(one[0], one[1].partition("[")[0]) for one in done.said if not isinstance(one, dict)}
-    if done.key.key and ("failed", chosen[done.key.key].test) in said:
+    errors = [
+        f"{done.key.key}: {message['error']}"
+        for message in done.messages
+        if isinstance(message, dict)
+    ]
+    events = {
+        (message[0], message[1].partition("[")[0])
+        for message in done.messages
+        if not isinstance(message, dict)
+    }
+    if done.key.key and ("failed", chosen[done.key.key].test) in events:
         return []  # the test failed, so other errors do not matter
-    if broken:
-        return broken
+    if errors:
+        return errors
     if done.key.key:
         guard = chosen[done.key.key]
         # A test that started but did not pass has crashed or timed out, which also counts.
-        noticed = ("began", guard.test) in said and (ENDED, "") not in said
-        return [] if noticed else [f"{guard.name}: {guard.test} does not notice: {guard.loses}"]
-    failed = [f"{test} fails without an edit" for what, test in sorted(said) if what == "failed"]
-    ran = {test for what, test in said if what == "began"}
+        is_detected = ("began", guard.test) in events and (ENDED, "") not in events
+        return [] if is_detected else [f"{guard.name}: {guard.test} does not notice: {guard.loses}"]
+    failed = [
+        f"{test} fails without an edit" for event, test in sorted(events) if event == "failed"
+    ]
+    ran = {test for event, test in events if event == "began"}
     return failed or (
         []
         if ran == {guard.test for guard in chosen.values()}
@@ -108,20 +124,22 @@ def wrong(done: Done, chosen: dict[str, Guard]) -> list[str]:
 
 
 def main(names: Sequence[str]) -> int:
-    begun = time.monotonic()
-    known = guards()
+    started = time.monotonic()
+    all_guards = load_guards()
     try:
-        chosen = {name: known[name] for name in names or known}
-        listed = jobs(list(chosen.values()))
+        chosen = {name: all_guards[name] for name in names or all_guards}
+        trials = make_guard_jobs(list(chosen.values()))
     except (KeyError, ValueError) as error:
         print(
             f"no guard is named {error}" if isinstance(error, KeyError) else error, file=sys.stderr
         )
         return 2
-    lines = [line for done in run_all(iter(listed), PARALLEL) for line in wrong(done, chosen)]
+    lines = [
+        line for done in run_all(iter(trials), PARALLEL) for line in find_problems(done, chosen)
+    ]
     print(
         *lines,
-        f"{len(chosen)} guards removed: {len(lines)} problems, {time.monotonic() - begun:.0f} s",
+        f"{len(chosen)} guards removed: {len(lines)} problems, {time.monotonic() - started:.0f} s",
         sep="\n",
     )
     return 1 if lines else 0

@@ -43,7 +43,7 @@ def operator_no_call(node: cst.Expr) -> Iterable[cst.CSTNode]:
         yield cst.Pass()
 
 
-def opposite(test: cst.BaseExpression) -> Iterable[cst.CSTNode]:
+def negate_condition(test: cst.BaseExpression) -> Iterable[cst.CSTNode]:
     """Negate a condition that mutmut's operators leave alone: a name, an attribute or a call."""
     if isinstance(test, cst.Name | cst.Attribute | cst.Call):
         yield cst.UnaryOperation(cst.Not(), test)
@@ -51,11 +51,11 @@ def opposite(test: cst.BaseExpression) -> Iterable[cst.CSTNode]:
 
 OPERATORS = (*mutation_operators, (cst.Expr, operator_no_call))
 
-_TELLS = frozenset({"debug", "info", "warning", "error", "sparse"})
+_LOG_METHODS = frozenset({"debug", "info", "warning", "error", "sparse"})
 """The names of logger methods."""
 
 
-def for_people(node: cst.CSTNode) -> bool:
+def is_message_or_log(node: cst.CSTNode) -> bool:
     """Return whether a node is message text or a log call, which are not mutated."""
     if isinstance(node, cst.SimpleString):
         return " " in node.value
@@ -66,14 +66,16 @@ def for_people(node: cst.CSTNode) -> bool:
     called = (
         node.value.func if isinstance(node, cst.Expr) and isinstance(node.value, cst.Call) else None
     )
-    return isinstance(called, cst.Attribute) and called.attr.value in _TELLS
+    return isinstance(called, cst.Attribute) and called.attr.value in _LOG_METHODS
 
 
-_LEFT_ALONE = cst.Annotation | cst.Decorator | cst.Import | cst.ImportFrom | cst.FormattedStringText
+_SKIPPED_NODES = (
+    cst.Annotation | cst.Decorator | cst.Import | cst.ImportFrom | cst.FormattedStringText
+)
 """Nodes that do not affect behavior, or that belong to other code."""
 
 
-def _worth_asking(
+def _filter_mutations(
     operator: object, node: cst.CSTNode, changed: list[cst.CSTNode]
 ) -> list[cst.CSTNode]:
     """Drop the mutations that are redundant or that only make a call invalid."""
@@ -83,48 +85,55 @@ def _worth_asking(
         # Removing any positional argument but the last shifts the others, and every such call fails
         # on its argument count.
         assert isinstance(node, cst.Call)
-        changed = [one for one in changed if not any(map(for_people, _given_up(node, one)))]
-        whole = len(node.args)
-        by_place = sum(arg.keyword is None and not arg.star for arg in node.args)
+        changed = [
+            each
+            for each in changed
+            if not any(map(is_message_or_log, _removed_arguments(node, each)))
+        ]
+        argument_count = len(node.args)
+        positional_count = sum(arg.keyword is None and not arg.star for arg in node.args)
         return [
-            one
-            for one in changed
-            if isinstance(one, cst.Call)
-            and (len(one.args) == whole or one.args[: by_place - 1] == node.args[: by_place - 1])
+            each
+            for each in changed
+            if isinstance(each, cst.Call)
+            and (
+                len(each.args) == argument_count
+                or each.args[: positional_count - 1] == node.args[: positional_count - 1]
+            )
         ]
     return changed
 
 
-def _given_up(call: cst.Call, changed: cst.CSTNode) -> list[cst.CSTNode]:
+def _removed_arguments(call: cst.Call, changed: cst.CSTNode) -> list[cst.CSTNode]:
     """Return the argument values of `call` that are missing from `changed`."""
     kept = [arg.value for arg in changed.args] if isinstance(changed, cst.Call) else []
-    return [arg.value for arg in call.args if not any(arg.value is one for one in kept)]
+    return [arg.value for arg in call.args if not any(arg.value is each for each in kept)]
 
 
-class _Finder(cst.CSTVisitor):
+class _MutationCollector(cst.CSTVisitor):
     """Collects each mutation as `(function, span, node, changed node)`, in source order."""
 
     METADATA_DEPENDENCIES = (PositionProvider,)
 
     def __init__(self) -> None:
-        self.found: list[tuple[str, CodeRange, cst.CSTNode, cst.CSTNode]] = []
+        self.mutations: list[tuple[str, CodeRange, cst.CSTNode, cst.CSTNode]] = []
         self._classes: list[str] = []
         self._function = IMPORT_TIME
         self._depth = 0
 
     def on_visit(self, node: cst.CSTNode) -> bool:
-        if isinstance(node, _LEFT_ALONE) or for_people(node):
+        if isinstance(node, _SKIPPED_NODES) or is_message_or_log(node):
             return False
         if isinstance(node, cst.ClassDef):
             self._classes.append(node.name.value)
         if isinstance(node, cst.Parameters) and self._depth == 1:
-            self._defaults(node)
+            self._mutate_defaults(node)
             return False
         if isinstance(node, cst.FunctionDef):
             self._depth += 1
             if self._depth == 1:
                 self._function = ".".join([*self._classes, node.name.value])
-        self._mutate(node)
+        self._apply_operators(node)
         return True
 
     def on_leave(self, original_node: cst.CSTNode) -> None:
@@ -135,7 +144,7 @@ class _Finder(cst.CSTVisitor):
             if self._depth == 0:
                 self._function = IMPORT_TIME
 
-    def _defaults(self, node: cst.Parameters) -> None:
+    def _mutate_defaults(self, node: cst.Parameters) -> None:
         """Mutate default values as import-time code, because Python evaluates them at import."""
         function, self._function, self._depth = self._function, IMPORT_TIME, self._depth + 1
         for parameter in (*node.params, *node.kwonly_params):
@@ -143,16 +152,16 @@ class _Finder(cst.CSTVisitor):
                 parameter.default.visit(self)
         self._function, self._depth = function, self._depth - 1
 
-    def _mutate(self, node: cst.CSTNode) -> None:
+    def _apply_operators(self, node: cst.CSTNode) -> None:
         for kind, operator in OPERATORS:
             if isinstance(node, kind):
-                self._add(node, _worth_asking(operator, node, list(operator(node))))
+                self._add_mutations(node, _filter_mutations(operator, node, list(operator(node))))
         if isinstance(node, cst.If | cst.While):
-            self._add(node.test, opposite(node.test))
+            self._add_mutations(node.test, negate_condition(node.test))
 
-    def _add(self, node: cst.CSTNode, changed: Iterable[cst.CSTNode]) -> None:
+    def _add_mutations(self, node: cst.CSTNode, changed: Iterable[cst.CSTNode]) -> None:
         for other in changed:
-            self.found.append(
+            self.mutations.append(
                 (self._function, self.get_metadata(PositionProvider, node), node, other)
             )
 
@@ -163,32 +172,32 @@ def mutants_of(module: str, source: str) -> list[Mutant]:
     A mutant may have a syntax error, which is detected only when it is tried.
     """
     wrapper = MetadataWrapper(cst.parse_module(source), unsafe_skip_copy=True)
-    finder = _Finder()
-    wrapper.visit(finder)
+    collector = _MutationCollector()
+    wrapper.visit(collector)
     seen = {source}
-    times: Counter[str] = Counter()
+    occurrences: Counter[str] = Counter()
     lines = source.splitlines(keepends=True)
-    made: list[Mutant] = []
-    for function, span, node, changed in finder.found:
-        text, change = _replaced(wrapper.module, lines, span, node, changed)
+    mutants: list[Mutant] = []
+    for function, span, node, changed in collector.mutations:
+        text, change = _apply_mutation(wrapper.module, lines, span, node, changed)
         if text in seen:
             continue
         seen.add(text)
-        what = f"{module} {function} {change}"
-        times[what] += 1
-        key = blake2b(f"{what} {times[what]}".encode(), digest_size=8).hexdigest()
-        made.append(Mutant(module, function, span.start.line, change, text, key))
-    return made
+        identity = f"{module} {function} {change}"
+        occurrences[identity] += 1
+        key = blake2b(f"{identity} {occurrences[identity]}".encode(), digest_size=8).hexdigest()
+        mutants.append(Mutant(module, function, span.start.line, change, text, key))
+    return mutants
 
 
-def _replaced(
+def _apply_mutation(
     module: cst.Module, lines: list[str], span: CodeRange, node: cst.CSTNode, changed: cst.CSTNode
 ) -> tuple[str, str]:
     """Return the source with `node` replaced by `changed`, and a one-line summary of the change."""
     if isinstance(node, cst.BaseCompoundStatement):  # the span omits the node's indentation
-        whole = module.deep_replace(node, changed)
-        assert isinstance(whole, cst.Module)
-        return whole.code, f"a case left out of line {span.start.line}"
+        mutated = module.deep_replace(node, changed)
+        assert isinstance(mutated, cst.Module)
+        return mutated.code, f"a case left out of line {span.start.line}"
     first, last = span.start.line - 1, span.end.line - 1
     before = "".join(lines[first : last + 1])
     after = (

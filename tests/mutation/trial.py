@@ -23,7 +23,7 @@ from types import CodeType, FrameType, FunctionType
 import pytest
 from attrs import define, field
 
-from tests.mutants.forked import Done, Job, Say, run_all
+from tests.mutants.forked import Job, JobResult, SendMessage, run_all
 from tests.mutation.mutants import IMPORT_TIME, Mutant
 
 KILLED, SURVIVED, TIMED_OUT, NOT_REACHED, NOT_PYTHON = (
@@ -45,7 +45,7 @@ Function = tuple[str, str]
 
 
 @define
-class Tests:
+class SuiteProfile:
     """The collected tests, with the functions that each calls, its CPU time and its past kills.
 
     `at_import` holds the functions that ran while modules were imported.
@@ -57,11 +57,11 @@ class Tests:
     at_import: set[Function] = field(factory=set)
     kills: Counter[tuple[Function, str]] = field(factory=Counter)
 
-    def killed(self, module: str, function: str, test: str) -> None:
+    def record_kill(self, module: str, function: str, test: str) -> None:
         self.kills[(module, function), test] += 1
         self.kills[(module, ""), test] += 1
 
-    def reaching(self, function: Function, seconds: float) -> list[pytest.Item]:
+    def select_tests(self, function: Function, seconds: float) -> list[pytest.Item]:
         """Return the tests that call `function`, as many as fit in `seconds` but at least one.
 
         Tests that killed mutants of this function come first, then those that killed mutants of its
@@ -69,7 +69,7 @@ class Tests:
         """
         module = function[0]
 
-        def rank(item: pytest.Item) -> tuple[int, int, float]:
+        def rank_test(item: pytest.Item) -> tuple[int, int, float]:
             return (
                 -self.kills[function, item.nodeid],
                 -self.kills[(module, ""), item.nodeid],
@@ -77,38 +77,41 @@ class Tests:
             )
 
         reaching = sorted(
-            (item for item in self.items if function in self.calls.get(item.nodeid, ())), key=rank
+            (item for item in self.items if function in self.calls.get(item.nodeid, ())),
+            key=rank_test,
         )
         used = accumulate(self.seconds[item.nodeid] for item in reaching)
         return [
-            item for item, until in zip(reaching, used, strict=True) if until <= seconds
+            item for item, total_s in zip(reaching, used, strict=True) if total_s <= seconds
         ] or reaching[:1]
 
 
-def give_up_after(cpu_s: float) -> None:
+def set_time_limits(cpu_s: float) -> None:
     """Make a signal kill this process if the next test exceeds its CPU or wall-time limit.
 
     Each call resets both timers.
     """
-    for timer, number, seconds in (
+    for timer, signal_number, seconds in (
         (signal.ITIMER_PROF, signal.SIGPROF, cpu_s),
         (signal.ITIMER_REAL, signal.SIGALRM, cpu_s * WALL_FACTOR),
     ):
-        signal.signal(number, signal.SIG_DFL)
+        signal.signal(signal_number, signal.SIG_DFL)
         signal.setitimer(timer, seconds)
 
 
-def outcome_of(done: Done) -> tuple[str, str]:
+def outcome_of(done: JobResult) -> tuple[str, str]:
     """Return a trial's outcome and the test that killed the mutant ("" if none did)."""
-    what, test = done.said[-1] if done.said and isinstance(done.said[-1], list) else ("", "")
-    if done.ended == "out of time" or done.ended in (
+    event, test = (
+        done.messages[-1] if done.messages and isinstance(done.messages[-1], list) else ("", "")
+    )
+    if done.end_reason == "out of time" or done.end_reason in (
         f"signal {signal.SIGPROF}",
         f"signal {signal.SIGALRM}",
     ):
         return TIMED_OUT, test
-    if what in (NOT_REACHED, NOT_PYTHON, ONLY_BY_IMPORT):
-        return what, ""
-    return (SURVIVED, "") if what == ENDED else (KILLED, test)
+    if event in (NOT_REACHED, NOT_PYTHON, ONLY_BY_IMPORT):
+        return event, ""
+    return (SURVIVED, "") if event == ENDED else (KILLED, test)
 
 
 class Calls:
@@ -117,23 +120,25 @@ class Calls:
     def __init__(self, root: Path, modules: Sequence[str]) -> None:
         self.paths = {str((root / module).resolve()): module for module in modules}
         self.seen: set[Function] = set()
-        self._known: dict[CodeType, Function | None] = {}
+        self._function_by_code: dict[CodeType, Function | None] = {}
 
     def __call__(self, frame: FrameType, event: str, arg: object) -> None:
         code = frame.f_code
-        if code not in self._known:
+        if code not in self._function_by_code:
             module = self.paths.get(os.path.realpath(code.co_filename))
-            self._known[code] = None if module is None else (module, outermost(code.co_qualname))
-        function = self._known[code]
+            self._function_by_code[code] = (
+                None if module is None else (module, outermost_function(code.co_qualname))
+            )
+        function = self._function_by_code[code]
         if function is not None:
             self.seen.add(function)
 
-    def taken(self) -> set[Function]:
+    def take_called(self) -> set[Function]:
         seen, self.seen = self.seen, set()
         return seen
 
 
-def outermost(qualname: str) -> str:
+def outermost_function(qualname: str) -> str:
     """Reduce `Class.method.<locals>.inner` to `Class.method`, as `Mutant.function` names it."""
     name = qualname.partition(".<locals>")[0]
     return IMPORT_TIME if "<" in name else name
@@ -142,14 +147,16 @@ def outermost(qualname: str) -> str:
 class Session:
     """A pytest plugin that collects the tests and passes them to `body` instead of running them."""
 
-    def __init__(self, calls: Calls, kept: Path, body: Callable[[Tests, Session], None]) -> None:
+    def __init__(
+        self, calls: Calls, cache_file: Path, body: Callable[[SuiteProfile, Session], None]
+    ) -> None:
         """`cache_file` saves the run without a mutant, and is valid until a source changes."""
         self.calls = calls
-        self.kept = kept
+        self.cache_file = cache_file
         self.body = body
         self.functions: dict[str, list[FunctionType]] = {}
         self.failed = ""
-        self.broken = ""
+        self.collection_error = ""
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.failed:
@@ -157,104 +164,108 @@ class Session:
 
     def pytest_collectreport(self, report: pytest.CollectReport) -> None:
         if report.failed:
-            self.broken = str(report.longrepr)
+            self.collection_error = str(report.longrepr)
 
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
         sys.settrace(None)
-        if self.broken:
-            raise pytest.UsageError(self.broken)
-        tests = Tests(list(session.items), at_import=self.calls.taken())
+        if self.collection_error:
+            raise pytest.UsageError(self.collection_error)
+        tests = SuiteProfile(list(session.items), at_import=self.calls.take_called())
         # Do this before forking, because `gc.freeze` then hides the objects from the collector.
-        self.functions = functions_of(self.calls.paths)
-        self._baseline(tests)
+        self.functions = find_function_objects(self.calls.paths)
+        self._measure_baseline(tests)
         self.body(tests, self)
         return True
 
-    def run(self, items: Sequence[pytest.Item]) -> Iterator[tuple[pytest.Item, bool]]:
+    def run_tests(self, items: Sequence[pytest.Item]) -> Iterator[tuple[pytest.Item, bool]]:
         """Run the tests, and yield each with whether it failed."""
         for item, after in zip(items, [*items[1:], None], strict=True):
             self.failed = ""
             item.config.hook.pytest_runtest_protocol(item=item, nextitem=after)
             yield item, bool(self.failed)
 
-    def _baseline(self, tests: Tests) -> None:
+    def _measure_baseline(self, tests: SuiteProfile) -> None:
         """Record each test's calls and CPU time without a mutant, or load them from the cache."""
 
-        def work(say: Say) -> None:
-            begun = time.process_time()
+        def trace_tests(send: SendMessage) -> None:
+            started = time.process_time()
             threading.settrace(self.calls)
             sys.settrace(self.calls)
-            for item, failed in self.run(tests.items):
+            for item, failed in self.run_tests(tests.items):
                 now = time.process_time()
-                say((item.nodeid, failed, now - begun, sorted(self.calls.taken())))
-                begun = now
+                send((item.nodeid, failed, now - started, sorted(self.calls.take_called())))
+                started = now
 
-        if self.kept.exists():
-            told = json.loads(self.kept.read_text())
+        if self.cache_file.exists():
+            reports = json.loads(self.cache_file.read_text())
         else:
-            (done,) = run_all(iter([Job("", work, BASELINE_CPU_S)]), 1)
-            told = done.said
-            failed = [nodeid for nodeid, bad, *_ in told if bad]
-            if failed or done.ended or len(told) != len(tests.items):
+            (done,) = run_all(iter([Job("", trace_tests, BASELINE_CPU_S)]), 1)
+            reports = done.messages
+            failed = [nodeid for nodeid, has_failed, *_ in reports if has_failed]
+            if failed or done.end_reason or len(reports) != len(tests.items):
                 raise pytest.UsageError(
                     "without a mutant these tests fail: "
                     f"{', '.join(failed) or 'the run was aborted'}"
                 )
-            self.kept.write_text(json.dumps(told))
-        for nodeid, _, seconds, calls in told:
+            self.cache_file.write_text(json.dumps(reports))
+        for nodeid, _, seconds, calls in reports:
             tests.seconds[nodeid] = seconds
             tests.calls[nodeid] = {(module, function) for module, function in calls}
 
-    def job(self, tests: Tests, mutant: Mutant, path: str, seconds: float = float("inf")) -> Job:
+    def job(
+        self, tests: SuiteProfile, mutant: Mutant, path: str, seconds: float = float("inf")
+    ) -> Job:
         """Return a job that tries one mutant inside a function."""
-        items = tests.reaching((mutant.module, mutant.function), seconds)
+        items = tests.select_tests((mutant.module, mutant.function), seconds)
 
-        def work(say: Say) -> None:
+        def run_trial(send: SendMessage) -> None:
             try:
-                put_in_place(self.functions[path], mutant)
+                install_mutant(self.functions[path], mutant)
             except SyntaxError:
-                say((NOT_PYTHON, ""))
+                send((NOT_PYTHON, ""))
                 return
             except ValueError:
                 # The mutant has different closure variables, so its code cannot be swapped in.
-                say((ONLY_BY_IMPORT, ""))
+                send((ONLY_BY_IMPORT, ""))
                 return
             for item in items:
-                say(("began", item.nodeid))
-                give_up_after(max(TEST_CPU_S_MIN, TEST_CPU_FACTOR * tests.seconds[item.nodeid]))
-                if any(failed for _, failed in self.run([item])):
-                    say(("failed", item.nodeid))
+                send(("began", item.nodeid))
+                set_time_limits(max(TEST_CPU_S_MIN, TEST_CPU_FACTOR * tests.seconds[item.nodeid]))
+                if any(failed for _, failed in self.run_tests([item])):
+                    send(("failed", item.nodeid))
                     return
-            say((ENDED if items else NOT_REACHED, ""))
+            send((ENDED if items else NOT_REACHED, ""))
 
-        return Job(mutant, work, BASELINE_CPU_S)
+        return Job(mutant, run_trial, BASELINE_CPU_S)
 
 
-def functions_of(paths: Iterable[str]) -> dict[str, list[FunctionType]]:
+def find_function_objects(paths: Iterable[str]) -> dict[str, list[FunctionType]]:
     """Return all function objects defined in these files, by file."""
-    found: dict[str, list[FunctionType]] = {path: [] for path in paths}
-    for one in gc.get_objects():
-        if isinstance(one, FunctionType):
-            mine = found.get(os.path.realpath(one.__code__.co_filename))
-            if mine is not None:
-                mine.append(one)
-    return found
+    by_path: dict[str, list[FunctionType]] = {path: [] for path in paths}
+    for candidate in gc.get_objects():
+        if isinstance(candidate, FunctionType):
+            functions = by_path.get(os.path.realpath(candidate.__code__.co_filename))
+            if functions is not None:
+                functions.append(candidate)
+    return by_path
 
 
-def put_in_place(functions: Sequence[FunctionType], mutant: Mutant) -> None:
+def install_mutant(functions: Sequence[FunctionType], mutant: Mutant) -> None:
     """Replace the code of the mutated function's objects, including its nested functions.
 
     Every existing reference to the function then runs the mutant.
     """
-    whole = compile(mutant.source, mutant.module, "exec", dont_inherit=True)
-    changed = next(code for code in codes_in(whole) if code.co_qualname == mutant.function)
-    for one in functions:
-        if one.__code__.co_qualname == mutant.function:
-            one.__code__ = changed
+    module_code = compile(mutant.source, mutant.module, "exec", dont_inherit=True)
+    changed = next(
+        code for code in walk_code_objects(module_code) if code.co_qualname == mutant.function
+    )
+    for function in functions:
+        if function.__code__.co_qualname == mutant.function:
+            function.__code__ = changed
 
 
-def codes_in(code: CodeType) -> Iterator[CodeType]:
+def walk_code_objects(code: CodeType) -> Iterator[CodeType]:
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from codes_in(constant)
+            yield from walk_code_objects(constant)

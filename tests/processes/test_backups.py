@@ -15,39 +15,39 @@ from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery import restoration
 from pinfold.core.directory.state import FORMAT, RECORD_TYPES
 from pinfold.processes.cluster import ClusterError, LocalCluster
-from tests.support.directory_harness import N1, World, id_of
-from tests.support.processes import Cli, in_process, small, until
+from tests.support.directory_harness import N1, DirectoryHarness, group_id_of
+from tests.support.processes import Cli, make_cli_runner, make_small_cluster, wait_until
 
 
-def test_after_a_restore_nobody_goes_on_from_what_is_forgotten() -> None:
+def test_restore_drops_sessions_and_never_reuses_ids() -> None:
     """Sessions and node registrations are dropped, and revisions and incarnations move ahead."""
-    world = World(N1)
+    world = DirectoryHarness(N1)
     first = world.put("A")
     tables = world.store.load()
     for boot in "b2", "b3":
         world.register(N1, boot)
     late = world.put("B")
-    told = world.incarnation(N1)
+    last_incarnation = world.incarnation_of(N1)
 
     world.directory = Directory(world.config, Directory.load(tables))
     world.directory.restore(world.now, restoration.beyond(1), adopt=False)
     state = world.state
     assert (dict(state.sessions), dict(state.holds), dict(state.answers)) == ({}, {}, {})
     assert state.meta.revision > late.revision
-    assert state.nodes[N1].incarnation > told
+    assert state.nodes[N1].incarnation > last_incarnation
     assert not state.nodes[N1].alive
-    [copy] = state.copies[id_of("A")]
+    [copy] = state.copies[group_id_of("A")]
     assert (copy.id, copy.absent) == (first, True)
 
 
 @pytest.fixture
 def cluster() -> Iterator[LocalCluster]:
-    with small() as running:
+    with make_small_cluster() as running:
         running.wait_ready()
         yield running
 
 
-class Shelf:
+class StoredGroups:
     """Writes groups with distinct contents through the CLI, and checks them later."""
 
     def __init__(self, cli: Cli, folder: Path) -> None:
@@ -55,61 +55,63 @@ class Shelf:
         self._file = folder / "bytes"
         self._bytes: dict[str, bytes] = {}
 
-    def put(self, name: str, node: str, *more: str) -> str:
+    def put(self, name: str, node: str, *flags: str) -> str:
         self._file.write_bytes(name.encode() * 999)
         (written,) = self.cli(
-            "put", str(self._file), "--tenant", name, "--node", node, *more, "--json"
+            "put", str(self._file), "--tenant", name, "--node", node, *flags, "--json"
         ).data["groups"]
         self._bytes[written["group"]] = self._file.read_bytes()
         return str(written["group"])
 
-    def lacks(self) -> list[str]:
+    def unreadable_groups(self) -> list[str]:
         """Return the groups that are unreadable or have the wrong contents."""
-        return [group for group in self._bytes if not self._is_right(group)]
+        return [group for group in self._bytes if not self._is_intact(group)]
 
-    def _is_right(self, group: str) -> bool:
+    def _is_intact(self, group: str) -> bool:
         read = self.cli("get", group, "--near", "n2", "--output", str(self._file), code=None)
         return read.code == 0 and self._file.read_bytes() == self._bytes[group]
 
 
-def lose(cluster: LocalCluster) -> None:
+def destroy_directory(cluster: LocalCluster) -> None:
     """Kill the directory and delete its metadata."""
     cluster.kill("directory")
     shutil.rmtree(cluster.store_folder)
 
 
 @pytest.mark.parametrize("backed_up", [True, False], ids=["from a backup", "from the nodes alone"])
-def test_lost_metadata_cost_nothing_that_nodes_and_stores_have(
+def test_restore_recovers_all_groups_after_metadata_loss(
     cluster: LocalCluster, capfd: pytest.CaptureFixture[str], tmp_path: Path, backed_up: bool
 ) -> None:
-    cli = in_process(capfd, ("--config", str(cluster.config_file)))
-    shelf, copy = Shelf(cli, tmp_path), tmp_path / "copy"
-    shelf.put("old on a disk", "n1", "--tier", "ssd")
+    cli = make_cli_runner(capfd, ("--config", str(cluster.config_file)))
+    groups, backup = StoredGroups(cli, tmp_path), tmp_path / "copy"
+    groups.put("old on a disk", "n1", "--tier", "ssd")
     if backed_up:
-        assert cli("backup", str(copy), "--json").data == {"backup": str(copy), "groups": 1}
-    shelf.put("on a disk", "n1", "--tier", "ssd")
-    shelf.put("in memory", "n2")
-    cli("move", shelf.put("in the store", "n1"), "shared")
-    cli("replicate", shelf.put("in two places", "n1", "--tier", "ssd"), "n2")
-    assert "stop it first" in cli("restore", str(copy), code=None).err
-    lose(cluster)
+        assert cli("backup", str(backup), "--json").data == {"backup": str(backup), "groups": 1}
+    groups.put("on a disk", "n1", "--tier", "ssd")
+    groups.put("in memory", "n2")
+    cli("move", groups.put("in the store", "n1"), "shared")
+    cli("replicate", groups.put("in two places", "n1", "--tier", "ssd"), "n2")
+    assert "stop it first" in cli("restore", str(backup), code=None).err
+    destroy_directory(cluster)
     cluster.kill("n1")
-    restored = cli("restore", *([str(copy)] if backed_up else ["--from-nodes"]), "--json").data
+    restored = cli("restore", *([str(backup)] if backed_up else ["--from-nodes"]), "--json").data
     assert (restored["groups"], restored["kept"]) == (0, "")
     cluster.restart("directory")
     cluster.restart("n1")
     cluster.wait_ready()
-    until(lambda: cli("ls", "--json").out.count('"group"') == 5, "all five groups are recovered")
-    assert shelf.lacks() == []
-    shelf.put("after it all", "n1")
-    assert shelf.lacks() == []
+    wait_until(
+        lambda: cli("ls", "--json").out.count('"group"') == 5, "all five groups are recovered"
+    )
+    assert groups.unreadable_groups() == []
+    groups.put("after it all", "n1")
+    assert groups.unreadable_groups() == []
 
 
-def test_metadata_of_another_version_say_whose_they_are(
+def test_restore_and_doctor_explain_foreign_metadata(
     capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     cli, data = (
-        in_process(capfd, ("--set", f"node.data={tmp_path / 'none'}")),
+        make_cli_runner(capfd, ("--set", f"node.data={tmp_path / 'none'}")),
         tmp_path / "directory",
     )
     for version in (5, FORMAT):
@@ -118,12 +120,12 @@ def test_metadata_of_another_version_say_whose_they_are(
         ) as store:
             store.fence(1)
             store.commit([(effects.META, effects.META, Directory.blank("c1").meta)])
-        said = cli("restore", "--from-nodes", "--data", str(data), code=None)
+        result = cli("restore", "--from-nodes", "--data", str(data), code=None)
         if version == FORMAT:
             # The metadata may belong to a new cluster, while the disks belong to the lost one.
-            assert "Pass --cluster ID" in said.err
+            assert "Pass --cluster ID" in result.err
         else:
-            assert said.code == 0
+            assert result.code == 0
             assert (
                 "run that release, or rebuild them with `pinfold restore --from-nodes`"
                 in cli("doctor", "--set", f"directory.data={data}.before-1", code=1).out
@@ -131,26 +133,26 @@ def test_metadata_of_another_version_say_whose_they_are(
             shutil.rmtree(data)
 
 
-def test_what_is_newer_than_the_backup_can_be_let_go(
+def test_restore_free_newer_drops_groups_after_the_backup(
     cluster: LocalCluster, capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    cli = in_process(capfd, ("--config", str(cluster.config_file)))
-    shelf, copy = Shelf(cli, tmp_path), tmp_path / "copy"
-    shelf.put("old", "n1")
-    cli("backup", str(copy))
-    new = shelf.put("new", "n1")
-    lose(cluster)
-    cli("restore", str(copy), "--free-newer")
+    cli = make_cli_runner(capfd, ("--config", str(cluster.config_file)))
+    groups, backup = StoredGroups(cli, tmp_path), tmp_path / "copy"
+    groups.put("old", "n1")
+    cli("backup", str(backup))
+    new = groups.put("new", "n1")
+    destroy_directory(cluster)
+    cli("restore", str(backup), "--free-newer")
     cluster.restart("directory")
     cluster.wait_ready()
-    assert shelf.lacks() == [new]
+    assert groups.unreadable_groups() == [new]
 
 
-def test_a_copy_in_the_place_of_the_metadata_is_noticed_before_anything_is_freed(
+def test_directory_refuses_a_copied_metadata_folder(
     cluster: LocalCluster, capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     """A copied metadata folder may be stale, so the directory must not free data based on it."""
-    cli = in_process(capfd, ("--config", str(cluster.config_file)))
+    cli = make_cli_runner(capfd, ("--config", str(cluster.config_file)))
     cluster.terminate("directory")
     shutil.copytree(cluster.store_folder, tmp_path / "copy")
     shutil.rmtree(cluster.store_folder)

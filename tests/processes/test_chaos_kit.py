@@ -30,7 +30,7 @@ def cluster():
 def cache(cluster):
     cluster.wait_until(
         lambda: all(
-            line.ready and all(one.subject for one in line.symptoms)
+            line.ready and all(symptom.subject for symptom in line.symptoms)
             for line in cluster.status().nodes
         )
     )
@@ -38,7 +38,7 @@ def cache(cluster):
         yield connection
 
 
-def put(cache, size=100, **options):
+def put_group(cache, size=100, **options):
     key = pinfold.Key("t", "m", "1", pinfold.Layout(), str(next(NUMBERS)), 1)
     cache.put_cache(key, [b"x" * size], **options)
     return key
@@ -46,27 +46,27 @@ def put(cache, size=100, **options):
 
 @contextmanager
 def takes_at_least(seconds):
-    begun = time.monotonic()
+    started = time.monotonic()
     yield
-    assert time.monotonic() - begun >= seconds
+    assert time.monotonic() - started >= seconds
 
 
 @pytest.mark.parametrize(
     ("a", "b", "one_way"), [("n1", "client", False), ("client", "n1", True), ("n1", "client", True)]
 )
-def test_partition_cuts_reads_that_would_use_shared_memory(cluster, cache, a, b, one_way):
-    cut, spared = put(cache, node="n1"), put(cache, node="n2")
-    cache.get_many([cut, cut])
+def test_partition_also_blocks_shared_memory_reads(cluster, cache, a, b, one_way):
+    blocked, spared = put_group(cache, node="n1"), put_group(cache, node="n2")
+    cache.get_many([blocked, blocked])
     with cluster.partition(a, b, one_way=one_way):
         with pytest.raises(pinfold.CallFailed):
-            cache.get_cache(cut, timeout_ms=200)
+            cache.get_cache(blocked, timeout_ms=200)
         assert cache.get_cache(spared).data
-        assert cluster.connect("other").get_cache(cut).data
-    assert cache.get_cache(cut).data
+        assert cluster.connect("other").get_cache(blocked).data
+    assert cache.get_cache(blocked).data
 
 
-def test_latency_bandwidth_and_dns(cluster, cache):
-    key = put(cache, 300_000, node="n1")
+def test_latency_bandwidth_and_dns_faults_slow_reads(cluster, cache):
+    key = put_group(cache, 300_000, node="n1")
     with cluster.latency("n1", ms=150), takes_at_least(0.3):
         cache.get_cache(key)
     with cluster.limit_bandwidth("n1", bytes_per_s=1e6), takes_at_least(0.3):
@@ -75,8 +75,8 @@ def test_latency_bandwidth_and_dns(cluster, cache):
         cluster.connect().get_cache(key)
 
 
-def test_hung_lookup_does_not_stall_other_nodes(cluster, cache):
-    slow, spared = put(cache, node="n1"), put(cache, node="n2")
+def test_hung_dns_lookup_does_not_stall_other_nodes(cluster, cache):
+    slow, spared = put_group(cache, node="n1"), put_group(cache, node="n2")
     with cluster.slow_dns("n1", ms=600_000):
         fresh = cluster.connect()
         with pytest.raises(pinfold.CallFailed):
@@ -84,19 +84,19 @@ def test_hung_lookup_does_not_stall_other_nodes(cluster, cache):
         assert fresh.get_cache(spared).data
 
 
-def test_slow_and_hung_disk(cluster, cache):
-    slow, hung = (put(cache, node="n1", tier=pinfold.Tier.SSD) for _ in range(2))
+def test_disk_faults_delay_or_block_ssd_reads(cluster, cache):
+    slow, hung = (put_group(cache, node="n1", tier=pinfold.Tier.SSD) for _ in range(2))
     with cluster.slow_disk("n1", ms=100), takes_at_least(0.1):
         cache.get_cache(slow)
     with cluster.hang_disk("n1"):
         with pytest.raises(pinfold.CallFailed):
             cache.get_cache(hung, timeout_ms=200)
-        assert cache.get_cache(put(cache, node="n1")).data
+        assert cache.get_cache(put_group(cache, node="n1")).data
     assert cache.get_cache(hung).data
 
 
 def test_hung_store_does_not_stall_the_ssd(cluster, cache):
-    spared, *moved = (put(cache, node="n1", tier=pinfold.Tier.SSD) for _ in range(12))
+    spared, *moved = (put_group(cache, node="n1", tier=pinfold.Tier.SSD) for _ in range(12))
     with cluster.hang_disk("shared"):
         for key in moved:
             cache.move_cache(key, "shared")
@@ -105,51 +105,56 @@ def test_hung_store_does_not_stall_the_ssd(cluster, cache):
     cluster.wait_until(lambda: list((cluster.data / "stores").rglob("*.blocks")))
 
 
-def test_full_disk(cluster, cache):
-    key = put(cache, node="n2")
+def test_full_disk_fault_fails_writes_until_healed(cluster, cache):
+    key = put_group(cache, node="n2")
     with cluster.fill_disk("shared"):
         cache.move_cache(key, "shared")
         cluster.wait_until(lambda: "No space left" in cluster.member("n2").log_file.read_text())
     with cluster.fill_disk("directory"), pytest.raises(pinfold.CallFailed):
-        put(cache, timeout_ms=300)
+        put_group(cache, timeout_ms=300)
     again = [(pinfold.Key("t", "m", "1", pinfold.Layout(), "again", 1), [b"x"])]
     cluster.wait_until(lambda: not isinstance(cache.put_many(again)[0], Exception))
 
 
 def test_put_to_a_full_disk_goes_to_another_node(cluster, cache):
-    put(cache, node="n1")
+    put_group(cache, node="n1")
     with cluster.fill_disk("n2"):
-        assert cache.get_cache(put(cache, node="n2", tier=pinfold.Tier.SSD)).route.node == "n1"
+        assert (
+            cache.get_cache(put_group(cache, node="n2", tier=pinfold.Tier.SSD)).route.node == "n1"
+        )
         cluster.wait_until(
             lambda: (
                 "disk is full"
-                in [one.detail for line in cluster.status().nodes for one in line.symptoms]
+                in [symptom.detail for line in cluster.status().nodes for symptom in line.symptoms]
             )
         )
 
 
-def test_any_program_can_be_partitioned_killed_and_healed(cluster):
+def test_external_process_can_be_partitioned_and_restarted(cluster):
     port = find_free_port()
     server = (
         f"import socket\ns = socket.create_server(('127.0.0.1', {port}))\n"
         "while True: s.accept()[0].send(b'hi')"
     )
-    first = cluster.spawn("db", [sys.executable, "-I", "-c", server], port=port).pid
+    first_pid = cluster.spawn("db", [sys.executable, "-I", "-c", server], port=port).pid
     address = tuple(cluster.address("db").split(":"))
-    with cluster.partition("db") as fault, socket.create_connection(address, timeout=0.2) as end:
+    with (
+        cluster.partition("db") as fault,
+        socket.create_connection(address, timeout=0.2) as connection,
+    ):
         with pytest.raises(TimeoutError):
-            end.recv(2)
+            connection.recv(2)
         fault.heal()
-        end.settimeout(30)
-        assert end.recv(2) == b"hi"
+        connection.settimeout(30)
+        assert connection.recv(2) == b"hi"
     with pytest.raises(pinfold.WorldError, match="need a running Python process"):
         cluster.hang_disk("db")
     cluster.kill("db")
     cluster.heal()
-    assert cluster.member("db").pid not in (0, first)
+    assert cluster.member("db").pid not in (0, first_pid)
 
 
-def test_bad_arguments_are_refused(cluster):
+def test_invalid_fault_arguments_are_rejected(cluster):
     for fault in (cluster.partition, cluster.kill, cluster.hang_disk):
         with pytest.raises(ValueError, match=r"unknown name 'n9'.*n1, n2"):
             fault("n9")

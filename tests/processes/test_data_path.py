@@ -14,14 +14,14 @@ from pinfold.core.requests import NodeRefused, NodeStat, Read, Write
 from pinfold.processes.cluster import ClusterOptions, LocalCluster
 from pinfold.transport.base import MIB
 from pinfold.transport.zmq import ClientWire
-from tests.support.zmq_harness import run
+from tests.support.zmq_harness import poll_until
 
 
-def key(name):
+def make_key(name):
     return pinfold.Key("team", "model", "1", pinfold.Layout(), str(name), 1)
 
 
-def cluster_of(dram, ssd):
+def make_cluster(dram, ssd):
     values = {"node.dram": dram, "node.ssd": ssd, "node.group": "32MiB"}
     return LocalCluster(ClusterOptions(("n1",), values=values, stores=()))
 
@@ -32,71 +32,75 @@ def connect(cluster):
 
 @pytest.fixture(scope="module")
 def cluster():
-    with cluster_of("128MiB", "0") as started:
+    with make_cluster("128MiB", "0") as started:
         yield started
 
 
-def test_a_stalled_writer_never_reaches_reused_slots():
-    with cluster_of("48MiB", "0") as cluster, connect(cluster) as cache, connect(cluster) as other:
+def test_stalled_writer_never_overwrites_reused_slots():
+    with (
+        make_cluster("48MiB", "0") as cluster,
+        connect(cluster) as cache,
+        connect(cluster) as other,
+    ):
         put, node = (
-            calls.make_put_request(key("stalled"), [b"s" * (32 * MIB)]).op,
+            calls.make_put_request(make_key("stalled"), [b"s" * (32 * MIB)]).op,
             cluster.nodes["n1"].endpoint,
         )
         created = cache.run(BeginGroup(put.spec), timeout_ms=60_000).value
         with ClientWire(cache.config.client) as wire:
-            run(wire, until=lambda _: other.stat(node).copies)
+            poll_until(wire, until=lambda _: other.stat(node).copies)
             wire.send(node, NodeStat(wire.name, "connect"))
-            run(wire, until=len)
+            poll_until(wire, until=len)
             cluster.pause("n1")  # otherwise the node could receive the whole write at once
             wire.lend(node, Write(wire.name, "t", created.copy, (0,), put.checksums, put.data))
             wire.poll(2)  # the only poll, so most bytes stay unsent
             cluster.resume("n1")
             other.stat(node)
             cache.close()
-            other.await_gone(key("stalled"))
-            other.put_cache(key("next"), [b"n" * (32 * MIB)])
-            run(
+            other.await_gone(make_key("stalled"))
+            other.put_cache(make_key("next"), [b"n" * (32 * MIB)])
+            poll_until(
                 wire,
                 until=lambda got: any(
                     isinstance(each, NodeRefused) and each.copy == created.copy for _, each in got
                 ),
             )
-        assert bytes(other.get_cache(key("next")).data[0]).count(b"n") == 32 * MIB
+        assert bytes(other.get_cache(make_key("next")).data[0]).count(b"n") == 32 * MIB
 
 
-def test_a_shared_buffer_is_stored_without_the_socket_and_verified_by_the_node(cluster):
+def test_shared_buffer_put_skips_the_socket_and_is_verified(cluster):
     buffer, content = pinfold.shared_buffer(MIB), os.urandom(MIB)
     buffer[:] = content
     with connect(cluster) as cache:
         before = dict(cache.stat(cluster.nodes["n1"].endpoint).counters)["wire.bytes_received"]
-        cache.put_cache(key("shared"), [buffer])
+        cache.put_cache(make_key("shared"), [buffer])
         assert cluster.figures()["node/n1"]["wire.bytes_received"] - before < MIB // 8
-        changed = calls.make_put_request(key("changed"), [buffer]).op
+        changed = calls.make_put_request(make_key("changed"), [buffer]).op
         buffer[7] ^= 1
         with pytest.raises(pinfold.CallFailed, match="ManifestMismatch"):
             cache.run(changed)
-        assert cache.get_cache(key("shared")).data[0] == content
+        assert cache.get_cache(make_key("shared")).data[0] == content
 
 
-def test_a_put_that_fails_lets_go_of_its_buffer(cluster):
+def test_cancelled_put_releases_the_callers_buffer(cluster):
     block = bytearray(24 * MIB)
     with connect(cluster) as cache:
-        cache.put_cache(key("first"), [b"x"])
+        cache.put_cache(make_key("first"), [b"x"])
         wire = cache._loop._wire
         cluster.pause("n1")
         try:
-            future = cache.submit_put(key("lent"), [block])
-            run(until=lambda _: wire.counters.bytes_sent > len(block))
+            future = cache.submit_put(make_key("lent"), [block])
+            poll_until(until=lambda _: wire.counters.bytes_sent > len(block))
             future.cancel()
-            run(until=lambda _: future.done())
-            rest = wire._links[cluster.nodes["n1"].endpoint][0].direct._unsent_parts
-            assert rest
-            assert not any(memoryview(part).obj is block for part in rest)
+            poll_until(until=lambda _: future.done())
+            unsent = wire._links[cluster.nodes["n1"].endpoint][0].direct._unsent_parts
+            assert unsent
+            assert not any(memoryview(part).obj is block for part in unsent)
         finally:
             cluster.resume("n1")
 
 
-def test_stalled_readers_do_not_block_the_others(cluster):
+def test_stalled_readers_do_not_block_other_readers(cluster):
     node = cluster.nodes["n1"].endpoint
     with (
         connect(cluster) as cache,
@@ -104,15 +108,15 @@ def test_stalled_readers_do_not_block_the_others(cluster):
         ClientWire("client/b") as b,
         ClientWire("client/c") as c,
     ):
-        copy = cache.put_cache(key("read"), [bytes(32 * MIB)]).copy
+        copy = cache.put_cache(make_key("read"), [bytes(32 * MIB)]).copy
         for wire in (a, b, c):
             wire.send(node, Read(wire.name, "t", copy, (0,)))
-            run(wire, until=lambda _, wire=wire: not wire._has_unsent())
-        assert len(cache.read(cache.locate([key("read")]).routes[0]).data[0]) == 32 * MIB
+            poll_until(wire, until=lambda _, wire=wire: not wire._has_unsent())
+        assert len(cache.read(cache.locate([make_key("read")]).routes[0]).data[0]) == 32 * MIB
 
 
-def test_eight_engines_lose_no_store_and_the_node_stays_within_its_memory_bound():
-    def peak():
+def test_node_memory_stays_bounded_under_eight_writers():
+    def peak_rss_bytes():
         return (
             int(
                 re.search(
@@ -122,27 +126,29 @@ def test_eight_engines_lose_no_store_and_the_node_stays_within_its_memory_bound(
             << 10
         )
 
-    def engine(number):
-        keys = [key(f"{number}/{at}") for at in range(32)]
+    def run_engine(number):
+        keys = [make_key(f"{number}/{at}") for at in range(32)]
         with connect(cluster) as cache:
             done = cache.put_many([(each, [block]) for each in keys]) + cache.get_many(keys)
         return [each for each in done if isinstance(each, Exception)]
 
     block = os.urandom(2 * MIB)
-    with cluster_of("0", "1GiB") as cluster, ThreadPoolExecutor(8) as pool:
-        idle = peak()
-        assert list(pool.map(engine, range(8))) == [[]] * 8
-        assert peak() - idle < 160 * MIB
+    with make_cluster("0", "1GiB") as cluster, ThreadPoolExecutor(8) as pool:
+        idle = peak_rss_bytes()
+        assert list(pool.map(run_engine, range(8))) == [[]] * 8
+        assert peak_rss_bytes() - idle < 160 * MIB
 
 
-def test_a_batch_longer_than_calls_max_is_stored_whole(cluster):
+def test_batch_longer_than_calls_max_is_fully_stored(cluster):
     with pinfold.connect(cluster.endpoint, timeout_ms=60_000, calls_max=600) as cache:
-        done = cache.store_chain([key(f"long/{at}") for at in range(1_500)], [[b"x"]] * 1_500)
+        done = cache.store_chain([make_key(f"long/{at}") for at in range(1_500)], [[b"x"]] * 1_500)
     assert [each for each in done if isinstance(each, Exception)] == []
 
 
-def test_the_tail_of_a_batch_that_times_out_certainly_did_not_happen(cluster):
+def test_tail_of_a_timed_out_batch_definitely_fails(cluster):
     with connect(cluster) as cache:
-        done = cache.put_many([(key(f"late/{at}"), [b"x"]) for at in range(2_000)], timeout_ms=1)
+        done = cache.put_many(
+            [(make_key(f"late/{at}"), [b"x"]) for at in range(2_000)], timeout_ms=1
+        )
         assert (done[-1].refusal.reason, done[-1].definite) == ("DeadlineReached", True)
-        assert cache.find_prefix([key("late/1999")]) == 0
+        assert cache.find_prefix([make_key("late/1999")]) == 0

@@ -36,7 +36,7 @@ from pinfold.processes.serving import ProcessHost
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters, MisuseError
 
-A = Peer("client/a")
+CLIENT_A = Peer("client/a")
 GROUP = GroupId(bytes(16))
 UNPIN = commands.Unpin(commands.HoldId(1, 1, 0))
 PIN = commands.Pin(GROUP)
@@ -45,7 +45,7 @@ CREATE = commands.Create(commands.Spec(group_id(KEY), KEY, (4,)))
 
 
 @pytest.fixture(autouse=True)
-def small_ids(monkeypatch):
+def disable_clock_based_ids(monkeypatch):
     """Scripted messages name incarnations in advance, so IDs must not derive from the clock."""
     monkeypatch.setattr("pinfold.processes.directory.floor_at", lambda _now: 0)
 
@@ -57,27 +57,29 @@ class FakeWire:
     """
 
     def __init__(
-        self, script: list[list[tuple[Peer, Any]]], on_turn: Callable[[int], None] = lambda _: None
+        self,
+        script: list[list[tuple[Peer, Any]]],
+        on_iteration: Callable[[int], None] = lambda _: None,
     ) -> None:
         self.script = script
         self.sent: list[tuple[str, Any]] = []
-        self.turns = 0
+        self.iterations = 0
         self.closed = 0
         self.ready_fds: tuple[int, ...] = ()
         self.address = Peer("tcp://127.0.0.1:1")
         self.counters = Counters()
-        self.pauses = True
-        self._on_turn = on_turn
-        self._empty = False
+        self.separates_batches = True
+        self._on_iteration = on_iteration
+        self._batch_ended = False
 
     def poll(self, timeout_ms: int, fds: Any = ()) -> list[tuple[Peer, Any]]:
-        if self._empty:  # ends the batch that the previous poll delivered
-            self._empty = False
+        if self._batch_ended:  # ends the batch that the previous poll delivered
+            self._batch_ended = False
             return []
         if self.script:
-            self.turns += 1
-            self._on_turn(self.turns)
-            self._empty = self.pauses
+            self.iterations += 1
+            self._on_iteration(self.iterations)
+            self._batch_ended = self.separates_batches
             return self.script.pop(0)
         signal.raise_signal(signal.SIGTERM)
         self.ready_fds = tuple(fds)[:1]
@@ -97,7 +99,7 @@ class FakeWire:
         return 0
 
 
-class Watched(MemoryStore):
+class RecordingStore(MemoryStore):
     """A metadata store that records the size of each commit."""
 
     def __init__(self) -> None:
@@ -110,7 +112,7 @@ class Watched(MemoryStore):
         self.commits.append(len(writes))
         return outcome
 
-    def again(self) -> "Watched":
+    def open_counted(self) -> "RecordingStore":
         """Return this store as if it had been opened again."""
         self.opened += 1
         if self.opened > 1:
@@ -118,16 +120,16 @@ class Watched(MemoryStore):
         return self
 
 
-def serve(
-    script: list[list[tuple[Peer, Any]]], store: Watched | None = None, **settings: str
-) -> tuple[int, FakeWire, Watched, str]:
+def run_script(
+    script: list[list[tuple[Peer, Any]]], store: RecordingStore | None = None, **settings: str
+) -> tuple[int, FakeWire, RecordingStore, str]:
     """Run a directory on `script`. Return its exit code, transport, store and log text."""
-    store, wire = store or Watched(), FakeWire(script)
-    code, said = run(store, wire, **settings)
-    return code, wire, store, said
+    store, wire = store or RecordingStore(), FakeWire(script)
+    exit_code, log_text = run_directory(store, wire, **settings)
+    return exit_code, wire, store, log_text
 
 
-def run(store: Watched, wire: FakeWire, **settings: str) -> tuple[int, str]:
+def run_directory(store: RecordingStore, wire: FakeWire, **settings: str) -> tuple[int, str]:
     """Run a directory until it exits. Return its exit code and log text."""
     log = make_log("directory", level="debug", form="human")
     log.stream = stream = io.StringIO()
@@ -135,93 +137,100 @@ def run(store: Watched, wire: FakeWire, **settings: str) -> tuple[int, str]:
         name if "." in name else f"directory.{name}": value for name, value in settings.items()
     }
     process = DirectoryProcess(
-        load(flags).settings, log, open_store=store.again, make_wire=lambda _: wire
+        load(flags).settings, log, open_store=store.open_counted, make_wire=lambda _: wire
     )
-    code = process.run()
+    exit_code = process.run()
     assert wire.closed == 1
-    return code, stream.getvalue()
+    return exit_code, stream.getvalue()
 
 
-def test_a_store_of_ones_own_needs_no_library_of_ours() -> None:
-    alone = "import sys; sys.modules['lmdb'] = None; import pinfold.processes.directory"
-    ran = subprocess.run(
-        [sys.executable, "-c", alone], capture_output=True, text=True, timeout=60, check=False
+def test_directory_process_imports_without_lmdb() -> None:
+    script = "import sys; sys.modules['lmdb'] = None; import pinfold.processes.directory"
+    result = subprocess.run(
+        [sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=False
     )
-    assert (ran.returncode, ran.stderr) == (0, "")
+    assert (result.returncode, result.stderr) == (0, "")
 
 
-def opening(token: str = "t", client: Peer = A) -> tuple[Peer, Any]:
+def make_open_session(token: str = "t", client: Peer = CLIENT_A) -> tuple[Peer, Any]:
     return client, commands.OpenSession(client, token)
 
 
-def command(sequence: int, body: Any, session: int = 1) -> tuple[Peer, Any]:
-    return A, Command(A, SessionId(session), sequence, 1, body)
+def make_command(sequence: int, body: Any, session: int = 1) -> tuple[Peer, Any]:
+    return CLIENT_A, Command(CLIENT_A, SessionId(session), sequence, 1, body)
 
 
-def refusals(wire: FakeWire) -> list[str]:
+def refusal_reasons(wire: FakeWire) -> list[str]:
     return [
-        m.answer.refusal.reason
-        for _, m in wire.sent
-        if isinstance(getattr(m, "answer", None), answers.Refused)
+        response.answer.refusal.reason
+        for _, response in wire.sent
+        if isinstance(getattr(response, "answer", None), answers.Refused)
     ]
 
 
-def test_all_inputs_of_a_turn_share_one_commit_and_leave_after_it() -> None:
-    at_commit: list[int] = []
+def test_batch_shares_one_commit_before_any_response() -> None:
+    sent_at_commit: list[int] = []
     store, wire = (
-        Watched(),
-        FakeWire([[opening(), *(command(n, commands.Ref(GROUP)) for n in range(1, 9))]]),
+        RecordingStore(),
+        FakeWire(
+            [[make_open_session(), *(make_command(n, commands.Ref(GROUP)) for n in range(1, 9))]]
+        ),
     )
     commit = store.commit
 
-    def look(writes: Any) -> Outcome:
-        at_commit.append(len(wire.sent))
+    def record_commit(writes: Any) -> Outcome:
+        sent_at_commit.append(len(wire.sent))
         return commit(writes)
 
-    store.commit = look  # type: ignore[method-assign]
-    code, _ = run(store, wire)
-    assert code == 0
-    assert len(at_commit) == 2  # one for the start of the term, one for the iteration
-    assert at_commit == [0, 0]
+    store.commit = record_commit  # type: ignore[method-assign]
+    exit_code, _ = run_directory(store, wire)
+    assert exit_code == 0
+    assert len(sent_at_commit) == 2  # one for the start of the term, one for the iteration
+    assert sent_at_commit == [0, 0]
     assert len(wire.sent) == 9
 
 
-def test_a_turn_steps_no_more_than_the_batch() -> None:
-    _, wire, store, _ = serve(
-        [[opening(), *(command(n, commands.Ref(GROUP)) for n in range(1, 8))]], batch_max="4"
+def test_directory_iteration_is_limited_to_batch_max() -> None:
+    _, wire, store, _ = run_script(
+        [[make_open_session(), *(make_command(n, commands.Ref(GROUP)) for n in range(1, 8))]],
+        batch_max="4",
     )
     assert len(store.commits) == 3
     assert len(wire.sent) == 8
 
 
-def test_what_has_been_read_is_answered_before_a_clean_end() -> None:
-    script = [[opening(), *(command(n, commands.Ref(GROUP)) for n in range(1, 30))]]
-    code, wire, _, said = serve(script, batch_max="5")
-    assert code == 0
+def test_directory_answers_queued_commands_before_stopping() -> None:
+    script = [[make_open_session(), *(make_command(n, commands.Ref(GROUP)) for n in range(1, 30))]]
+    exit_code, wire, _, log_text = run_script(script, batch_max="5")
+    assert exit_code == 0
     assert len(wire.sent) == 30
-    assert "stopping  " in said
+    assert "stopping  " in log_text
 
 
-def test_a_renewal_that_has_arrived_is_stepped_before_its_lease_ends_whatever_waits_before_it() -> (
-    None
-):
+def test_queued_lease_renewal_is_applied_before_expiry() -> None:
     """A heartbeat or keep-alive that has arrived counts, however many messages precede it."""
     node = Peer("tcp://127.0.0.1:9")
     register = reports.Register(NodeName("n"), "boot", node, 8, cluster="c1")
-    beat = reports.Heartbeat(NodeName("n"), 2, 1, 0)
-    burst = [(A, commands.Locate(A, f"q{number}", (GROUP,))) for number in range(20)]
-    renewals = [(node, beat), (A, commands.KeepAlive(A, "k", SessionId(1)))]
+    heartbeat = reports.Heartbeat(NodeName("n"), 2, 1, 0)
+    burst = [(CLIENT_A, commands.Locate(CLIENT_A, f"q{number}", (GROUP,))) for number in range(20)]
+    renewals = [(node, heartbeat), (CLIENT_A, commands.KeepAlive(CLIENT_A, "k", SessionId(1)))]
 
-    def pause(turn: int) -> None:
-        if turn == 3:
+    def stall_third_iteration(iteration: int) -> None:
+        if iteration == 3:
             time.sleep(0.3)  # longer than both leases
 
-    opening_ = (A, commands.OpenSession(A, "t", lease_ms=200))
+    open_session = (CLIENT_A, commands.OpenSession(CLIENT_A, "t", lease_ms=200))
     wire = FakeWire(
-        [[opening_], [(node, register)], burst + renewals, [(A, commands.Status(A, "s"))]], pause
+        [
+            [open_session],
+            [(node, register)],
+            burst + renewals,
+            [(CLIENT_A, commands.Status(CLIENT_A, "s"))],
+        ],
+        stall_third_iteration,
     )
-    run(
-        Watched(),
+    run_directory(
+        RecordingStore(),
         wire,
         cluster="c1",
         batch_max="4",
@@ -234,23 +243,26 @@ def test_a_renewal_that_has_arrived_is_stepped_before_its_lease_ends_whatever_wa
     assert dict(report.counters).get("lapses", 0) == 0
 
 
-def test_a_turn_reads_for_a_bounded_time_however_much_arrives(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_directory_responds_during_a_continuous_flood(monkeypatch: pytest.MonkeyPatch) -> None:
     answered: list[int] = []
 
-    def on_turn(turn: int) -> None:
-        monkeypatch.setattr(ProcessHost, "clock_us", lambda _: turn * 10_000)
+    def advance_clock(iteration: int) -> None:
+        monkeypatch.setattr(ProcessHost, "clock_us", lambda _: iteration * 10_000)
         answered.append(len(wire.sent))
 
-    wire = FakeWire([[(A, commands.Status(A, str(number)))] for number in range(50)], on_turn)
-    wire.pauses = False
-    run(Watched(), wire)
+    wire = FakeWire(
+        [[(CLIENT_A, commands.Status(CLIENT_A, str(number)))] for number in range(50)],
+        advance_clock,
+    )
+    wire.separates_batches = False
+    run_directory(RecordingStore(), wire)
     assert answered[-1] > 30
 
 
-def test_status_tells_what_the_process_counts() -> None:
-    _, wire, _, _ = serve([[opening()], [(A, commands.Status(A, "s"))]])
+def test_status_includes_directory_process_counters() -> None:
+    _, wire, _, _ = run_script(
+        [[make_open_session()], [(CLIENT_A, commands.Status(CLIENT_A, "s"))]]
+    )
     report = wire.sent[-1][1].answer
     assert count_samples(extract_histograms(dict(report.counters))["process.commit"]) == 1
     assert ("process.inputs", 2) in report.counters
@@ -258,335 +270,361 @@ def test_status_tells_what_the_process_counts() -> None:
     assert list(report.counters) == sorted(report.counters)
 
 
-def test_what_only_gives_back_has_reserved_room_and_the_rest_is_told_so_with_its_number_unused() -> (
-    None
-):
+def test_overloaded_directory_sheds_pins_but_accepts_unpins() -> None:
     """Shed commands do not use up their sequence numbers."""
-    asks = [command(n, PIN) for n in range(2, 12)]
-    gives = [
-        command(1, UNPIN),
-        (A, commands.KeepAlive(A, "k", SessionId(1))),
-        (A, reports.Heartbeat(NodeName("n"), 1, 1, 1)),
+    pins = [make_command(n, PIN) for n in range(2, 12)]
+    exempt = [
+        make_command(1, UNPIN),
+        (CLIENT_A, commands.KeepAlive(CLIENT_A, "k", SessionId(1))),
+        (CLIENT_A, reports.Heartbeat(NodeName("n"), 1, 1, 1)),
     ]
-    code, wire, _, _ = serve([[opening()], asks + gives], inbox_max="2")
-    assert code == 0
+    exit_code, wire, _, _ = run_script([[make_open_session()], pins + exempt], inbox_max="2")
+    assert exit_code == 0
     overloaded = [
-        m for _, m in wire.sent if getattr(m, "sequence", 0) and refused_as(m, "Overloaded")
+        response
+        for _, response in wire.sent
+        if getattr(response, "sequence", 0) and is_refused_with(response, "Overloaded")
     ]
-    assert [m.sequence for m in overloaded] == list(range(4, 12))
-    assert {(m.shard, m.term, m.session) for m in overloaded} == {(0, 1, SessionId(1))}
+    assert [response.sequence for response in overloaded] == list(range(4, 12))
+    assert {(response.shard, response.term, response.session) for response in overloaded} == {
+        (0, 1, SessionId(1))
+    }
     assert all(
-        m.answer.refusal.info.definite and m.answer.refusal.check == "inbox_max" for m in overloaded
+        response.answer.refusal.info.definite and response.answer.refusal.check == "inbox_max"
+        for response in overloaded
     )
-    assert all(m.answer.refusal.retry_after_ms > 0 for m in overloaded)
-    answered = [m for _, m in wire.sent if getattr(m, "sequence", 0) == 1]
+    assert all(response.answer.refusal.retry_after_ms > 0 for response in overloaded)
+    answered = [response for _, response in wire.sent if getattr(response, "sequence", 0) == 1]
     # The unpin was applied, so its sequence number is used.
-    assert [m.answer.refusal.reason for m in answered] == ["UnknownHold"]
-    assert any(isinstance(getattr(m, "answer", None), answers.KeptAlive) for _, m in wire.sent)
+    assert [response.answer.refusal.reason for response in answered] == ["UnknownHold"]
+    assert any(
+        isinstance(getattr(response, "answer", None), answers.KeptAlive)
+        for _, response in wire.sent
+    )
 
 
-def refused_as(message: Any, reason: str) -> bool:
+def is_refused_with(message: Any, reason: str) -> bool:
     return isinstance(message.answer, answers.Refused) and message.answer.refusal.reason == reason
 
 
 @pytest.mark.parametrize(
     ("message", "reserved"),
     [
-        (Command(A, SessionId(1), 1, 1, UNPIN), True),
+        (Command(CLIENT_A, SessionId(1), 1, 1, UNPIN), True),
         (
-            Command(A, SessionId(1), 1, 1, commands.Batch((UNPIN, commands.ReleaseRequest("r")))),
+            Command(
+                CLIENT_A, SessionId(1), 1, 1, commands.Batch((UNPIN, commands.ReleaseRequest("r")))
+            ),
             True,
         ),
-        (Command(A, SessionId(1), 1, 1, commands.Cancel()), True),
-        (Command(A, SessionId(1), 1, 1, commands.Batch((UNPIN, PIN))), False),
-        (Command(A, SessionId(1), 1, 1, PIN), False),
-        (commands.KeepAlive(A, "t", SessionId(1)), True),
-        (commands.CloseSession(A, "t", SessionId(1)), True),
-        (commands.OpenSession(A, "t"), False),
-        (commands.Status(A, "t"), False),
-        (commands.Locate(A, "t", (GROUP,)), False),
+        (Command(CLIENT_A, SessionId(1), 1, 1, commands.Cancel()), True),
+        (Command(CLIENT_A, SessionId(1), 1, 1, commands.Batch((UNPIN, PIN))), False),
+        (Command(CLIENT_A, SessionId(1), 1, 1, PIN), False),
+        (commands.KeepAlive(CLIENT_A, "t", SessionId(1)), True),
+        (commands.CloseSession(CLIENT_A, "t", SessionId(1)), True),
+        (commands.OpenSession(CLIENT_A, "t"), False),
+        (commands.Status(CLIENT_A, "t"), False),
+        (commands.Locate(CLIENT_A, "t", (GROUP,)), False),
         (reports.Report(NodeName("n"), 1, (reports.Freed(CopyId(0, 1, 0)),)), True),
         (reports.Register(NodeName("n"), "b", "tcp://h:1", 8), True),
     ],
 )
-def test_reserved_is_what_gives_back(message: Any, reserved: bool) -> None:
+def test_releases_and_renewals_are_exempt_from_shedding(message: Any, reserved: bool) -> None:
     assert is_exempt_from_shedding(message) is reserved
 
 
-def test_a_commit_nobody_can_tell_of_ends_the_term_and_the_next_one_serves_from_the_store() -> None:
-    store = Watched()
+def test_unknown_commit_outcome_starts_a_new_term() -> None:
+    store = RecordingStore()
 
-    def break_it(turn: int) -> None:
-        if turn == 2:
+    def inject_unknown_outcome(iteration: int) -> None:
+        if iteration == 2:
             store.inject(Fault.UNKNOWN_DONE)
 
     wire = FakeWire(
-        [[opening("first")], [opening("second", Peer("client/b"))], [(A, commands.Status(A, "s"))]],
-        break_it,
+        [
+            [make_open_session("first")],
+            [make_open_session("second", Peer("client/b"))],
+            [(CLIENT_A, commands.Status(CLIENT_A, "s"))],
+        ],
+        inject_unknown_outcome,
     )
-    code, said = run(store, wire)
-    assert code == 0
-    assert "term ended" in said
-    told = {message.token: message for _, message in wire.sent}
-    assert "second" not in told  # the session was opened, but no response was sent
-    assert told["s"].term == 2
-    assert told["s"].answer.sessions == 2
-    assert ("process.terms_ended", 1) in told["s"].answer.counters
+    exit_code, log_text = run_directory(store, wire)
+    assert exit_code == 0
+    assert "term ended" in log_text
+    responses = {message.token: message for _, message in wire.sent}
+    assert "second" not in responses  # the session was opened, but no response was sent
+    assert responses["s"].term == 2
+    assert responses["s"].answer.sessions == 2
+    assert ("process.terms_ended", 1) in responses["s"].answer.counters
 
 
-def test_what_was_read_in_a_term_that_has_ended_is_not_answered_in_the_next() -> None:
-    store = Watched()
+def test_input_from_an_ended_term_gets_no_response() -> None:
+    store = RecordingStore()
     wire = FakeWire(
-        [[opening("1"), opening("2"), opening("3")]], lambda _: store.inject(Fault.UNKNOWN_LOST)
+        [[make_open_session("1"), make_open_session("2"), make_open_session("3")]],
+        lambda _: store.inject(Fault.UNKNOWN_LOST),
     )
-    code, _ = run(store, wire, batch_max="1")
-    assert (code, wire.sent) == (0, [])
+    exit_code, _ = run_directory(store, wire, batch_max="1")
+    assert (exit_code, wire.sent) == (0, [])
     assert store.term == 2  # each term has fenced the store
 
 
 @pytest.mark.parametrize(
-    ("begins", "why"), [(False, "cannot serve"), (True, "commits keep failing")]
+    ("term_starts", "expected"), [(False, "cannot serve"), (True, "commits keep failing")]
 )
-def test_commits_that_keep_failing_end_the_process_with_3_after_a_bounded_number_of_terms(
-    monkeypatch: pytest.MonkeyPatch, begins: bool, why: str
+def test_repeated_commit_failures_exit_with_code_3(
+    monkeypatch: pytest.MonkeyPatch, term_starts: bool, expected: str
 ) -> None:
     """Covers a term that fails to start, and a term that starts but cannot commit."""
     monkeypatch.setattr(ProcessHost, "pause", lambda *_: None)
-    store = Watched()
+    store = RecordingStore()
     wire = FakeWire(
-        [[opening()]] * 9, lambda _: store.inject(*[Fault.UNKNOWN_LOST] * (1 if begins else 9))
+        [[make_open_session()]] * 9,
+        lambda _: store.inject(*[Fault.UNKNOWN_LOST] * (1 if term_starts else 9)),
     )
-    code, said = run(store, wire, restarts_max="2")
-    assert code == 3
+    exit_code, log_text = run_directory(store, wire, restarts_max="2")
+    assert exit_code == 3
     assert wire.sent == []
     assert store.opened == 3
-    assert why in said
+    assert expected in log_text
 
 
-def test_a_full_disk_costs_no_directory_and_no_query_and_changes_go_on_when_there_is_room(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_directory_serves_queries_while_its_disk_is_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """A failed write leaves no state and no success response, and its sequence number is
     reusable.
     """
-    store, now = Watched(), 1_000
+    store, now = RecordingStore(), 1_000
     monkeypatch.setattr(ProcessHost, "clock_us", lambda _: 1_000 * now)
 
-    def on_turn(turn: int) -> None:
+    def toggle_full_disk(iteration: int) -> None:
         nonlocal now
-        store.full = 2 <= turn < 5
-        now += UNSTORED_PAUSE_MS if turn in (5, 6) else 1
+        store.full = 2 <= iteration < 5
+        now += UNSTORED_PAUSE_MS if iteration in (5, 6) else 1
 
-    asks = (
-        [opening()],
-        [command(1, CREATE)],
-        [command(1, CREATE), command(1, UNPIN)],
-        [(A, commands.Status(A, "full"))],
+    while_full = (
+        [make_open_session()],
+        [make_command(1, CREATE)],
+        [make_command(1, CREATE), make_command(1, UNPIN)],
+        [(CLIENT_A, commands.Status(CLIENT_A, "full"))],
     )
     later = (
-        [opening("other", Peer("client/b"))],
-        [command(1, CREATE)],
-        [(A, commands.Status(A, "room"))],
+        [make_open_session("other", Peer("client/b"))],
+        [make_command(1, CREATE)],
+        [(CLIENT_A, commands.Status(CLIENT_A, "room"))],
     )
-    wire = FakeWire([*asks, *later], on_turn)
-    code, said = run(store, wire)
-    assert code == 0
-    assert refusals(wire) == ["NotStored", "NotStored", "NotStored", "NoSpace"]
-    told = {
+    wire = FakeWire([*while_full, *later], toggle_full_disk)
+    exit_code, log_text = run_directory(store, wire)
+    assert exit_code == 0
+    assert refusal_reasons(wire) == ["NotStored", "NotStored", "NotStored", "NoSpace"]
+    responses = {
         message.token: message.answer
         for _, message in wire.sent
         if isinstance(message, answers.Told)
     }
-    assert "is full" in told["full"].trouble
-    assert told["full"].sessions == 1
-    assert told["room"].trouble == ""
-    assert "accepting new groups again" in said
+    assert "is full" in responses["full"].trouble
+    assert responses["full"].sessions == 1
+    assert responses["room"].trouble == ""
+    assert "accepting new groups again" in log_text
     assert store.opened == 1
 
 
-def test_a_full_disk_refuses_new_groups_for_a_while_and_takes_what_is_small() -> None:
-    store = Watched()
+def test_full_directory_disk_refuses_creates_but_not_unpins() -> None:
+    store = RecordingStore()
 
-    def on_turn(turn: int) -> None:
-        if turn == 2:
+    def refuse_second_commit(iteration: int) -> None:
+        if iteration == 2:
             store.inject(*[Fault.REFUSED] * Driver.COMMIT_TRIES)
 
     script = [
-        [opening()],
-        [command(1, CREATE)],
-        [command(1, commands.Batch((UNPIN, CREATE)))],
-        [command(1, UNPIN)],
+        [make_open_session()],
+        [make_command(1, CREATE)],
+        [make_command(1, commands.Batch((UNPIN, CREATE)))],
+        [make_command(1, UNPIN)],
     ]
-    wire = FakeWire(script, on_turn)
-    code, _ = run(store, wire)
-    assert code == 0
-    assert refusals(wire) == ["NotStored", "UnknownHold"]
+    wire = FakeWire(script, refuse_second_commit)
+    exit_code, _ = run_directory(store, wire)
+    assert exit_code == 0
+    assert refusal_reasons(wire) == ["NotStored", "UnknownHold"]
 
 
-def test_a_directory_that_a_later_one_has_replaced_ends_with_5() -> None:
-    store = Watched()
-    wire = FakeWire([[opening()]], lambda _: store.rival().fence(7))
-    code, said = run(store, wire)
-    assert code == 5
+def test_superseded_directory_exits_with_code_5() -> None:
+    store = RecordingStore()
+    wire = FakeWire([[make_open_session()]], lambda _: store.rival().fence(7))
+    exit_code, log_text = run_directory(store, wire)
+    assert exit_code == 5
     assert wire.sent == []
     assert store.opened == 1  # the directory does not try to reclaim the store
-    assert "term 7 has claimed this store" in said
+    assert "term 7 has claimed this store" in log_text
 
 
-def test_a_directory_that_was_replaced_answers_no_question() -> None:
-    store = Watched()
+def test_superseded_directory_answers_no_queries() -> None:
+    store = RecordingStore()
     wire = FakeWire(
-        [[opening()], [(A, commands.Status(A, "s"))]],
-        lambda turn: store.rival().fence(7) if turn == 2 else None,
+        [[make_open_session()], [(CLIENT_A, commands.Status(CLIENT_A, "s"))]],
+        lambda iteration: store.rival().fence(7) if iteration == 2 else None,
     )
-    code, said = run(store, wire)
-    assert code == 5
+    exit_code, log_text = run_directory(store, wire)
+    assert exit_code == 5
     assert [message.token for _, message in wire.sent] == ["t"]
-    assert "term 7 has claimed this store" in said
+    assert "term 7 has claimed this store" in log_text
 
 
 @pytest.mark.parametrize("fault", [Fault.UNKNOWN_LOST, Fault.REFUSED])
-def test_a_directory_that_is_replaced_while_it_starts_again_does_not_take_its_store_back(
-    fault: Fault,
-) -> None:
-    store = Watched()
+def test_directory_superseded_during_restart_does_not_reclaim(fault: Fault) -> None:
+    store = RecordingStore()
     load = store.load
 
-    def replaced() -> Any:
+    def load_after_takeover() -> Any:
         store.rival().fence(7)
         return load()
 
-    def on_turn(turn: int) -> None:
-        if turn == 2:
+    def fail_second_commit(iteration: int) -> None:
+        if iteration == 2:
             store.inject(*[fault] * Driver.COMMIT_TRIES)
-            store.load = replaced  # type: ignore[method-assign]
+            store.load = load_after_takeover  # type: ignore[method-assign]
 
-    code, _ = run(store, FakeWire([[opening()], [opening("second")], []], on_turn))
-    assert (code, store.term) == (5, 7)
+    exit_code, _ = run_directory(
+        store,
+        FakeWire([[make_open_session()], [make_open_session("second")], []], fail_second_commit),
+    )
+    assert (exit_code, store.term) == (5, 7)
 
 
-def test_a_store_that_has_gone_back_in_time_stops_the_directory_for_good() -> None:
+def test_rolled_back_metadata_store_stops_the_directory() -> None:
     node = Peer("tcp://127.0.0.1:9")
     register = reports.Register(NodeName("n"), "boot", node, 8, cluster="c1")
     newer = reports.InventoryEntry(CopyId(0, 999, 0), reports.Condition.VERIFIED, bytes(16), 1, 1)  # type: ignore[arg-type]
     inventory = reports.Inventory(NodeName("n"), 1, 1, 0, 1, 0, 1, (newer,))
-    code, _, _, said = serve([[(node, register)], [(node, inventory)], [opening()]], cluster="c1")
-    assert code == 5
-    assert "StoreRegressed" in said
+    exit_code, _, _, log_text = run_script(
+        [[(node, register)], [(node, inventory)], [make_open_session()]], cluster="c1"
+    )
+    assert exit_code == 5
+    assert "StoreRegressed" in log_text
 
 
-def test_copies_of_another_cluster_say_nothing_about_the_store() -> None:
+def test_foreign_cluster_inventory_is_not_seen_as_rollback() -> None:
     """The node of another cluster is never registered, so its inventory is ignored."""
     node = Peer("tcp://127.0.0.1:9")
     register = reports.Register(NodeName("n"), "boot", node, 8, cluster="c2")
     newer = reports.InventoryEntry(CopyId(0, 999, 0), reports.Condition.VERIFIED, bytes(16), 1, 1)  # type: ignore[arg-type]
     inventory = reports.Inventory(NodeName("n"), 1, 1, 0, 1, 0, 1, (newer,))
-    code, wire, _, said = serve(
-        [[(node, register)], [(node, inventory)], [opening()]], cluster="c1"
+    exit_code, wire, _, log_text = run_script(
+        [[(node, register)], [(node, inventory)], [make_open_session()]], cluster="c1"
     )
-    assert code == 0
+    assert exit_code == 0
     assert (node, orders.OtherCluster(0, 1, NodeName("n"), "boot", "c1")) in wire.sent
-    assert "node registered" not in said
+    assert "node registered" not in log_text
 
 
-def test_a_message_that_is_not_for_a_directory_is_dropped_and_counted() -> None:
+def test_non_directory_message_is_dropped_and_counted() -> None:
     from pinfold.core.requests import Read
 
-    stray = Read(A, "t", NO_COPY, (0,))
-    code, wire, _, said = serve([[(A, stray)], [(A, commands.Status(A, "s"))]])
-    assert code == 0
-    assert "not a directory message" in said
+    stray = Read(CLIENT_A, "t", NO_COPY, (0,))
+    exit_code, wire, _, log_text = run_script(
+        [[(CLIENT_A, stray)], [(CLIENT_A, commands.Status(CLIENT_A, "s"))]]
+    )
+    assert exit_code == 0
+    assert "not a directory message" in log_text
     assert ("process.dropped", 1) in wire.sent[-1][1].answer.counters
 
 
-def test_nobody_speaks_for_another_client() -> None:
-    code, wire, _, said = serve([[(Peer("client/b"), commands.OpenSession(A, "t"))]])
-    assert code == 0
+def test_spoofed_client_id_is_dropped() -> None:
+    exit_code, wire, _, log_text = run_script(
+        [[(Peer("client/b"), commands.OpenSession(CLIENT_A, "t"))]]
+    )
+    assert exit_code == 0
     assert wire.sent == []
-    assert "sent on behalf of another client" in said
+    assert "sent on behalf of another client" in log_text
 
 
-def test_an_answer_that_cannot_be_encoded_is_an_error_in_the_log_and_others_are_served() -> None:
-    store, wire = Watched(), FakeWire([[opening()], [opening("next", Peer("client/b"))]])
+def test_unencodable_response_is_logged_and_serving_continues() -> None:
+    store, wire = (
+        RecordingStore(),
+        FakeWire([[make_open_session()], [make_open_session("next", Peer("client/b"))]]),
+    )
     send = wire.send
 
-    def refuse(target: str, message: Any) -> None:
-        if target == A:
+    def fail_send_to_a(target: str, message: Any) -> None:
+        if target == CLIENT_A:
             raise MisuseError("Told can't be encoded: Integer value out of range")
         send(target, message)
 
-    wire.send = refuse  # type: ignore[method-assign]
-    code, said = run(store, wire)
-    assert code == 0
-    assert "Integer value out of range" in said
+    wire.send = fail_send_to_a  # type: ignore[method-assign]
+    exit_code, log_text = run_directory(store, wire)
+    assert exit_code == 0
+    assert "Integer value out of range" in log_text
     assert [target for target, _ in wire.sent] == ["client/b"]
 
 
-def test_a_node_speaks_from_its_own_address() -> None:
+def test_node_message_from_a_wrong_address_is_dropped() -> None:
     node, other = Peer("tcp://127.0.0.1:9"), Peer("tcp://127.0.0.1:8")
     register = reports.Register(NodeName("n"), "boot", node, 8, cluster="c1")
-    beat = reports.Heartbeat(NodeName("n"), 1, 1, 0)
-    stranger = [
+    heartbeat = reports.Heartbeat(NodeName("n"), 1, 1, 0)
+    spoofed = [
         (other, register),
-        (other, beat),
-        (A, beat),
-        (A, reports.Report(NodeName("n"), 1, ())),
+        (other, heartbeat),
+        (CLIENT_A, heartbeat),
+        (CLIENT_A, reports.Report(NodeName("n"), 1, ())),
     ]
     script = [
         [(other, register)],
         [(node, register)],
-        stranger,
-        [(node, beat)],
-        [(A, commands.Status(A, "s"))],
+        spoofed,
+        [(node, heartbeat)],
+        [(CLIENT_A, commands.Status(CLIENT_A, "s"))],
     ]
-    _, wire, _, said = serve(script, cluster="c1")
+    _, wire, _, log_text = run_script(script, cluster="c1")
     assert [type(message).__name__ for _, message in wire.sent[:-1]] == [
         "Registered",
         "HeartbeatSeen",
     ]
     assert {target for target, _ in wire.sent[:-1]} == {node}
     assert ("process.dropped", 5) in wire.sent[-1][1].answer.counters
-    assert "sent on behalf of another node" in said
+    assert "sent on behalf of another node" in log_text
 
 
-def test_a_replaced_boot_is_told_so_at_its_own_address() -> None:
+def test_replaced_node_process_is_fenced_at_its_own_address() -> None:
     old, new = Peer("tcp://127.0.0.1:9"), Peer("tcp://127.0.0.1:8")
     first = reports.Register(NodeName("n"), "1", old, 8, cluster="c1")
     second = reports.Register(NodeName("n"), "2", new, 8, over=1, cluster="c1")
     last, beat = [
         reports.Heartbeat(NodeName("n"), 1, 1, 0, address=old, last=last) for last in (True, False)
     ]
-    _, wire, _, _ = serve(
+    _, wire, _, _ = run_script(
         [[(old, first)], [(old, last)], [(new, second)], [(old, beat)]], cluster="c1"
     )
     assert (wire.sent[-1][0], type(wire.sent[-1][1]).__name__) == (old, "FencedOff")
 
 
-def test_only_its_client_speaks_in_a_session() -> None:
-    b, session = Peer("client/b"), SessionId(1)
-    words = [
-        commands.CloseSession(b, "c", session),
-        commands.KeepAlive(b, "k", session),
-        Command(b, session, 1, 1, UNPIN),
+def test_session_rejects_commands_from_another_client() -> None:
+    other, session = Peer("client/b"), SessionId(1)
+    messages = [
+        commands.CloseSession(other, "c", session),
+        commands.KeepAlive(other, "k", session),
+        Command(other, session, 1, 1, UNPIN),
     ]
-    _, wire, _, _ = serve(
-        [[opening()], [(b, word) for word in words], [command(1, commands.ReleaseRequest("r"))]]
+    _, wire, _, _ = run_script(
+        [
+            [make_open_session()],
+            [(other, foreign) for foreign in messages],
+            [make_command(1, commands.ReleaseRequest("r"))],
+        ]
     )
     # Client b has no session, so its CloseSession is not refused.
-    assert refusals(wire) == ["SessionEnded"] * 2
+    assert refusal_reasons(wire) == ["SessionEnded"] * 2
     assert {
         target for target, message in wire.sent if isinstance(message.answer, answers.Refused)
-    } == {b}
+    } == {other}
     # The session is still open, and sequence number 1 is unused.
     assert isinstance(wire.sent[-1][1].answer, answers.RequestReleased)
 
 
-def test_the_pause_before_a_new_term_is_short() -> None:
+def test_pause_before_a_new_term_is_short() -> None:
     assert RESTART_PAUSE_MS <= 500
 
 
-def test_a_port_that_somebody_has_is_named() -> None:
+def test_metrics_port_conflict_names_the_address() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         with pytest.raises(CannotListen, match=f"cannot serve metrics at {address}"):
-            serve([], metrics=address)
+            run_script([], metrics=address)

@@ -24,15 +24,15 @@ from pinfold.verify.simulator.run import (
     generate_steps,
     run_steps,
 )
-from tests.support.zmq_harness import let_go, stat
+from tests.support.zmq_harness import make_let_go, make_node_stat
 
 
 @contextmanager
-def cycles() -> Iterator[list[Any]]:
+def capture_cycles() -> Iterator[list[Any]]:
     """Yield a list that is filled, on exit, with the objects that only the collector could free."""
     found: list[Any] = []
     gc.collect()
-    was_on = gc.isenabled()
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield found
@@ -42,63 +42,63 @@ def cycles() -> Iterator[list[Any]]:
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
-        if was_on:
+        if was_enabled:
             gc.enable()
 
 
-def beyond(found: list[Any], roots: tuple[type, ...]) -> list[Any]:
+def exclude_reachable(found: list[Any], roots: tuple[type, ...]) -> list[Any]:
     """Return the objects in `found` that no instance of `roots` can reach.
 
     The simulator's dead processes form cycles of their own, which do not count.
     """
-    left = {id(one): one for one in found}
-    look = [one for one in found if isinstance(one, roots)]
-    while look:
-        one = look.pop()
-        if left.pop(id(one), None) is not None:
-            look += gc.get_referents(one)
-    return list(left.values())
+    unreached = {id(item): item for item in found}
+    pending = [item for item in found if isinstance(item, roots)]
+    while pending:
+        item = pending.pop()
+        if unreached.pop(id(item), None) is not None:
+            pending += gc.get_referents(item)
+    return list(unreached.values())
 
 
 @pytest.mark.parametrize("profile", ["calm", "storm"])
-def test_the_loops_of_directory_node_and_client_make_no_cycles(profile: str) -> None:
-    with cycles() as found:
+def test_directory_node_and_client_loops_create_no_cycles(profile: str) -> None:
+    with capture_cycles() as found:
         run = run_steps(1, generate_steps(1, 100, build_profile_table(1, PROFILES[profile])))
     assert isinstance(run, Run)
-    assert beyond(found, (SimProcess,)) == []
+    assert exclude_reachable(found, (SimProcess,)) == []
 
 
-def test_a_cycle_in_a_loop_is_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_injected_reference_cycle_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     flush: Callable[[Driver], None] = Driver.flush
 
-    def tied(driver: Driver) -> None:
-        knot: list[Any] = []
-        knot.append(knot)
+    def flush_with_cycle(driver: Driver) -> None:
+        cycle: list[Any] = []
+        cycle.append(cycle)
         flush(driver)
 
-    monkeypatch.setattr(Driver, "flush", tied)
-    with cycles() as found:
+    monkeypatch.setattr(Driver, "flush", flush_with_cycle)
+    with capture_cycles() as found:
         run_steps(1, generate_steps(1, 5, build_profile_table(1, PROFILES["calm"])))
-    assert beyond(found, (SimProcess,))
+    assert exclude_reachable(found, (SimProcess,))
 
 
-def test_the_wire_makes_no_cycles() -> None:
-    with ServerWire() as server, ClientWire("client/x") as client, cycles() as found:
+def test_transport_creates_no_reference_cycles() -> None:
+    with ServerWire() as server, ClientWire("client/x") as client, capture_cycles() as found:
         for number in range(50):
-            client.send(server.address, stat(number))
+            client.send(server.address, make_node_stat(number))
             answered = False
             while not answered:
                 for source, _ in server.poll(1):
-                    server.send(Peer(source), let_go(number))
+                    server.send(Peer(source), make_let_go(number))
                 answered = bool(client.poll(1))
     assert found == []
 
 
-def test_a_process_serves_without_the_collector() -> None:
-    was_on = gc.isenabled()
+def test_server_runs_with_garbage_collection_disabled() -> None:
+    was_enabled = gc.isenabled()
     try:
         assert run_server(make_log("test"), lambda: int(gc.isenabled())) == 0
     finally:
         gc.unfreeze()
-        if was_on:
+        if was_enabled:
             gc.enable()

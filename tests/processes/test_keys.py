@@ -30,14 +30,14 @@ from pinfold.settings.keys import (
 from pinfold.settings.sources import load
 from pinfold.transport.keys import public_key_of, strip_key
 from pinfold.transport.zmq import ClientWire
-from tests.support.processes import FAST, Cli, in_process, until
+from tests.support.processes import FAST, Cli, make_cli_runner, wait_until
 
 BLOCK = bytes(range(256)) * 16
-SOON_S = 10.0
+PROMPT_S = 10.0
 """Time limit for a prompt refusal: generous for a loaded host, but below the call deadlines."""
 
 
-class Locked:
+class SecuredCluster:
     """A one-node cluster with access keys for an admin and two tenants, which have one group
     each.
     """
@@ -56,39 +56,39 @@ class Locked:
 
     def put(self, tenant: str) -> Route:
         with self.connect(f"client:{tenant}") as cache:
-            cache.put_cache(key(tenant), [BLOCK])
-            return cache.pin_cache(key(tenant)).route
+            cache.put_cache(make_cache_key(tenant), [BLOCK])
+            return cache.pin_cache(make_cache_key(tenant)).route
 
-    def wire(self, role: str, name: str) -> ClientWire:
-        own = load_client_key(key_file_path(self.folder, role))
-        assert own is not None
-        return ClientWire(own.make_peer_name(name), key=own)
+    def open_wire(self, role: str, name: str) -> ClientWire:
+        client_key = load_client_key(key_file_path(self.folder, role))
+        assert client_key is not None
+        return ClientWire(client_key.make_peer_name(name), key=client_key)
 
-    def log(self, member: str) -> str:
-        everybody = {"directory": self.cluster.directory, **self.cluster.nodes}
-        return everybody[member].log_file.read_text(encoding="utf-8")
+    def read_member_log(self, member: str) -> str:
+        members = {"directory": self.cluster.directory, **self.cluster.nodes}
+        return members[member].log_file.read_text(encoding="utf-8")
 
-    def readable(self) -> bool:
+    def is_group_intact(self) -> bool:
         """Return whether tenant a can still read its group, byte for byte."""
         with self.connect("client:a") as cache:
-            return b"".join(map(bytes, cache.get_cache(key("a")).data)) == BLOCK
+            return b"".join(map(bytes, cache.get_cache(make_cache_key("a")).data)) == BLOCK
 
 
-def key(tenant: str, prefix: str = "p") -> pinfold.Key:
+def make_cache_key(tenant: str, prefix: str = "p") -> pinfold.Key:
     return pinfold.Key(tenant, "m", "r", pinfold.Layout(), prefix, 1)
 
 
-def refused(call: Callable[[], Any], reason: str) -> CallFailed:
+def expect_refusal(call: Callable[[], Any], reason: str) -> CallFailed:
     """Assert that `call` is promptly refused with `reason`, and return the error."""
-    begun = time.monotonic()
+    started = time.monotonic()
     with pytest.raises(CallFailed) as failed:
         call()
     assert failed.value.refusal.reason == reason, failed.value
-    assert time.monotonic() - begun < SOON_S
+    assert time.monotonic() - started < PROMPT_S
     return failed.value
 
 
-def reason_of(call: Callable[[], Any]) -> str:
+def refusal_reason(call: Callable[[], Any]) -> str:
     """Return the reason why `call` is refused, or "" if it succeeds."""
     try:
         call()
@@ -98,57 +98,62 @@ def reason_of(call: Callable[[], Any]) -> str:
 
 
 @pytest.fixture(scope="module")
-def locked() -> Iterator[Locked]:
+def secured() -> Iterator[SecuredCluster]:
     with LocalCluster(
         ClusterOptions(nodes=("n1",), keys=True, values=FAST | {"node.tenant": "b"})
     ) as cluster:
-        yield Locked(cluster)
+        yield SecuredCluster(cluster)
 
 
-def test_a_forged_order_frees_nothing(locked: Locked) -> None:
-    node = locked.routes["a"].address
-    with locked.connect("admin") as cache:
+def test_forged_free_order_is_rejected(secured: SecuredCluster) -> None:
+    node = secured.routes["a"].address
+    with secured.connect("admin") as cache:
         incarnation = cache.status().nodes[0].incarnation
-    order = orders.Order(0, 2**62, incarnation, 1, orders.Free(locked.routes["a"].copy))
-    with locked.wire("client:b", "client/mallory") as wire:
+    order = orders.Order(0, 2**62, incarnation, 1, orders.Free(secured.routes["a"].copy))
+    with secured.open_wire("client:b", "client/mallory") as wire:
         wire.send(node, order)
-        until(
-            lambda: wire.poll(20) or "not permitted for this peer" in locked.log("n1"),
+        wait_until(
+            lambda: wire.poll(20) or "not permitted for this peer" in secured.read_member_log("n1"),
             "the node has refused the order",
         )
-    assert locked.readable()
+    assert secured.is_group_intact()
 
 
-def test_nobody_takes_the_address_of_the_directory(locked: Locked) -> None:
-    node, mallory = locked.routes["a"].address, locked.wire("client:b", "client/mallory")
-    with mallory as wire:
-        wire.name = locked.cluster.endpoint
+def test_client_cannot_impersonate_the_directory(secured: SecuredCluster) -> None:
+    node, attacker = secured.routes["a"].address, secured.open_wire("client:b", "client/mallory")
+    with attacker as wire:
+        wire.name = secured.cluster.endpoint
         wire.send(node, requests.NodeStat(Peer(wire.name), "t"))
-        until(
-            lambda: wire.poll(20) or "WrongSource" in locked.log("n1"),
+        wait_until(
+            lambda: wire.poll(20) or "WrongSource" in secured.read_member_log("n1"),
             "the node has refused the handshake",
         )
-    assert locked.readable()
+    assert secured.is_group_intact()
 
 
-def test_a_report_in_another_s_name_changes_nothing(locked: Locked) -> None:
-    with locked.connect("admin") as cache:
+def test_client_key_cannot_send_node_reports(secured: SecuredCluster) -> None:
+    with secured.connect("admin") as cache:
         before = cache.status().nodes[0]
-        with locked.wire("client:b", "client/mallory") as wire:
+        with secured.open_wire("client:b", "client/mallory") as wire:
             wire.send(
-                locked.cluster.endpoint,
+                secured.cluster.endpoint,
                 reports.Heartbeat(NodeName("n1"), before.incarnation, 1, 1, last=True),
             )
-            until(
-                lambda: wire.poll(20) or "on behalf of another node" in locked.log("directory"),
+            wait_until(
+                lambda: (
+                    wire.poll(20)
+                    or "on behalf of another node" in secured.read_member_log("directory")
+                ),
                 "the heartbeat is refused",
             )
             wire.send(
-                locked.cluster.endpoint,
+                secured.cluster.endpoint,
                 reports.Register(NodeName("n9"), "boot", Peer(wire.name), 1_000),
             )
-            until(
-                lambda: wire.poll(20) or "for the key's role" in locked.log("directory"),
+            wait_until(
+                lambda: (
+                    wire.poll(20) or "for the key's role" in secured.read_member_log("directory")
+                ),
                 "the registration is refused",
             )
         after = cache.status()
@@ -157,43 +162,45 @@ def test_a_report_in_another_s_name_changes_nothing(locked: Locked) -> None:
         assert dict(after.counters)["process.dropped"] >= 1
 
 
-def test_a_node_s_key_speaks_for_no_other_node_and_for_no_client(locked: Locked) -> None:
-    make_key(locked.folder, "node:n2")
-    with locked.connect("node:n2") as cache:
-        assert refused(cache.status, "Forbidden").refusal.check == "role"
-        question = AskNode(locked.routes["a"].address, requests.NodeStat(Peer(""), ""))
-        assert refused(lambda: cache.run(question), "Forbidden").refusal.check == "role"
+def test_node_key_cannot_make_client_calls(secured: SecuredCluster) -> None:
+    make_key(secured.folder, "node:n2")
+    with secured.connect("node:n2") as cache:
+        assert expect_refusal(cache.status, "Forbidden").refusal.check == "role"
+        query = AskNode(secured.routes["a"].address, requests.NodeStat(Peer(""), ""))
+        assert expect_refusal(lambda: cache.run(query), "Forbidden").refusal.check == "role"
 
 
-def test_another_tenant_s_group_is_not_there(locked: Locked) -> None:
-    theirs = locked.routes["a"]
-    with locked.connect("client:b") as cache:
-        refused(lambda: cache.pin_cache(key("a")), "UnknownGroup")
-        refused(lambda: cache.evict_cache(key("a")), "UnknownGroup")
-        refused(lambda: cache.put_cache(key("a", "new"), [BLOCK]), "Forbidden")
-        refused(
-            lambda: cache.run(Ask(commands.Describe(cache.config.client, "", theirs.group))),
+def test_tenant_cannot_see_groups_of_other_tenants(secured: SecuredCluster) -> None:
+    foreign_route = secured.routes["a"]
+    with secured.connect("client:b") as cache:
+        expect_refusal(lambda: cache.pin_cache(make_cache_key("a")), "UnknownGroup")
+        expect_refusal(lambda: cache.evict_cache(make_cache_key("a")), "UnknownGroup")
+        expect_refusal(lambda: cache.put_cache(make_cache_key("a", "new"), [BLOCK]), "Forbidden")
+        expect_refusal(
+            lambda: cache.run(Ask(commands.Describe(cache.config.client, "", foreign_route.group))),
             "UnknownGroup",
         )
-        by_copy = requests.Read(Peer(""), "", theirs.copy, (0,))
-        refused(lambda: cache.run(AskNode(theirs.address, by_copy)), "StaleCopy")
+        by_copy = requests.Read(Peer(""), "", foreign_route.copy, (0,))
+        expect_refusal(lambda: cache.run(AskNode(foreign_route.address, by_copy)), "StaleCopy")
         listed = cache.run(Ask(commands.ListGroups(cache.config.client, ""))).value
         assert [line.tenant for line in listed.groups] == ["b"]
-        refused(
+        expect_refusal(
             lambda: cache.run(
-                AskNode(theirs.address, requests.ListCopies(Peer(""), "", theirs.copy))
+                AskNode(
+                    foreign_route.address, requests.ListCopies(Peer(""), "", foreign_route.copy)
+                )
             ),
             "Forbidden",
         )
-    assert "another tenant" in locked.log("directory")
-    with locked.connect("admin") as cache:
+    assert "another tenant" in secured.read_member_log("directory")
+    with secured.connect("admin") as cache:
         assert dict(cache.status().counters)["groups_of_others"] >= 3
-    assert locked.readable()
+    assert secured.is_group_intact()
 
 
-def test_with_its_own_groups_a_client_may_do_everything(locked: Locked) -> None:
-    with locked.connect("client:a", session_name="job") as cache:
-        own = key("a", "own")
+def test_client_key_has_full_access_to_its_own_groups(secured: SecuredCluster) -> None:
+    with secured.connect("client:a", session_name="job") as cache:
+        own = make_cache_key("a", "own")
         cache.put_cache(own, [BLOCK])
         cache.unpin_cache(cache.pin_cache(own).hold)
         cache.move_cache(own, NodeName("shared"))
@@ -202,97 +209,100 @@ def test_with_its_own_groups_a_client_may_do_everything(locked: Locked) -> None:
         assert cache.status().nodes
 
 
-def test_a_name_of_a_session_is_its_tenant_s(locked: Locked) -> None:
-    with locked.connect("client:a", session_name="work") as mine:
-        mine.pin_cache(key("a"))
-        with locked.connect("client:b", session_name="work") as theirs:
-            theirs.pin_cache(key("b"))
-            assert theirs.found_holds == ()
-        mine.pin_cache(key("a"))  # tenant a's session is still open
-        assert mine.counters["sessions_opened"] == 1
+def test_session_names_are_scoped_by_tenant(secured: SecuredCluster) -> None:
+    with secured.connect("client:a", session_name="work") as tenant_a:
+        tenant_a.pin_cache(make_cache_key("a"))
+        with secured.connect("client:b", session_name="work") as tenant_b:
+            tenant_b.pin_cache(make_cache_key("b"))
+            assert tenant_b.found_holds == ()
+        tenant_a.pin_cache(make_cache_key("a"))  # tenant a's session is still open
+        assert tenant_a.counters["sessions_opened"] == 1
 
 
-def test_memory_is_mapped_by_admins_and_by_the_tenant_that_has_it_for_itself(
-    locked: Locked,
-) -> None:
+def test_only_admin_and_dedicated_tenant_map_node_memory(secured: SecuredCluster) -> None:
     """The node's memory is dedicated to tenant b."""
-    with locked.connect("client:a") as cache:
-        assert locked.readable()
-        cache.get_cache(key("a"))
+    with secured.connect("client:a") as cache:
+        assert secured.is_group_intact()
+        cache.get_cache(make_cache_key("a"))
         assert cache._loop.shared_memory == {}
     for role in ("client:b", "admin"):
-        with locked.connect(role) as cache:
-            cache.get_cache(key("b"))
-            (memory,) = until(
+        with secured.connect(role) as cache:
+            cache.get_cache(make_cache_key("b"))
+            (memory,) = wait_until(
                 lambda cache=cache: cache._loop.shared_memory.values(),
                 "the node has shared its memory",
             )
             slab = Slab(memory)
-            assert slab.find_entry(locked.routes["b"].group) is not None
-            assert slab.find_entry(locked.routes["a"].group) is None
+            assert slab.find_entry(secured.routes["b"].group) is not None
+            assert slab.find_entry(secured.routes["a"].group) is None
 
 
-def test_a_withdrawn_key_is_refused_at_once_on_open_connections_too(locked: Locked) -> None:
-    file = make_key(locked.folder, "client:a", "second")
-    public, listed = read_key(file).pair.public, locked.folder / "allowed"
-    with pinfold.connect(locked.cluster.endpoint, key=file, timeout_ms=30_000) as cache:
-        route = cache.pin_cache(key("a")).route
+def test_revoked_key_is_refused_on_open_connections(secured: SecuredCluster) -> None:
+    file = make_key(secured.folder, "client:a", "second")
+    public, allowlist = read_key(file).pair.public, secured.folder / "allowed"
+    with pinfold.connect(secured.cluster.endpoint, key=file, timeout_ms=30_000) as cache:
+        route = cache.pin_cache(make_cache_key("a")).route
         cache.read(route)
         write_allowlist(
-            listed, {key: role for key, role in read_allowlist(listed).items() if key != public}
+            allowlist,
+            {key: role for key, role in read_allowlist(allowlist).items() if key != public},
         )
-        withdrawn = time.monotonic()
-        assert until(lambda: reason_of(cache.status), "the directory refuses") == "Forbidden"
-        assert until(lambda: reason_of(lambda: cache.read(route)), "the node refuses") in (
-            "Forbidden",
-            "Unreachable",
+        revoked_at = time.monotonic()
+        assert (
+            wait_until(lambda: refusal_reason(cache.status), "the directory refuses") == "Forbidden"
         )
-        assert time.monotonic() - withdrawn < SOON_S
-        until(
-            lambda: "its key has been revoked" in locked.log("n1"), "the node logs the revocation"
+        assert wait_until(
+            lambda: refusal_reason(lambda: cache.read(route)), "the node refuses"
+        ) in ("Forbidden", "Unreachable")
+        assert time.monotonic() - revoked_at < PROMPT_S
+        wait_until(
+            lambda: "its key has been revoked" in secured.read_member_log("n1"),
+            "the node logs the revocation",
         )
-    assert locked.readable(), "the tenant's other key still works"
+    assert secured.is_group_intact(), "the tenant's other key still works"
 
 
-def test_who_has_no_key_gets_no_word_in(locked: Locked) -> None:
+def test_client_without_an_access_key_is_rejected(secured: SecuredCluster) -> None:
     with pytest.raises(probe.NoAnswer, match="requires authentication"):
-        probe.fetch_status(locked.cluster.endpoint, 300)
+        probe.fetch_status(secured.cluster.endpoint, 300)
     with ClientWire("client/x") as wire:
-        wire.send(strip_key(locked.cluster.endpoint), requests.NodeStat(Peer("client/x"), "t"))
-        until(lambda: wire.poll(20) or wire.counters.problems, "the directory rejects the client")
+        wire.send(strip_key(secured.cluster.endpoint), requests.NodeStat(Peer("client/x"), "t"))
+        wait_until(
+            lambda: wire.poll(20) or wire.counters.problems, "the directory rejects the client"
+        )
         assert (wire.counters.received, list(wire.counters.problems)) == (0, ["UnknownKey"])
 
 
-def test_a_client_s_key_is_not_in_the_way_of_a_cluster_without(
-    locked: Locked, monkeypatch: pytest.MonkeyPatch
+def test_client_key_is_ignored_by_a_cluster_without_keys(
+    secured: SecuredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    file = str(key_file_path(locked.folder, "client:a"))
+    file = str(key_file_path(secured.folder, "client:a"))
     monkeypatch.setenv("PINFOLD_KEYS_FILE", file)
-    with pinfold.connect(locked.cluster.endpoint) as cache:
-        cache.pin_cache(key("a"))
-    own = load({}, {"PINFOLD_KEYS_FILE": file})
+    with pinfold.connect(secured.cluster.endpoint) as cache:
+        cache.pin_cache(make_cache_key("a"))
+    config = load({}, {"PINFOLD_KEYS_FILE": file})
     with (
-        LocalCluster(ClusterOptions(nodes=("n1",), values=FAST), own) as other,
+        LocalCluster(ClusterOptions(nodes=("n1",), values=FAST), config) as other,
         pinfold.connect(other.endpoint) as cache,
     ):
-        assert cache.put_cache(key("b"), [BLOCK]).created
+        assert cache.put_cache(make_cache_key("b"), [BLOCK]).created
 
 
-def test_the_command_line_makes_lists_and_withdraws_keys(
+def test_cli_creates_lists_and_revokes_access_keys(
     capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    cli: Cli = in_process(capfd)
+    cli: Cli = make_cli_runner(capfd)
     directory = cli("keys", "new", str(tmp_path), "--role", "directory", "--json").data
     node = cli("keys", "new", str(tmp_path), "--role", "node:n1", "--json").data
     assert Path(node["file"]).stat().st_mode & 0o777 == 0o600
-    where = ("--key", directory["file"], "--json")
-    assert cli("keys", "list", *where).data == [{"key": node["key"], "role": "node:n1"}]
-    cli("keys", "add", directory["key"], "--role", "client:a", *where)
-    assert len(cli("keys", "list", *where).data) == 2
-    assert cli("keys", "remove", "client:a", *where).data == [
+    flags = ("--key", directory["file"], "--json")
+    assert cli("keys", "list", *flags).data == [{"key": node["key"], "role": "node:n1"}]
+    cli("keys", "add", directory["key"], "--role", "client:a", *flags)
+    assert len(cli("keys", "list", *flags).data) == 2
+    assert cli("keys", "remove", "client:a", *flags).data == [
         {"key": directory["key"], "role": "client:a"}
     ]
-    assert "is not on the allowlist" in cli("keys", "remove", "client:a", *where, code=None).err
+    assert "is not on the allowlist" in cli("keys", "remove", "client:a", *flags, code=None).err
     assert "already" in cli("keys", "new", str(tmp_path), "--role", "node:n1", code=2).err
     assert "invalid role" in cli("keys", "new", str(tmp_path), "--role", "client:a/b", code=2).err
     assert (
@@ -304,10 +314,10 @@ def test_the_command_line_makes_lists_and_withdraws_keys(
     assert public_key_of(f"tcp://h:1#{directory['key']}") == directory["key"]
 
 
-def test_a_cluster_s_keys_are_made_together_and_what_is_there_stays(
+def test_keys_cluster_command_keeps_existing_keys(
     capfd: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
-    cli = in_process(capfd)
+    cli = make_cli_runner(capfd)
     cluster = ("keys", "cluster", str(tmp_path), "--json", "--endpoints")
     made = cli(*cluster, "tcp://directory:7400", "--nodes", "n1").data
     before = {file.name: file.read_text() for file in tmp_path.iterdir()}
@@ -325,7 +335,7 @@ def test_a_cluster_s_keys_are_made_together_and_what_is_there_stays(
 
 
 @pytest.mark.parametrize(
-    ("bind", "others"),
+    ("bind", "is_exposed"),
     [
         ("tcp://127.0.0.1:0", False),
         ("tcp://localhost:1", False),
@@ -334,21 +344,21 @@ def test_a_cluster_s_keys_are_made_together_and_what_is_there_stays(
         ("tcp://*:1", True),
     ],
 )
-def test_a_process_without_keys_knows_whether_others_reach_it(bind: str, others: bool) -> None:
-    assert is_beyond_loopback(bind) is others
+def test_non_loopback_bind_address_is_detected(bind: str, is_exposed: bool) -> None:
+    assert is_beyond_loopback(bind) is is_exposed
 
 
-def test_status_says_that_there_are_no_keys_where_others_reach_the_directory() -> None:
+def test_status_warns_about_an_exposed_keyless_directory() -> None:
     report = StatusReport((), 0, 0, 0, 0, "s", (("process.without_keys", 1),))
     assert NO_AUTH_WARNING in _format_status(report, [])
     assert NO_AUTH_WARNING not in _format_status(evolve(report, counters=()), [])
 
 
-def test_only_an_admin_sets_limits_and_the_servers_enforce_them(
-    locked: Locked, capfd: pytest.CaptureFixture[str]
+def test_only_admin_sets_limits_and_servers_enforce_them(
+    secured: SecuredCluster, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    cli = in_process(capfd, ("--config", str(locked.cluster.config_file), "limits"))
-    make_key(locked.folder, "client:slow")
+    cli = make_cli_runner(capfd, ("--config", str(secured.cluster.config_file), "limits"))
+    make_key(secured.folder, "client:slow")
     cli("other", "--priority", "High")
     assert (
         "read 100B/s, write 10B/s"
@@ -360,32 +370,37 @@ def test_only_an_admin_sets_limits_and_the_servers_enforce_them(
     )
     assert "not bits" in cli("slow", "--read", "10Gb/s", code=2).err
     assert "no tenant given" in cli("--requests", "1", code=2).err
-    with locked.connect("client:slow") as cache:
-        refused(lambda: cache.set_limits("slow", write_bytes_per_s=0), "Forbidden")
+    with secured.connect("client:slow") as cache:
+        expect_refusal(lambda: cache.set_limits("slow", write_bytes_per_s=0), "Forbidden")
         assert cache.status().limits == (pinfold.TenantLimits("slow", 100, 10, priority="low"),)
-        cache.put_cache(key("slow"), [BLOCK])
-        until(
+        cache.put_cache(make_cache_key("slow"), [BLOCK])
+        wait_until(
             lambda: (
-                reason_of(lambda: cache.put_cache(key("slow", "q"), [BLOCK], timeout_ms=300))
+                refusal_reason(
+                    lambda: cache.put_cache(make_cache_key("slow", "q"), [BLOCK], timeout_ms=300)
+                )
                 == "RateLimited"
             ),
             "puts are throttled",
         )
-        until(
+        wait_until(
             lambda: (
-                reason_of(lambda: cache.get_cache(key("slow"), timeout_ms=700)) == "RateLimited"
+                refusal_reason(lambda: cache.get_cache(make_cache_key("slow"), timeout_ms=700))
+                == "RateLimited"
             ),
             "reads are throttled",
         )
-        assert locked.readable()
+        assert secured.is_group_intact()
         cli("slow", "--clear", "--requests", "2")
-        until(
+        wait_until(
             lambda: (
-                reason_of(lambda: cache.locate([key("slow", "miss")], timeout_ms=200))
+                refusal_reason(
+                    lambda: cache.locate([make_cache_key("slow", "miss")], timeout_ms=200)
+                )
                 == "RateLimited"
             ),
             "misses are throttled",
         )
         cli("slow", "--clear")
-        assert bytes(cache.get_cache(key("slow")).data[0]) == BLOCK
+        assert bytes(cache.get_cache(make_cache_key("slow")).data[0]) == BLOCK
     assert cli("other", "--clear", "--json").data == {"limits": []}

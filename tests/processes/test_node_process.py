@@ -33,14 +33,14 @@ from pinfold.processes.serving import ProcessHost, raise_open_file_limit
 from pinfold.settings.sources import load
 from pinfold.testing.samples import make_sample
 from pinfold.testing.tiers import TierConformance
-from tests.support.node_harness import NodeWorld
-from tests.support.processes import until
+from tests.support.node_harness import NodeHarness
+from tests.support.processes import wait_until
 
-put = TierConformance.put
+put_sample = TierConformance.put
 N1, POOL = NodeName("n1"), NodeName("pool")
 
 
-class Mute:
+class NullPorts:
     """A stub for both the transport and the storage executor: records sends and completes
     nothing.
     """
@@ -49,10 +49,10 @@ class Mute:
     ready_fds = ()
 
     def __init__(self) -> None:
-        self.said = list[Any]()
+        self.sent = list[Any]()
 
     def send(self, target: str, message: object) -> None:
-        self.said.append(message)
+        self.sent.append(message)
 
     def poll(self, *_: object) -> tuple[()]:
         return ()
@@ -61,7 +61,7 @@ class Mute:
 
 
 @contextmanager
-def opened(folder: Path, **more: str) -> Iterator[tuple[NodeLoop, ByteTier, ByteTier]]:
+def open_node(folder: Path, **settings: str) -> Iterator[tuple[NodeLoop, ByteTier, ByteTier]]:
     """Yield the loop, SSD tier and shared store of a node that has not registered yet."""
     log = make_log("node", level="debug", form="human")
     log.stream = io.StringIO()
@@ -69,31 +69,31 @@ def opened(folder: Path, **more: str) -> Iterator[tuple[NodeLoop, ByteTier, Byte
         "node.name": "n1",
         "node.data": str(folder / "n1"),
         "stores": f"pool={folder / 'pool'}",
-        **more,
+        **settings,
     }
     process = NodeProcess(load(flags).settings, log)
     with ExitStack() as stack:
         tiers, stores = process._open_tiers(stack)
-        nobody: Any = Mute()
+        ports: Any = NullPorts()
         host: Any = ProcessHost()
-        yield process.make_loop(host, nobody, nobody), tiers[Tier.SSD], stores[POOL]
+        yield process.make_loop(host, ports, ports), tiers[Tier.SSD], stores[POOL]
 
 
-def test_a_disk_and_a_store_of_ones_own_take_the_place_of_ours(tmp_path: Path) -> None:
+def test_node_accepts_a_custom_disk_tier_and_store(tmp_path: Path) -> None:
     flags = {"node.name": "n1", "node.data": str(tmp_path), "stores": f"pool={tmp_path / 'pool'}"}
-    made: dict[Path, Any] = {tmp_path / "ssd": MemoryTier(), tmp_path / "pool": MemoryTier()}
+    custom: dict[Path, Any] = {tmp_path / "ssd": MemoryTier(), tmp_path / "pool": MemoryTier()}
     process = NodeProcess(
         load(flags).settings,
         make_log("node"),
-        open_disk=made.__getitem__,
-        open_store=made.__getitem__,
+        open_disk=custom.__getitem__,
+        open_store=custom.__getitem__,
     )
     with ExitStack() as stack:
         tiers, stores = process._open_tiers(stack)
-        assert [tiers[Tier.SSD], stores[POOL]] == list(made.values())
+        assert [tiers[Tier.SSD], stores[POOL]] == list(custom.values())
 
 
-def join(loop: NodeLoop, cluster: str, *marked: NodeName) -> None:
+def join_cluster(loop: NodeLoop, cluster: str, *marked: NodeName) -> None:
     """Deliver the directory's cluster ID, after a stale response that the node must ignore.
 
     `marked` names the node and stores whose folders the directory expects to have a mark.
@@ -103,80 +103,79 @@ def join(loop: NodeLoop, cluster: str, *marked: NodeName) -> None:
         loop._on_message(directory, orders.OtherCluster(0, 1, N1, boot, name, marked, marked))
 
 
-def test_new_folders_are_marked_and_known_again(tmp_path: Path) -> None:
-    with opened(tmp_path) as (loop, _, _):
-        join(loop, "c1")
+def test_new_data_folders_are_marked_and_recognized(tmp_path: Path) -> None:
+    with open_node(tmp_path) as (loop, _, _):
+        join_cluster(loop, "c1")
     assert (tmp_path / "n1" / "ssd" / "mark").read_text() == "c1 n1\n"
     assert (tmp_path / "pool" / "mark").read_text() == "c1 pool\n"
-    with opened(tmp_path) as (loop, disk, store):
-        join(loop, "c1", N1, POOL)
+    with open_node(tmp_path) as (loop, disk, store):
+        join_cluster(loop, "c1", N1, POOL)
         assert (disk.copies(), store.copies()) == ((), ())
 
 
-def test_a_node_does_not_join_without_its_disk_or_with_anothers_folder(tmp_path: Path) -> None:
-    with opened(tmp_path) as (loop, _, _), pytest.raises(TierIo, match="has no ownership marker"):
-        join(loop, "c1", N1)
-    with opened(tmp_path) as (loop, _, _):
-        join(loop, "c1")
+def test_node_refuses_a_missing_or_foreign_data_folder(tmp_path: Path) -> None:
+    with (
+        open_node(tmp_path) as (loop, _, _),
+        pytest.raises(TierIo, match="has no ownership marker"),
+    ):
+        join_cluster(loop, "c1", N1)
+    with open_node(tmp_path) as (loop, _, _):
+        join_cluster(loop, "c1")
     (tmp_path / "n1" / "ssd" / "mark").unlink()
     with (
-        opened(tmp_path) as (loop, _, _),
+        open_node(tmp_path) as (loop, _, _),
         pytest.raises(TierRefused, match="is marked 'c1 pool', expected 'c2 pool'"),
     ):
-        join(loop, "c2")
+        join_cluster(loop, "c2")
 
 
-def test_nothing_is_deleted_before_it_is_known_whose_it_is(tmp_path: Path) -> None:
+def test_node_deletes_nothing_before_ownership_is_confirmed(tmp_path: Path) -> None:
     """Damaged files are deleted, but only after the disk is known to belong to this node."""
-    one, two = make_sample(1), make_sample(2)
-    with opened(tmp_path) as (loop, disk, _):
-        join(loop, "c1")
-        put(disk, one)
-        put(disk, two)
-    damaged = tmp_path / "n1" / "ssd" / f"{one.copy}.blocks"
+    first, second = make_sample(1), make_sample(2)
+    with open_node(tmp_path) as (loop, disk, _):
+        join_cluster(loop, "c1")
+        put_sample(disk, first)
+        put_sample(disk, second)
+    damaged = tmp_path / "n1" / "ssd" / f"{first.copy}.blocks"
     damaged.write_bytes(bytes(5_000))
-    with opened(tmp_path) as (loop, disk, _):
+    with open_node(tmp_path) as (loop, disk, _):
         loop.start()
         with pytest.raises(TierIo, match="until the owner of"):
-            disk.release(two.instance)
+            disk.release(second.instance)
         with pytest.raises(TierRefused, match="is marked 'c1 n1', expected 'c2 n1'"):
-            join(loop, "c2")
+            join_cluster(loop, "c2")
         assert damaged.exists()
-    with opened(tmp_path) as (loop, disk, _):
+    with open_node(tmp_path) as (loop, disk, _):
         loop.start()
-        join(loop, "c1", N1)
-        assert disk.copies() == (two.copy,)
+        join_cluster(loop, "c1", N1)
+        assert disk.copies() == (second.copy,)
 
 
-def test_a_disk_that_is_mounted_after_the_node_has_looked_at_it_is_no_empty_one(
-    tmp_path: Path,
-) -> None:
+def test_node_detects_a_disk_mounted_after_its_scan(tmp_path: Path) -> None:
     """The node scanned the empty mount point, and must not report the disk as empty."""
-    with opened(tmp_path) as (loop, disk, _):
-        join(loop, "c1")
-        put(disk, make_sample(1))
+    with open_node(tmp_path) as (loop, disk, _):
+        join_cluster(loop, "c1")
+        put_sample(disk, make_sample(1))
     (tmp_path / "n1").rename(tmp_path / "away")
-    with opened(tmp_path) as (loop, _, _):
+    with open_node(tmp_path) as (loop, _, _):
         loop.start()
         (tmp_path / "n1").rename(tmp_path / "mount point")
         (tmp_path / "away").rename(tmp_path / "n1")
         with pytest.raises(TierIo, match="a disk was mounted there"):
-            join(loop, "c1", N1)
+            join_cluster(loop, "c1", N1)
 
 
-def test_a_disk_that_comes_empty_with_a_new_machine_is_marked_and_a_store_is_not(
-    tmp_path: Path,
-) -> None:
-    with opened(tmp_path, **{"node.ephemeral": "true"}) as (loop, disk, store):
-        join(loop, "c1", N1, POOL)
+def test_ephemeral_node_marks_empty_disk_but_not_empty_store(tmp_path: Path) -> None:
+    with open_node(tmp_path, **{"node.ephemeral": "true"}) as (loop, disk, store):
+        join_cluster(loop, "c1", N1, POOL)
         assert disk.copies() == ()
         with pytest.raises(TierIo):
             store.copies()
 
 
-def test_a_node_joins_without_a_store_that_is_away_and_takes_it_for_failed(tmp_path: Path) -> None:
-    with opened(tmp_path) as (loop, disk, store):
-        join(loop, "c1", POOL)
+def test_node_joins_while_a_shared_store_is_unmounted(tmp_path: Path) -> None:
+    with open_node(tmp_path) as (loop, disk, store):
+        join_cluster(loop, "c1", POOL)
         assert disk.copies() == ()
         with pytest.raises(TierIo, match="mount it"):
             store.copies()
@@ -184,35 +183,35 @@ def test_a_node_joins_without_a_store_that_is_away_and_takes_it_for_failed(tmp_p
         assert store.copies() == ()
 
 
-def test_a_disk_that_goes_while_it_is_used_has_lost_nothing(tmp_path: Path) -> None:
-    one = make_sample(1)
-    with opened(tmp_path) as (loop, disk, _):
-        join(loop, "c1")
-        put(disk, one)
+def test_unmounted_disk_gives_io_error_not_data_loss(tmp_path: Path) -> None:
+    sample = make_sample(1)
+    with open_node(tmp_path) as (loop, disk, _):
+        join_cluster(loop, "c1")
+        put_sample(disk, sample)
         (tmp_path / "n1" / "ssd").rename(tmp_path / "away")
         with pytest.raises(TierIo, match="has no ownership marker"):
-            disk.load(one.instance, one.spec, one.blocks)
+            disk.load(sample.instance, sample.spec, sample.blocks)
 
 
-def test_what_lies_on_a_disk_is_left_alone_and_closed_to_others(tmp_path: Path) -> None:
+def test_node_keeps_foreign_entries_and_writes_private_files(tmp_path: Path) -> None:
     """A subfolder with the name of a block file is not deleted, and does not stop the node."""
-    strange = tmp_path / "n1" / "ssd" / "c0.9.0.part"
-    with opened(tmp_path) as (loop, disk, _):
-        join(loop, "c1")
-        put(disk, make_sample(1))
-    strange.mkdir()
-    with opened(tmp_path) as (loop, disk, _):
+    foreign = tmp_path / "n1" / "ssd" / "c0.9.0.part"
+    with open_node(tmp_path) as (loop, disk, _):
+        join_cluster(loop, "c1")
+        put_sample(disk, make_sample(1))
+    foreign.mkdir()
+    with open_node(tmp_path) as (loop, disk, _):
         loop.start()
-        join(loop, "c1", N1)
-    assert strange.is_dir()
+        join_cluster(loop, "c1", N1)
+    assert foreign.is_dir()
     assert [
         path.name
-        for path in strange.parent.iterdir()
-        if path != strange and path.stat().st_mode & 0o077
+        for path in foreign.parent.iterdir()
+        if path != foreign and path.stat().st_mode & 0o077
     ] == []
 
 
-class Busy:
+class StuckExecutor:
     """A storage executor with a worker that never finishes."""
 
     pending = 1
@@ -221,59 +220,59 @@ class Busy:
         return False
 
 
-def test_a_disk_stays_open_for_a_worker_that_still_writes(tmp_path: Path) -> None:
+def test_ssd_tier_stays_open_for_a_running_worker(tmp_path: Path) -> None:
     log = make_log("node", level="error")
     process = NodeProcess(load({"node.name": "n1", "node.data": str(tmp_path)}).settings, log)
     with ExitStack() as stack:
         tiers, _ = process._open_tiers(stack)
-        process._close_executor(Busy())  # type: ignore[arg-type]
+        process._close_executor(StuckExecutor())  # type: ignore[arg-type]
     assert tiers[Tier.SSD].copies() == ()
     tiers[Tier.SSD].close()
 
 
-def test_a_node_registers_before_it_compares_the_bytes_on_its_disk(tmp_path: Path) -> None:
+def test_node_registers_before_verifying_disk_contents(tmp_path: Path) -> None:
     """Verifying a large disk first could take so long that the directory gives the node up.
 
     The first read detects corruption instead.
     """
-    one = make_sample(1)
-    with opened(tmp_path) as (loop, disk, _):
-        join(loop, "c1")
-        put(disk, one)
-    file = tmp_path / "n1" / "ssd" / f"{one.copy}.blocks"
+    sample = make_sample(1)
+    with open_node(tmp_path) as (loop, disk, _):
+        join_cluster(loop, "c1")
+        put_sample(disk, sample)
+    file = tmp_path / "n1" / "ssd" / f"{sample.copy}.blocks"
     raw = file.read_bytes()
     file.write_bytes(raw[:-1] + bytes([raw[-1] ^ 1]))
-    with opened(tmp_path) as (loop, disk, _):
+    with open_node(tmp_path) as (loop, disk, _):
         loop.start()
-        assert [told.condition for told in loop.machine.inventory()] == [Condition.VERIFIED]
-        join(loop, "c1", N1)
+        assert [entry.condition for entry in loop.machine.inventory()] == [Condition.VERIFIED]
+        join_cluster(loop, "c1", N1)
         with pytest.raises(TierCorrupt):
-            disk.load(one.instance, one.spec, one.blocks)
+            disk.load(sample.instance, sample.spec, sample.blocks)
 
 
-def test_what_could_not_be_read_at_the_start_is_read_later(
+def test_file_unreadable_at_node_startup_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node, "READ_RETRY_S", 0.01)
-    one = make_sample(1)
-    with opened(tmp_path) as (loop, disk, _):
-        join(loop, "c1")
-        put(disk, one)
-    with opened(tmp_path) as (loop, disk, _):
+    sample = make_sample(1)
+    with open_node(tmp_path) as (loop, disk, _):
+        join_cluster(loop, "c1")
+        put_sample(disk, sample)
+    with open_node(tmp_path) as (loop, disk, _):
         with monkeypatch.context() as patch:
-            patch.setattr(Files, "read", failing)
+            patch.setattr(Files, "read", fail_read)
             loop.start()
-            (told,) = loop.machine.inventory()
-            assert (told.copy, told.condition) == (one.copy, Condition.RESERVED)
-        until(lambda: loop._found, "the disk is readable again")
-        assert [found.copy for found in loop._found] == [one.copy]
+            (entry,) = loop.machine.inventory()
+            assert (entry.copy, entry.condition) == (sample.copy, Condition.RESERVED)
+        wait_until(lambda: loop._found, "the disk is readable again")
+        assert [found.copy for found in loop._found] == [sample.copy]
 
 
-def failing(_: Files, name: str, *where: int) -> bytes:
+def fail_read(_: Files, name: str, *where: int) -> bytes:
     raise TierIo(f"reading {name}: the disk fails")
 
 
-class Host:
+class StoppingHost:
     """A host that has received SIGTERM. Its clock advances 1 ms on each reading."""
 
     stop_reason, fds = "SIGTERM", ()
@@ -289,32 +288,30 @@ class Host:
         pass
 
 
-class Late:
+class DelayedExecutor:
     """A storage executor that completes its operations only after `after` polls."""
 
-    def __init__(self, world: NodeWorld, after: int) -> None:
+    def __init__(self, world: NodeHarness, after: int) -> None:
         self.world, self.after, self.waiting = world, after, list[Any]()
 
     def fileno(self) -> int:
         return -1
 
-    def submit(self, work: Any) -> None:
-        self.waiting.append(work)
+    def submit(self, operation: Any) -> None:
+        self.waiting.append(operation)
 
     def poll(self) -> list[Any]:
         self.after -= 1
         done, self.waiting = ([], self.waiting) if self.after > 0 else (self.waiting, [])
-        return [self.world.perform(work) for work in done]
+        return [self.world.perform_io(operation) for operation in done]
 
 
 @pytest.mark.parametrize(("after", "lost"), [(10, 0), (10_000, 1)])
-def test_a_node_that_is_asked_to_end_writes_its_memory_down_as_far_as_its_time_allows(
-    after: int, lost: int
-) -> None:
-    world, nobody, host = NodeWorld(), Mute(), Host()
+def test_stopping_node_flushes_memory_within_its_time_limit(after: int, lost: int) -> None:
+    world, wire, host = NodeHarness(), NullPorts(), StoppingHost()
     world.register()
     world.put(CopyId(0, 1, 0), "1")
-    ports: Any = host, nobody, Late(world, after)
+    ports: Any = host, wire, DelayedExecutor(world, after)
     log, limits = make_log("node", level="error"), node_loop.Limits(stop_ms=500)
     loop = NodeLoop(
         world.node,
@@ -327,19 +324,19 @@ def test_a_node_that_is_asked_to_end_writes_its_memory_down_as_far_as_its_time_a
     )
     assert 0 in (loop.run_once() for _ in range(1_000))
     assert len(list_memory_only_copies(world.node.state)) == lost
-    assert nobody.said[-1].last  # the final heartbeat frees the node's name
+    assert wire.sent[-1].last  # the final heartbeat frees the node's name
 
 
-def test_a_node_that_has_ended_has_no_workers_left(
+def test_stopped_node_leaves_no_worker_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create = ThreadedExecutor.__init__
 
-    def with_a_worker(self, *arguments, **options):  # workers start on the first submit
+    def init_with_worker(self, *arguments, **options):  # workers start on the first submit
         create(self, *arguments, **options)
         self.submit(ReleaseInstance(10**9, Instance(CopyId(0, 1, 0), Tier.SSD)))
 
-    monkeypatch.setattr(ThreadedExecutor, "__init__", with_a_worker)
+    monkeypatch.setattr(ThreadedExecutor, "__init__", init_with_worker)
     reader, writer = os.pipe()
     os.close(writer)  # simulates the exit of the parent process
     flags = {
@@ -357,21 +354,21 @@ def test_a_node_that_has_ended_has_no_workers_left(
     assert set(threading.enumerate()) <= before
 
 
-def test_a_process_takes_all_descriptors_that_it_may_have() -> None:
-    before = usual, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (usual // 2, most))
+def test_open_file_limit_is_raised_to_the_hard_limit() -> None:
+    before = soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft // 2, hard))
     try:
         raise_open_file_limit()
-        assert resource.getrlimit(resource.RLIMIT_NOFILE) == (most, most)
+        assert resource.getrlimit(resource.RLIMIT_NOFILE) == (hard, hard)
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-def test_a_node_ends_with_its_device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_stops_when_its_gpu_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only a new process can use the device again. Memory-only copies are flushed to SSD first."""
     hbm = pytest.importorskip("pinfold.backends.tiers.hbm", exc_type=TierRefused)
 
-    def fail(*_: object) -> None:
+    def fail_copy(*_: object) -> None:
         raise RuntimeError("CUDA error: an illegal memory access was encountered")
 
     flags = {
@@ -383,19 +380,21 @@ def test_a_node_ends_with_its_device(tmp_path: Path, monkeypatch: pytest.MonkeyP
     log = make_log("node", level="debug", form="human")
     log.stream = io.StringIO()
     process = NodeProcess(load(flags).settings, log)
-    one = make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
+    sample = make_sample(1, (100,), slots=(0,), tier=Tier.HBM)
     with ExitStack() as stack:
         tiers, _ = process._open_tiers(stack)
-        monkeypatch.setattr(hbm.CpuCopyEngine, "copy", fail)
+        monkeypatch.setattr(hbm.CpuCopyEngine, "copy", fail_copy)
         for _ in range(2):
             with pytest.raises(TierLost, match="the device has failed: CUDA error"):
-                tiers[Tier.HBM].write(one.instance, one.spec, (0,), one.checksums, one.data)
+                tiers[Tier.HBM].write(
+                    sample.instance, sample.spec, (0,), sample.checksums, sample.data
+                )
     assert process._host.is_stopping()
     assert process._device_is_lost
     assert log.stream.getvalue().count("device lost") == 1
 
 
-def test_one_signal_to_a_node_that_ends_for_another_reason_does_not_cut_its_end_short() -> None:
+def test_first_signal_does_not_abort_a_shutdown_in_progress() -> None:
     """A node that is already stopping must be able to finish flushing its memory-only copies."""
     with ProcessHost() as host:
         host.stop_reason = "device lost"

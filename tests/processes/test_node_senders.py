@@ -19,9 +19,9 @@ from pinfold.processes.node import NodeProcess
 from pinfold.processes.serving import ProcessHost
 from pinfold.settings.sources import load
 from pinfold.transport.base import Counters
-from tests.support.node_harness import spec_of
+from tests.support.node_harness import make_spec
 
-DIRECTORY, OWN, STRANGER = (
+DIRECTORY, NODE_ADDRESS, UNKNOWN_PEER = (
     Peer("tcp://127.0.0.1:1"),
     Peer("tcp://127.0.0.1:2"),
     Peer("client/stranger"),
@@ -29,13 +29,13 @@ DIRECTORY, OWN, STRANGER = (
 COPY = CopyId(0, 1, 0)
 
 
-class Sent(list[tuple[str, Any]]):
+class RecordingWire(list[tuple[str, Any]]):
     """A fake transport that is also the list of its sent messages."""
 
-    address = OWN
+    address = NODE_ADDRESS
     ready_fds = ()
     counters = Counters()
-    away: tuple[events.PeerUnreachable, ...] = ()
+    unreachable_events: tuple[events.PeerUnreachable, ...] = ()
     arrived: tuple[tuple[Peer, Any], ...] = ()
 
     def __init__(self) -> None:
@@ -52,13 +52,13 @@ class Sent(list[tuple[str, Any]]):
         return arrived
 
     def unreachable(self) -> Any:
-        return self.away
+        return self.unreachable_events
 
     def take_problems(self) -> Any:
         return ()
 
 
-class Idle:
+class IdleExecutor:
     """A storage executor that is never given any work."""
 
     def fileno(self) -> int:
@@ -69,8 +69,8 @@ class Idle:
 
 
 @pytest.fixture(name="wire")
-def wire_fixture() -> Sent:
-    return Sent()
+def wire_fixture() -> RecordingWire:
+    return RecordingWire()
 
 
 @pytest.fixture(name="loop")
@@ -80,8 +80,8 @@ def loop_fixture(wire: Any) -> NodeLoop:
         load({"node.name": "n", "node.directories": DIRECTORY}).settings,
         make_log("node", level="error"),
     )
-    work: Any = Idle()
-    loop = process.make_loop(ProcessHost(), wire, work)
+    executor: Any = IdleExecutor()
+    loop = process.make_loop(ProcessHost(), wire, executor)
     loop.step(events.Tick())
     loop._on_message(DIRECTORY, orders.Registered(0, 1, NodeName("n"), process.boot, 5, 1_000))
     assert loop.machine.state.links[0].registered
@@ -90,9 +90,9 @@ def loop_fixture(wire: Any) -> NodeLoop:
     return loop
 
 
-def test_an_order_is_taken_from_the_directory_only(loop: NodeLoop, wire: Sent) -> None:
+def test_node_accepts_orders_only_from_the_directory(loop: NodeLoop, wire: RecordingWire) -> None:
     order = orders.Order(0, 1, 5, 1, orders.Free(CopyId(0, 1, 0)))
-    for source in (STRANGER, OWN, Peer("tcp://127.0.0.1:3")):
+    for source in (UNKNOWN_PEER, NODE_ADDRESS, Peer("tcp://127.0.0.1:3")):
         loop._on_message(source, order)
         loop._on_message(source, orders.FencedOff(0, 1, 5, "another boot"))
         loop._on_message(
@@ -105,8 +105,8 @@ def test_an_order_is_taken_from_the_directory_only(loop: NodeLoop, wire: Sent) -
     assert loop.machine.state.links[0].number == 1
 
 
-def test_who_fetches_reads_after_everybody_else_and_little_in_a_turn(
-    loop: NodeLoop, wire: Sent, monkeypatch: pytest.MonkeyPatch
+def test_client_reads_take_priority_over_node_fetches(
+    loop: NodeLoop, wire: RecordingWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Fetches by other nodes run last, and only a few per iteration, so a drain cannot stall
     readers.
@@ -114,10 +114,10 @@ def test_who_fetches_reads_after_everybody_else_and_little_in_a_turn(
     copy, node, stepped = CopyId(0, 1, 0), Peer("tcp://127.0.0.1:3"), list[Any]()
     monkeypatch.setattr(loop, "step", stepped.append)
     loop.machine.config = evolve(loop.machine.config, fetch_bytes=1)
-    loop.machine.state.copies[copy] = Copy(copy, spec_of("a"), Condition.VERIFIED, ())
+    loop.machine.state.copies[copy] = Copy(copy, make_spec("a"), Condition.VERIFIED, ())
     fetches = [requests.Read(node, str(number), copy, (0,), patient=True) for number in range(2)]
-    read = requests.Read(STRANGER, "r", copy, (0,))
-    wire.arrived = (*[(node, fetch) for fetch in fetches], (STRANGER, read))
+    read = requests.Read(UNKNOWN_PEER, "r", copy, (0,))
+    wire.arrived = (*[(node, fetch) for fetch in fetches], (UNKNOWN_PEER, read))
     loop.run_once()
     assert stepped == [read, fetches[0]]
     assert loop.next_wakeup_ms == 0
@@ -125,45 +125,48 @@ def test_who_fetches_reads_after_everybody_else_and_little_in_a_turn(
     assert stepped == [read, *fetches]
 
 
-def test_what_the_wire_says_of_peers_that_are_away_reaches_the_machine(
-    loop: NodeLoop, wire: Sent, monkeypatch: pytest.MonkeyPatch
+def test_peer_unreachable_event_reaches_the_state_machine(
+    loop: NodeLoop, wire: RecordingWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wire.away, stepped = (events.PeerUnreachable(OWN),), []
+    wire.unreachable_events, stepped = (events.PeerUnreachable(NODE_ADDRESS),), []
     monkeypatch.setattr(loop, "step", stepped.append)
     loop.run_once()
-    assert stepped[0] == wire.away[0]
+    assert stepped[0] == wire.unreachable_events[0]
 
 
-def test_a_directory_that_does_not_answer_is_named_again_and_again(
+def test_unresponsive_directory_is_logged_repeatedly(
     loop: NodeLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now, said = loop.now(), io.StringIO()
-    loop.log = Log("node", stream=said)
+    now, log_stream = loop.now(), io.StringIO()
+    loop.log = Log("node", stream=log_stream)
     monkeypatch.setattr(ProcessHost, "clock_us", lambda _: now * 1_000)
     for _ in range(21):
         now += SILENCE_MS // 10
         loop.run_once()
-    assert said.getvalue().count(f"node.standbys  peer={DIRECTORY} advertise={OWN}") == 2
+    assert (
+        log_stream.getvalue().count(f"node.standbys  peer={DIRECTORY} advertise={NODE_ADDRESS}")
+        == 2
+    )
     loop._on_message(DIRECTORY, orders.HeartbeatSeen(0, 1, 5, False))
     for _ in range(9):
         now += SILENCE_MS // 10
         loop.run_once()
-    assert said.getvalue().count("is not responding") == 2
+    assert log_stream.getvalue().count("is not responding") == 2
     now += 10 * SILENCE_MS
     loop.run_once()
-    assert said.getvalue().count("is not responding") == 2, "the node itself was stalled"
+    assert log_stream.getvalue().count("is not responding") == 2, "the node itself was stalled"
 
 
-def test_a_disk_that_refuses_everything_does_not_fill_another_one_with_logs(loop: NodeLoop) -> None:
-    said = io.StringIO()
-    loop.log = Log("node", stream=said)
+def test_disk_error_logging_is_rate_limited(loop: NodeLoop) -> None:
+    log_stream = io.StringIO()
+    loop.log = Log("node", stream=log_stream)
     for job in range(1_000):
         loop.step(events.WorkFailed(job, NO_COPY, Reason.FAILED, "Read-only file system"))
-    assert said.getvalue().count("Read-only file system") == RATE_LIMIT_COUNT
+    assert log_stream.getvalue().count("Read-only file system") == RATE_LIMIT_COUNT
 
 
-def test_nobody_asks_a_node_for_another_client(loop: NodeLoop, wire: Sent) -> None:
-    wire.arrived = ((STRANGER, requests.NodeStat(Peer("client/a"), "t")),)
+def test_node_drops_a_request_with_a_spoofed_client_id(loop: NodeLoop, wire: RecordingWire) -> None:
+    wire.arrived = ((UNKNOWN_PEER, requests.NodeStat(Peer("client/a"), "t")),)
     loop.run_once()
     assert wire == []
     wire.arrived = ((Peer("client/a"), requests.NodeStat(Peer("client/a"), "t")),)
@@ -172,25 +175,27 @@ def test_nobody_asks_a_node_for_another_client(loop: NodeLoop, wire: Sent) -> No
 
 
 @pytest.mark.parametrize("times", [INT_MAX, -1])
-def test_nobody_keeps_a_node_from_its_heartbeats(loop: NodeLoop, wire: Sent, times: int) -> None:
-    loop.machine.state.copies[COPY] = Copy(COPY, spec_of("a"), Condition.VERIFIED, ())
+def test_node_ignores_out_of_range_read_counts(
+    loop: NodeLoop, wire: RecordingWire, times: int
+) -> None:
+    loop.machine.state.copies[COPY] = Copy(COPY, make_spec("a"), Condition.VERIFIED, ())
     wire.arrived = tuple(
-        [(STRANGER, requests.HaveRead(STRANGER, ((COPY, told),))) for told in (3, times)]
+        [(UNKNOWN_PEER, requests.HaveRead(UNKNOWN_PEER, ((COPY, count),))) for count in (3, times)]
     )
     loop.run_once()
     assert loop.machine.state.reads == {COPY: 3}
     assert loop.stats.flatten()["hits.DRAM"] == 3
 
 
-def test_blocks_come_from_the_node_that_was_asked(loop: NodeLoop) -> None:
+def test_node_accepts_blocks_only_from_the_fetch_source(loop: NodeLoop) -> None:
     state = loop.machine.state
-    asked: Any = type("Job", (), {"source_address": OWN})()
-    state.fetch_tokens["token"], state.jobs[NO_COPY] = NO_COPY, asked
+    job: Any = type("Job", (), {"source_address": NODE_ADDRESS})()
+    state.fetch_tokens["token"], state.jobs[NO_COPY] = NO_COPY, job
     blocks = requests.Blocks(NodeName("m"), "token", NO_COPY, (), (), "", (), 0, ())  # type: ignore[arg-type]
-    assert not loop._is_sender_allowed(STRANGER, blocks)
-    assert loop._is_sender_allowed(OWN, blocks)
+    assert not loop._is_sender_allowed(UNKNOWN_PEER, blocks)
+    assert loop._is_sender_allowed(NODE_ADDRESS, blocks)
 
 
-def test_a_node_whose_name_another_one_has_now_ends_with_5(loop: NodeLoop, wire: Sent) -> None:
+def test_fenced_node_exits_with_code_5(loop: NodeLoop, wire: RecordingWire) -> None:
     wire.arrived = ((DIRECTORY, orders.FencedOff(0, 1, 5, "another boot")),)
     assert loop.run_once() == 5

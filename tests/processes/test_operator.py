@@ -29,153 +29,153 @@ from pinfold.loops.logs import make_log
 from pinfold.processes.cluster import LocalCluster
 from pinfold.settings.keys import make_key, read_allowlist
 from pinfold.testing import ChaosCluster, ClusterOptions
-from tests.support.processes import FAST, PINFOLD, in_process, small, until
+from tests.support.processes import FAST, PINFOLD, make_cli_runner, make_small_cluster, wait_until
 
 
-def key(name):
+def make_cache_key(name):
     return pinfold.Key("t", "m", "1", pinfold.Layout(), str(name), 1)
 
 
-def opened(folder):
+def open_store(folder):
     return LmdbStore(folder, RECORD_TYPES, owner="directory/0", versions=FORMAT)
 
 
 @pytest.fixture
-def data(tmp_path):
+def data_dir(tmp_path):
     """A metadata folder, with a backup next to it."""
-    with opened(tmp_path / "disk") as store:
+    with open_store(tmp_path / "disk") as store:
         store.fence(1)
         store.commit([("meta", "meta", Directory.blank(store.identity.store_id).meta)])
         store.backup(tmp_path / "backup")
     return tmp_path / "disk"
 
 
-def test_a_backup_copied_over_the_store_is_refused(data):
-    shutil.copyfile(data.parent / "backup" / "data.mdb", data / "data.mdb")
+def test_backup_copied_over_the_store_is_refused(data_dir):
+    shutil.copyfile(data_dir.parent / "backup" / "data.mdb", data_dir / "data.mdb")
     with pytest.raises(StoreCopied):
-        opened(data)
+        open_store(data_dir)
 
 
-def test_restore_keeps_the_symlink_and_the_owner(data, capfd):
+def test_restore_keeps_the_symlink_and_the_owner(data_dir, capfd):
     link, owner, before = (
-        data.with_name("link"),
+        data_dir.with_name("link"),
         os.geteuid() or 65_534,
-        (data / "data.mdb").read_bytes(),
+        (data_dir / "data.mdb").read_bytes(),
     )
-    link.symlink_to(data)
-    os.chown(data / "data.mdb", owner, -1)
-    in_process(capfd)("restore", str(data.parent / "missing"), "--data", str(link), code=6)
-    in_process(capfd)("restore", str(data.parent / "backup"), "--data", str(link))
-    assert link.readlink() == data
-    assert {file.name: file.stat().st_uid for file in data.iterdir()} == {"data.mdb": owner}
-    assert (data.with_name("link.before-1") / "data.mdb").read_bytes() == before
-    with opened(link) as store:
+    link.symlink_to(data_dir)
+    os.chown(data_dir / "data.mdb", owner, -1)
+    make_cli_runner(capfd)("restore", str(data_dir.parent / "missing"), "--data", str(link), code=6)
+    make_cli_runner(capfd)("restore", str(data_dir.parent / "backup"), "--data", str(link))
+    assert link.readlink() == data_dir
+    assert {file.name: file.stat().st_uid for file in data_dir.iterdir()} == {"data.mdb": owner}
+    assert (data_dir.with_name("link.before-1") / "data.mdb").read_bytes() == before
+    with open_store(link) as store:
         assert store.term > restoration.beyond(1)
 
 
-def test_restore_works_on_a_mount_point(data):
+def test_restore_works_on_a_mount_point(data_dir):
     if subprocess.run("unshare -rm true", shell=True, check=False).returncode:
         pytest.skip("user namespaces are unavailable")
     script = 'mount --bind disk disk && "$0" restore backup --data disk'
     subprocess.run(
-        ["unshare", "-rm", "sh", "-c", script, PINFOLD], cwd=data.parent, check=True, timeout=60
+        ["unshare", "-rm", "sh", "-c", script, PINFOLD], cwd=data_dir.parent, check=True, timeout=60
     )
-    assert (data / "before-1" / "data.mdb").exists()
-    with opened(data) as store:
+    assert (data_dir / "before-1" / "data.mdb").exists()
+    with open_store(data_dir) as store:
         assert store.term > restoration.beyond(1)
 
 
-def test_restore_continues_after_a_clock_that_ran_ahead(data, capfd):
+def test_restore_after_flag_handles_a_clock_that_ran_ahead(data_dir, capfd):
     cli, ahead = (
-        in_process(capfd, ("restore", "--data", str(data))),
+        make_cli_runner(capfd, ("restore", "--data", str(data_dir))),
         restoration.beyond(int(time.time()) + 10**6),
     )
-    with opened(data) as store:
+    with open_store(data_dir) as store:
         store.fence(ahead)
     assert f"--after {ahead}" in cli(code=1).err
     cli("--after", str(ahead))
-    with opened(data) as store:
+    with open_store(data_dir) as store:
         assert store.load()["meta"]["meta"].revision > ahead
 
 
 @pytest.mark.processes
-def test_a_node_that_returns_late_after_a_snapshot_rollback_keeps_its_groups(capfd):
-    with small() as cluster:
+def test_late_node_keeps_its_groups_after_metadata_rollback(capfd):
+    with make_small_cluster() as cluster:
         file = cluster.store_folder / "data.mdb"
         cluster.pause("directory")
         snapshot = file.read_bytes()
         cluster.resume("directory")
         with pinfold.connect(cluster.endpoint) as cache:
-            newer = cache.put_cache(key("newer"), [b"kv"], node="n2", tier=pinfold.Tier.SSD).copy
+            newer = cache.put_cache(
+                make_cache_key("newer"), [b"kv"], node="n2", tier=pinfold.Tier.SSD
+            ).copy
         cluster.kill("n2")
         cluster.kill("directory")
         file.write_bytes(snapshot)
         cluster.restart("directory")
         cluster.wait_ready(["n1"])
         with pinfold.connect(cluster.endpoint) as cache:
-            assert cache.put_cache(key("next"), [b"kv"], node="n1").copy > newer
+            assert cache.put_cache(make_cache_key("next"), [b"kv"], node="n1").copy > newer
         cluster.start_again("n2")
-        until(
+        wait_until(
             lambda: "StoreRegressed" in cluster.member("directory").log_file.read_text(),
             "the rollback is detected",
         )
         assert cluster.member("directory").process.wait(30) == 5
-        in_process(capfd)("--config", str(cluster.config_file), "restore")
+        make_cli_runner(capfd)("--config", str(cluster.config_file), "restore")
         cluster.restart("directory")
         cluster.wait_ready()
         with pinfold.connect(cluster.endpoint) as cache:
-            assert [bytes(cache.get_cache(key(name)).data[0]) for name in ("newer", "next")] == [
-                b"kv",
-                b"kv",
-            ]
+            assert [
+                bytes(cache.get_cache(make_cache_key(name)).data[0]) for name in ("newer", "next")
+            ] == [b"kv", b"kv"]
 
 
-def test_a_copied_local_cache_opens_even_if_its_data_is_newer_than_its_metadata(tmp_path):
+def test_copied_local_cache_opens_with_stale_metadata(tmp_path):
     for name, part in (("first", "directory"), ("second", "ssd")):
         with pinfold.LocalCache("1MiB", "4MiB", tmp_path / "cache") as cache:
-            cache.put_cache(key(name), [name.encode()])
+            cache.put_cache(make_cache_key(name), [name.encode()])
         shutil.copytree(tmp_path / "cache" / part, tmp_path / "copy" / part)
     time.sleep(0.6)  # each opening reserves half a second's worth of revisions
     with pinfold.LocalCache("1MiB", "4MiB", tmp_path / "copy") as cache:
-        assert [bytes(cache.get_cache(key(name)).data[0]) for name in ("first", "second")] == [
-            b"first",
-            b"second",
-        ]
+        assert [
+            bytes(cache.get_cache(make_cache_key(name)).data[0]) for name in ("first", "second")
+        ] == [b"first", b"second"]
 
 
 @pytest.mark.processes
-def test_a_directory_on_a_full_disk_serves_reads_restarts_and_recovers():
-    def serves_only_reads():
+def test_directory_on_a_full_disk_serves_reads_and_recovers():
+    def assert_read_only():
         with pinfold.connect(cluster.endpoint) as cache:
             with pytest.raises(pinfold.CallFailed):
-                cache.put_cache(key(1), [b"kv"], timeout_ms=300)
-            assert "cannot write" in until(
+                cache.put_cache(make_cache_key(1), [b"kv"], timeout_ms=300)
+            assert "cannot write" in wait_until(
                 lambda: cache.status().trouble, "status reports the disk"
             )
-            assert bytes(cache.get_cache(key(0)).data[0]) == b"kv"
+            assert bytes(cache.get_cache(make_cache_key(0)).data[0]) == b"kv"
 
     with ChaosCluster(ClusterOptions(nodes=("n1",), values=FAST)) as cluster:
         with pinfold.connect(cluster.endpoint) as cache:
-            cache.put_cache(key(0), [b"kv"])
+            cache.put_cache(make_cache_key(0), [b"kv"])
         resource.prlimit(
             cluster.member("directory").process.pid,
             resource.RLIMIT_FSIZE,
             (8_192, resource.RLIM_INFINITY),
         )
-        serves_only_reads()
+        assert_read_only()
         with cluster.fill_disk("directory"):
             cluster.kill("directory")
             cluster.restart("directory")
-            serves_only_reads()
+            assert_read_only()
         cluster.wait_ready()
         with pinfold.connect(cluster.endpoint) as cache:
-            until(lambda: not cache.status().trouble, "the directory recovers without a put")
-            assert cache.put_cache(key(1), [b"kv"]).created
+            wait_until(lambda: not cache.status().trouble, "the directory recovers without a put")
+            assert cache.put_cache(make_cache_key(1), [b"kv"]).created
 
 
-def test_key_commands_keep_the_owner_mode_comments_and_symlink(tmp_path, capfd):
+def test_key_commands_keep_owner_mode_comments_and_symlink(tmp_path, capfd):
     cli, link, file, owner = (
-        in_process(capfd, ("keys",)),
+        make_cli_runner(capfd, ("keys",)),
         tmp_path / "allowed",
         tmp_path / "real",
         os.geteuid() or 65_534,
@@ -202,7 +202,7 @@ def test_concurrent_key_commands_lose_no_change(tmp_path):
 
 
 @pytest.mark.processes
-def test_a_late_free_spares_an_adopted_object(capfd):
+def test_delayed_free_spares_an_adopted_object(capfd):
     values = {
         "node.dram": "8MiB",
         "node.ssd": "0",
@@ -211,19 +211,21 @@ def test_a_late_free_spares_an_adopted_object(capfd):
     }
     with LocalCluster(ClusterOptions(nodes=("n1", "n2"), values=values)) as cluster:
         with pinfold.connect(cluster.endpoint) as cache:
-            cache.put_cache(key(0), [b"kv"], node="n2")
-            cache.move_cache(key(0), "shared")
-            until(
-                lambda: [copy.node for copy in cache.describe(key(0)).copies] == ["shared"],
+            cache.put_cache(make_cache_key(0), [b"kv"], node="n2")
+            cache.move_cache(make_cache_key(0), "shared")
+            wait_until(
+                lambda: (
+                    [copy.node for copy in cache.describe(make_cache_key(0)).copies] == ["shared"]
+                ),
                 "only the store has a copy",
             )
             cluster.pause("n1")
-            cache.evict_cache(key(0))
+            cache.evict_cache(make_cache_key(0))
             time.sleep(0.2)  # lets the Free order reach n1's socket
         cluster.kill("directory")
         cluster.restart("directory")
         with pinfold.connect(cluster.endpoint) as cache:
-            until(lambda: cache.status().groups, "the object is adopted")
+            wait_until(lambda: cache.status().groups, "the object is adopted")
             purge = (
                 "--endpoints",
                 cluster.endpoint,
@@ -233,18 +235,18 @@ def test_a_late_free_spares_an_adopted_object(capfd):
                 "--timeout",
                 "1s",
             )
-            assert "waits for an inventory from n1" in in_process(capfd)(*purge, code=1).err
+            assert "waits for an inventory from n1" in make_cli_runner(capfd)(*purge, code=1).err
             cluster.resume("n1")
             cluster.wait_ready()
-            assert bytes(cache.get_cache(key(0)).data[0]) == b"kv"
-            cache.evict_cache(key(0), wait=True)
-            until(
+            assert bytes(cache.get_cache(make_cache_key(0)).data[0]) == b"kv"
+            cache.evict_cache(make_cache_key(0), wait=True)
+            wait_until(
                 lambda: not list(cluster.data.glob("stores/shared/c*")),
                 "the current term deletes the object",
             )
 
 
-def test_a_deletion_in_progress_delays_the_fence(tmp_path):
+def test_deletion_in_progress_delays_the_store_fence(tmp_path):
     (tmp_path / "mark").touch()
     with fence.lock_fence(tmp_path, 0), pytest.raises(TierIo):
         fence.advance_fence(tmp_path, 0, 5)
@@ -253,7 +255,7 @@ def test_a_deletion_in_progress_delays_the_fence(tmp_path):
         fence.advance_fence(tmp_path, 0, 4)
 
 
-def test_only_earlier_terms_are_fenced(tmp_path):
+def test_store_fence_blocks_only_earlier_terms(tmp_path):
     instance = Instance(CopyId(0, 1, 0), pinfold.Tier.REMOTE_SSD, (), "shared")
     (file := tmp_path / published_file_name(instance.copy)).touch()
     steward, late = (TierSet({}, {"shared": RemoteDirectoryStore(tmp_path)}) for _ in range(2))
@@ -263,10 +265,10 @@ def test_only_earlier_terms_are_fenced(tmp_path):
         assert file.exists() == stays
 
 
-def test_a_term_that_cannot_be_written_leaves_nothing_to_commit(data, monkeypatch):
+def test_failed_term_write_leaves_nothing_to_commit(data_dir, monkeypatch):
     host = SimpleNamespace(clock_us=int)
     loop = DirectoryLoop(DirectoryConfig(), host, Mock(), None, make_log("directory"))
-    with opened(data) as store:
+    with open_store(data_dir) as store:
         monkeypatch.setattr(LmdbStore, "fence", Mock(side_effect=StoreFull("the disk is full")))
         loop.start(store, even_if_full=True)
     assert (loop.unready_reason(), loop.driver.holding) == ("the disk is full", 0)

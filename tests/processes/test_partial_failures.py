@@ -20,19 +20,21 @@ VALUES = {
 
 
 @pytest.fixture(scope="module")
-def running():
+def running_cluster():
     with ChaosCluster(ClusterOptions(values=VALUES, stores=())) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def cluster(running):
-    running.heal()
-    running.wait_until(lambda: not any(line.symptoms for line in running.status().nodes))
-    return running
+def cluster(running_cluster):
+    running_cluster.heal()
+    running_cluster.wait_until(
+        lambda: not any(line.symptoms for line in running_cluster.status().nodes)
+    )
+    return running_cluster
 
 
-def put(cache, size=1, **options):
+def put_group(cache, size=1, **options):
     key = pinfold.Key("t", "m", "1", pinfold.Layout(), str(next(NUMBERS)), 1)
     cache.put_cache(key, [b"x" * size], **options)
     return key
@@ -42,7 +44,7 @@ def node_of(cache, key):
     return cache.locate_many([key])[0].node
 
 
-def test_node_that_the_directory_cannot_reach_is_avoided_and_reported(cluster, capsys):
+def test_node_cut_off_from_directory_is_avoided_and_reported(cluster, capsys):
     cache, config = cluster.connect(), ["--config", str(cluster.config_file)]
     with cluster.partition("directory", "n2", one_way=True):
         cluster.wait_until(
@@ -51,7 +53,7 @@ def test_node_that_the_directory_cannot_reach_is_avoided_and_reported(cluster, c
                 == ["n2"]
             )
         )
-        assert "n2" not in {node_of(cache, put(cache, node="n2")) for _ in range(5)}
+        assert "n2" not in {node_of(cache, put_group(cache, node="n2")) for _ in range(5)}
         assert "puts_started_again" not in cache.counters
         assert cluster.figures()["node/n2"]["process.ready"] == 0  # the counter behind /readyz
         main([*config, "status", "--json"])
@@ -63,13 +65,13 @@ def test_node_that_the_directory_cannot_reach_is_avoided_and_reported(cluster, c
 def test_drain_avoids_a_target_that_cannot_reach_the_source(cluster):
     cache = cluster.connect()
     for _ in range(30):  # makes n2 the preferred target
-        put(cache, node="n3")
-    key = put(cache, node="n1")
+        put_group(cache, node="n3")
+    key = put_group(cache, node="n1")
     with cluster.partition("n1", "n2"):
         cache.drain("n1")
         cluster.wait_until(lambda: node_of(cache, key) == "n3")
         assert "gets no response from node n1" in [
-            one.detail for line in cluster.status().nodes for one in line.symptoms
+            symptom.detail for line in cluster.status().nodes for symptom in line.symptoms
         ]
     cache.drain("n1", on=False)
 
@@ -78,25 +80,28 @@ def test_puts_avoid_a_node_behind_a_slow_link(cluster):
     cache, size = cluster.connect("rack2"), 64 << 10
     with cluster.limit_bandwidth("rack2", "n2", bytes_per_s=500_000):
         nodes = ["n1", "n3"] * 2 + ["n2"] * 4
-        keys = [put(cache, size, node=node) for node in nodes]
+        keys = [put_group(cache, size, node=node) for node in nodes]
         assert [node_of(cache, key) for key in keys] == nodes, "a named node is still used"
-        assert node_of(cache, put(cache, size, parent=keys[-1])) != "n2"
+        assert node_of(cache, put_group(cache, size, parent=keys[-1])) != "n2"
 
 
 def test_puts_avoid_all_nodes_that_the_client_cannot_reach(cluster):
     cache = cluster.connect("rack1", node_attempt_ms=200)
     with cluster.partition("rack1", ["n2", "n3"]):
-        assert [node_of(cache, put(cache, node=node)) for node in ("n2", "n3")] == ["n1", "n1"]
+        assert [node_of(cache, put_group(cache, node=node)) for node in ("n2", "n3")] == [
+            "n1",
+            "n1",
+        ]
         restarts = cache.counters["puts_started_again"]
-        assert {node_of(cache, put(cache, node=node)) for node in ("n2", "n3") * 5} == {"n1"}
+        assert {node_of(cache, put_group(cache, node=node)) for node in ("n2", "n3") * 5} == {"n1"}
         assert cache.counters["puts_started_again"] < restarts + 5
-    cluster.wait_until(lambda: node_of(cache, put(cache, node="n2")) == "n2")
+    cluster.wait_until(lambda: node_of(cache, put_group(cache, node="n2")) == "n2")
 
 
 def test_connection_follows_a_redeployed_cluster():
     with ChaosCluster(ClusterOptions(nodes=("n1",), values=VALUES)) as old:
         cache = old.connect()
-        key = put(cache)
+        key = put_group(cache)
         hold = cache.pin_cache(key).hold
         old.kill("directory")
         with (
@@ -106,4 +111,4 @@ def test_connection_follows_a_redeployed_cluster():
             old.wait_until(lambda: hold in cache.lost_holds)
             with pytest.raises(pinfold.CallFailed, match="UnknownGroup"):
                 cache.get_cache(key)  # the old node still runs
-            assert cache.pin_cache(put(cache)).hold.session != hold.session
+            assert cache.pin_cache(put_group(cache)).hold.session != hold.session

@@ -12,55 +12,57 @@ from importlib import import_module
 import pytest
 
 from benchmarks import engine_load, full_cache, peers, show
-from benchmarks.measure import Found, Side, Size, Slice, compare
+from benchmarks.measure import RunSize, SectionResult, Side, Slice, compare_sides
 
-TINY = Size(rounds=2, slice_s=0.01, cycles=64, transfers=1, groups=2_000, churn=200)
+TINY = RunSize(rounds=2, slice_s=0.01, cycles=64, transfers=1, groups=2_000, churn=200)
 
 
-def side(name: str, rates: list[int], turns: list[str]) -> Side:
+def make_side(name: str, rates: list[int], order: list[str]) -> Side:
     """Return a benchmark side whose slices take one second and report `rates` in order."""
-    left = iter(rates)
+    remaining = iter(rates)
 
-    def work() -> Slice:
-        turns.append(name)
-        return Slice(next(left), 1.0, [1_000])
+    def run_slice() -> Slice:
+        order.append(name)
+        return Slice(next(remaining), 1.0, [1_000])
 
-    return Side(name, "nothing", work)
+    return Side(name, "nothing", run_slice)
 
 
-def test_two_sides_take_turns_and_the_ratio_is_that_of_neighbours() -> None:
-    turns: list[str] = []
-    line = compare(
+def test_benchmark_interleaves_sides_and_pairs_ratios() -> None:
+    order: list[str] = []
+    line = compare_sides(
         "x",
-        side("ours", [9, 10, 40, 30], turns),
-        side("peer", [9, 20, 40, 90], turns),
+        make_side("ours", [9, 10, 40, 30], order),
+        make_side("peer", [9, 20, 40, 90], order),
         rounds=3,
         bar=0.5,
     )
-    assert turns == ["ours", "peer", "peer", "ours", "ours", "peer", "peer", "ours"]
-    told = line.told()
-    assert told["ratio"] == {"min": 0.3333, "median": 0.5, "max": 1.0}
-    assert told["met"] is True
-    assert told["ours"]["per_s"] == 30
+    assert order == ["ours", "peer", "peer", "ours", "ours", "peer", "peer", "ours"]
+    summary = line.to_json()
+    assert summary["ratio"] == {"min": 0.3333, "median": 0.5, "max": 1.0}
+    assert summary["met"] is True
+    assert summary["ours"]["per_s"] == 30
 
 
-def test_without_a_peer_our_figures_stand_alone() -> None:
-    line = compare("x", side("ours", [1, 2, 3], []), None, rounds=2, bar=0.5)
-    assert (line.told()["peer"], line.told()["met"], line.told()["ours"]["per_s"]) == (
+def test_benchmark_without_peer_reports_only_pinfold() -> None:
+    line = compare_sides("x", make_side("ours", [1, 2, 3], []), None, rounds=2, bar=0.5)
+    assert (line.to_json()["peer"], line.to_json()["met"], line.to_json()["ours"]["per_s"]) == (
         None,
         None,
         2.5,
     )
-    assert "|x|2.5|-|-|" in "".join(show.text("x", Found("", [line]))).replace(" ", "")
+    assert "|x|2.5|-|-|" in "".join(show.format_markdown("x", SectionResult("", [line]))).replace(
+        " ", ""
+    )
 
 
 @pytest.mark.processes
-def test_the_engine_workload_counts_every_chunk_of_a_full_cache():
+def test_engine_benchmark_counts_every_chunk_of_full_cache():
     chains = [[0, *range(8 * number + 1, 8 * number + 8)] for number in range(20)]
-    empty, full = engine_load.replay(engine_load.TCP, 128 << 10, 64, chains, 1, 60)
+    empty, full = engine_load.replay_chains(engine_load.TCP, 128 << 10, 64, chains, 1, 60)
     assert (empty.counts["stored"], empty.counts["loaded"]) == (50, 6)
     assert (full.counts["stored"], full.counts["loaded"], full.counts["lost"]) == (77, 11, 0)
-    assert full.cpu_per_gb > 0 < full.per_store(*full_cache.COMMITS)
+    assert full.cpu_per_gb > 0 < full.per_stored_chunk(*full_cache.COMMITS)
 
 
 @pytest.mark.processes
@@ -74,16 +76,16 @@ def test_the_engine_workload_counts_every_chunk_of_a_full_cache():
         ("growth", ""),
     ],
 )
-def test_each_section_gives_our_figures_and_says_how_to_get_what_is_not_here(
+def test_benchmark_section_runs_and_names_missing_peer(
     section: str, missing: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(peers.shutil, "which", lambda _: None)
     monkeypatch.setitem(sys.modules, "vllm", None)
-    found: Found = import_module(f"benchmarks.{section}").run(TINY)
-    assert len(found.missing) == bool(missing)
-    assert all(missing in sentence and "install" in sentence for sentence in found.missing)
-    assert all(rate > 0 for line in found.lines for rate in line.ours.rates)
-    text, raw = "\n".join(show.text(section, found)), json.dumps(found.told())
-    page = show.page({section: found}, raw)
-    for name in [line.name for line in found.lines] + [table.title for table in found.tables]:
-        assert all(name in told for told in (text, raw, page))
+    results: SectionResult = import_module(f"benchmarks.{section}").run(TINY)
+    assert len(results.missing) == bool(missing)
+    assert all(missing in message and "install" in message for message in results.missing)
+    assert all(rate > 0 for line in results.lines for rate in line.ours.rates)
+    text, raw = "\n".join(show.format_markdown(section, results)), json.dumps(results.to_json())
+    page = show.render_html({section: results}, raw)
+    for name in [line.name for line in results.lines] + [table.title for table in results.tables]:
+        assert all(name in output for output in (text, raw, page))

@@ -40,7 +40,7 @@ CORE_STDLIB = {
 CORE_BANNED_CALLS = {"breakpoint", "eval", "exec", "hash", "id", "input", "open", "print"}
 
 # Each heavy library, with the layers in which a single module may import it.
-HEAVY: dict[str, set[str]] = {
+HEAVY_LIBRARIES: dict[str, set[str]] = {
     "click": {"pinfold"},
     "google": {"backends"},
     "grpc": {"backends"},
@@ -64,11 +64,11 @@ HEAVY: dict[str, set[str]] = {
 }
 ENGINES = {"lmcache", "sglang", "vllm"}
 """Engines install pinfold, so no extra of pinfold installs them."""
-LIGHT = {"attr", "attrs"}
+LIGHT_LIBRARIES = {"attr", "attrs"}
 
 # Libraries that several modules may import, with those modules' path prefixes. For example, click
 # is needed by every command in pinfold/cli/, and by nothing outside it.
-FAMILIES = {
+MULTI_MODULE_LIBRARIES = {
     "vllm": "pinfold/engines/vllm/",
     "click": "pinfold/cli/",
     "numpy": ("backends/tiers/dram.py", "backends/checksums.py"),
@@ -90,7 +90,7 @@ TEXT_SUFFIXES = {".cfg", ".json", ".md", ".py", ".tla", ".toml", ".txt", ".yaml"
 UNFINISHED = re.compile(
     "|".join(["TO" + "DO", "FIX" + "ME", r"\bX" + r"XX\b", "NotImplemented" + "Error"])
 )
-MACHINE_PATH = re.compile(
+HOST_PATH = re.compile(
     "(?<![\\w.~])/(?:" + "|".join(["home", "root", "work", "Users", "farm"]) + ")/"
 )
 
@@ -99,7 +99,7 @@ INVARIANT_ID = re.compile(
 )
 
 
-def sources(*folders: str) -> list[Path]:
+def source_files(*folders: str) -> list[Path]:
     """Return the Python files in these top-level folders, sorted, without following symlinks."""
     return sorted(
         path
@@ -109,7 +109,7 @@ def sources(*folders: str) -> list[Path]:
     )
 
 
-def texts() -> list[Path]:
+def text_files() -> list[Path]:
     loose = [
         path
         for path in ROOT.iterdir()
@@ -124,25 +124,25 @@ def texts() -> list[Path]:
     return sorted(loose + inner)
 
 
-def name(path: Path) -> str:
+def relative_name(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
 @cache
-def tree(path: Path) -> ast.Module:
+def parse_file(path: Path) -> ast.Module:
     return ast.parse(path.read_text(), filename=str(path))
 
 
-def imports(path: Path) -> Iterator[tuple[int, str]]:
+def list_imports(path: Path) -> Iterator[tuple[int, str]]:
     """Yield the line number and module of each import."""
-    for node in ast.walk(tree(path)):
+    for node in ast.walk(parse_file(path)):
         if isinstance(node, ast.Import):
             yield from ((node.lineno, alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield node.lineno, node.module
 
 
-def top(module: str) -> str:
+def top_level_package(module: str) -> str:
     return module.partition(".")[0]
 
 
@@ -150,32 +150,37 @@ def layer_of(path: Path) -> str:
     return "packing" if path.parent.name == "packing" else path.relative_to(ROOT).parts[0]
 
 
-def test_core_imports_only_what_is_deterministic() -> None:
-    allowed = CORE_STDLIB | LIGHT | {"pinfold"}
-    wrong = [
-        f"{name(path)}:{line}: {module}"
-        for path in sources("core")
-        for line, module in imports(path)
-        if top(module) not in allowed
+def test_core_imports_only_deterministic_modules() -> None:
+    allowed = CORE_STDLIB | LIGHT_LIBRARIES | {"pinfold"}
+    violations = [
+        f"{relative_name(path)}:{line}: {module}"
+        for path in source_files("core")
+        for line, module in list_imports(path)
+        if top_level_package(module) not in allowed
     ]
-    assert wrong == []
+    assert violations == []
 
 
-def test_each_heavy_library_is_imported_in_one_module_of_its_layers() -> None:
+def test_heavy_library_has_one_importer_per_layer() -> None:
     users: dict[tuple[str, str], set[str]] = {}
-    for path in sources(*PACKAGES):
-        for _, module in imports(path):
-            if top(module) not in sys.stdlib_module_names | LIGHT | {"pinfold"}:
-                users.setdefault((top(module), layer_of(path)), set()).add(name(path))
-    wrong = {
+    for path in source_files(*PACKAGES):
+        for _, module in list_imports(path):
+            if top_level_package(module) not in sys.stdlib_module_names | LIGHT_LIBRARIES | {
+                "pinfold"
+            }:
+                users.setdefault((top_level_package(module), layer_of(path)), set()).add(
+                    relative_name(path)
+                )
+    violations = {
         use: paths
         for use, paths in users.items()
-        if use[1] not in HEAVY.get(use[0], set())
+        if use[1] not in HEAVY_LIBRARIES.get(use[0], set())
         or (
-            len(paths) > 1 and not all(path.startswith(FAMILIES.get(use[0], " ")) for path in paths)
+            len(paths) > 1
+            and not all(path.startswith(MULTI_MODULE_LIBRARIES.get(use[0], " ")) for path in paths)
         )
     }
-    assert wrong == {}
+    assert violations == {}
 
 
 def test_each_heavy_library_is_in_an_extra() -> None:
@@ -188,19 +193,20 @@ def test_each_heavy_library_is_in_an_extra() -> None:
         for line in lines
         if (found := re.match(r"[\w-]+", line))
     }
-    assert declared - {"pinfold"} == set(HEAVY) - ENGINES  # an extra may include other extras
+    # An extra may include other extras.
+    assert declared - {"pinfold"} == set(HEAVY_LIBRARIES) - ENGINES
 
 
-def test_core_calls_nothing_that_differs_from_run_to_run() -> None:
-    wrong = [
-        f"{name(path)}:{node.lineno}: {node.func.id}()"
-        for path in sources("core")
-        for node in ast.walk(tree(path))
+def test_core_calls_no_nondeterministic_builtin() -> None:
+    violations = [
+        f"{relative_name(path)}:{node.lineno}: {node.func.id}()"
+        for path in source_files("core")
+        for node in ast.walk(parse_file(path))
         if isinstance(node, ast.Call)
         and isinstance(node.func, ast.Name)
         and node.func.id in CORE_BANNED_CALLS
     ]
-    assert wrong == []
+    assert violations == []
 
 
 def is_set(node: ast.expr) -> bool:
@@ -214,46 +220,46 @@ def is_set(node: ast.expr) -> bool:
     )
 
 
-def test_core_never_iterates_over_a_set_in_no_stated_order() -> None:
+def test_core_never_iterates_over_an_unsorted_set() -> None:
     loops = (ast.For, ast.comprehension)
     makers = {"list", "tuple", "iter", "next", "enumerate", "dict"}
-    wrong = []
-    for path in sources("core"):
-        for node in ast.walk(tree(path)):
+    violations = []
+    for path in source_files("core"):
+        for node in ast.walk(parse_file(path)):
             if isinstance(node, loops) and is_set(node.iter):
-                wrong.append(f"{name(path)}:{node.iter.lineno}: a loop over a set")
+                violations.append(f"{relative_name(path)}:{node.iter.lineno}: a loop over a set")
             if (
                 isinstance(node, ast.Call)
                 and isinstance(node.func, ast.Name)
                 and node.func.id in makers
             ):
-                wrong += [
-                    f"{name(path)}:{arg.lineno}: {node.func.id}() of a set"
+                violations += [
+                    f"{relative_name(path)}:{arg.lineno}: {node.func.id}() of a set"
                     for arg in node.args
                     if is_set(arg)
                 ]
-    assert wrong == []
+    assert violations == []
 
 
-def test_no_handler_catches_everything_in_silence() -> None:
-    wrong = [
-        f"{name(path)}:{node.lineno}"
-        for path in sources(*SOURCE_FOLDERS)
-        for node in ast.walk(tree(path))
+def test_no_handler_silently_swallows_all_exceptions() -> None:
+    violations = [
+        f"{relative_name(path)}:{node.lineno}"
+        for path in source_files(*SOURCE_FOLDERS)
+        for node in ast.walk(parse_file(path))
         if isinstance(node, ast.ExceptHandler)
         and (
             node.type is None
             or (
                 isinstance(node.type, ast.Name)
                 and node.type.id in {"Exception", "BaseException"}
-                and is_silent(node.body)
+                and is_empty_body(node.body)
             )
         )
     ]
-    assert wrong == []
+    assert violations == []
 
 
-def is_silent(body: list[ast.stmt]) -> bool:
+def is_empty_body(body: list[ast.stmt]) -> bool:
     return all(
         isinstance(line, ast.Pass)
         or (isinstance(line, ast.Expr) and isinstance(line.value, ast.Constant))
@@ -261,19 +267,23 @@ def is_silent(body: list[ast.stmt]) -> bool:
     )
 
 
-@pytest.mark.parametrize("pattern", [UNFINISHED, MACHINE_PATH], ids=["unfinished", "machine-path"])
-def test_nothing_unfinished_and_no_path_of_one_machine_is_left(pattern: re.Pattern[str]) -> None:
-    wrong = [
-        f"{name(path)}:{number}: {line.strip()}"
-        for path in texts()
+@pytest.mark.parametrize("pattern", [UNFINISHED, HOST_PATH], ids=["unfinished", "machine-path"])
+def test_no_unfinished_marker_or_host_path_remains(pattern: re.Pattern[str]) -> None:
+    violations = [
+        f"{relative_name(path)}:{number}: {line.strip()}"
+        for path in text_files()
         for number, line in enumerate(path.read_text().splitlines(), 1)
         if pattern.search(line)
     ]
-    assert wrong == []
+    assert violations == []
 
 
-def test_each_package_says_what_it_is_and_each_module_too() -> None:
-    assert [name(path) for path in sources(*PACKAGES) if not ast.get_docstring(tree(path))] == []
+def test_every_package_and_module_has_a_docstring() -> None:
+    assert [
+        relative_name(path)
+        for path in source_files(*PACKAGES)
+        if not ast.get_docstring(parse_file(path))
+    ] == []
 
 
 def test_invariant_ids_agree_across_specs_and_code() -> None:
@@ -283,6 +293,8 @@ def test_invariant_ids_agree_across_specs_and_code() -> None:
     specified = set(INVARIANT_ID.findall((ROOT / "specs" / "invariants.md").read_text()))
     assert specified == coded
     quoted = {
-        (name(path), quote) for path in texts() for quote in INVARIANT_ID.findall(path.read_text())
+        (relative_name(path), quote)
+        for path in text_files()
+        for quote in INVARIANT_ID.findall(path.read_text())
     }
     assert {pair for pair in quoted if pair[1] not in coded} == set()

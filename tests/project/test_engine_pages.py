@@ -7,16 +7,16 @@ ROOT = Path(__file__).resolve().parents[2]
 ADAPTERS = {"vllm": "vllm/model.py", "sglang": "sglang.py", "lmcache": "lmcache.py"}
 
 
-def found(pattern, path):
+def find_in_file(pattern, path):
     return re.findall(pattern, (ROOT / path).read_text(encoding="utf-8"))
 
 
-def test_the_table_has_each_adapter_and_the_version_that_is_tested():
+def test_engine_table_lists_each_adapters_tested_version():
     for engine, module in ADAPTERS.items():
-        [tested] = found(r"TESTED: Final = (.*)", f"pinfold/engines/{module}")
-        documented = found(rf"\({engine}\.md\) \| (\d[\w.]+) \|", "docs/engines/README.md")
+        [tested] = find_in_file(r"TESTED: Final = (.*)", f"pinfold/engines/{module}")
+        documented = find_in_file(rf"\({engine}\.md\) \| (\d[\w.]+) \|", "docs/engines/README.md")
         assert (
-            found(rf"{engine}=(\d[\w.]+)", "tests/engines/run")
+            find_in_file(rf"{engine}=(\d[\w.]+)", "tests/engines/run")
             == documented
             == re.findall(r'"(.*?)"', tested)
         )

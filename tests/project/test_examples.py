@@ -20,8 +20,8 @@ from pinfold.core.ids import Key, Layout
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_embedding_example_ends_with_every_invariant_holding() -> None:
-    ran = subprocess.run(
+def test_embedding_example_keeps_every_invariant() -> None:
+    result = subprocess.run(
         [sys.executable, "examples/embed.py"],
         cwd=ROOT,
         capture_output=True,
@@ -29,9 +29,9 @@ def test_embedding_example_ends_with_every_invariant_holding() -> None:
         timeout=60,
         check=False,
     )
-    assert ran.returncode == 0, ran.stderr
-    assert ran.stdout.splitlines()[-1] == "1 group in the store, 0 holds: every invariant holds"
-    assert "evict: Pinned" in ran.stdout
+    assert result.returncode == 0, result.stderr
+    assert result.stdout.splitlines()[-1] == "1 group in the store, 0 holds: every invariant holds"
+    assert "evict: Pinned" in result.stdout
 
 
 def test_first_client_example_runs() -> None:
@@ -51,10 +51,10 @@ def test_client_example_hits_on_its_second_run(tmp_path: Path) -> None:
     program = "import hashlib" + text.partition("```python\nimport hashlib")[2].partition("```")[
         0
     ].replace("4GiB", "64MiB")
-    told = program.replace("    kv = compute(", "    print('computes'); kv = compute(")
+    instrumented = program.replace("    kv = compute(", "    print('computes'); kv = compute(")
     outputs = [
         subprocess.run(
-            [sys.executable, "-c", told],
+            [sys.executable, "-c", instrumented],
             cwd=tmp_path,
             env={**os.environ, "PYTHONPATH": str(ROOT)},
             check=True,
@@ -67,7 +67,7 @@ def test_client_example_hits_on_its_second_run(tmp_path: Path) -> None:
     assert outputs == ["computes\n", ""]
 
 
-class Turns:
+class OneTickWire:
     """A fake transport that delivers one `Tick`. It is also the loop's condition, true only
     once.
     """
@@ -83,26 +83,24 @@ class Turns:
         return [Tick()]
 
 
-def test_embedding_example_starts_from_an_empty_or_existing_store() -> None:
+def test_embedding_example_starts_from_empty_or_used_store() -> None:
     text = (ROOT / "docs" / "embedding.md").read_text(encoding="utf-8")
     program = text.partition("```python\n")[2].partition("```")[0]
     store = MemoryStore(RECORD_TYPES)
     for term in (1, 2):
         store.reopen()
-        turns = Turns()
+        wire = OneTickWire()
         names: dict[str, Any] = {
             "my_store": store,
-            "my_wire": turns,
-            "serving": turns,
+            "my_wire": wire,
+            "serving": wire,
             "now": lambda: 1_000,
         }
         exec(program, names)  # noqa: S102  # trusted code from the docs
         assert store.term == store.load()["meta"]["meta"].term == term
 
 
-def test_the_page_on_backends_says_how_they_are_handed_in(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_backends_page_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setitem(POLICIES, "largest", lru)  # removes the page's policy after the test
     text = (ROOT / "docs" / "backends.md").read_text(encoding="utf-8")

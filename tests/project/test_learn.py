@@ -26,74 +26,81 @@ from tests.support import precondition_page
 PAGES = Path(__file__).resolve().parents[2] / "docs" / "learn"
 
 
-def page(lesson: Lesson) -> str:
+def read_lesson_page(lesson: Lesson) -> str:
     return (PAGES / f"{lesson.name}.md").read_text(encoding="utf-8")
 
 
-def blocks(text: str, language: str) -> list[str]:
+def code_blocks(text: str, language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", text, re.DOTALL | re.MULTILINE)
 
 
 @pytest.fixture(scope="module")
-def checked() -> dict[str, Any]:
+def lesson_results() -> dict[str, Any]:
     """The output of `pinfold learn --check --json`, by lesson."""
-    said = io.StringIO()
-    with redirect_stdout(said):
+    output = io.StringIO()
+    with redirect_stdout(output):
         assert main(["learn", "--check", "--json"]) == 0
-    return {result["lesson"]: result for result in json.loads(said.getvalue())["lessons"]}
+    return {result["lesson"]: result for result in json.loads(output.getvalue())["lessons"]}
 
 
 @pytest.mark.parametrize("lesson", LESSONS, ids=lambda lesson: lesson.name)
-def test_a_lesson_breaks_as_its_page_says_and_is_fine_without_its_edit(
-    lesson: Lesson, checked: dict[str, Any]
+def test_lesson_page_matches_its_edit_and_counterexample(
+    lesson: Lesson, lesson_results: dict[str, Any]
 ) -> None:
-    result, text = checked[lesson.name], page(lesson)
+    result, text = lesson_results[lesson.name], read_lesson_page(lesson)
     assert result["holds"]
     assert text.lower().startswith(f"# {LESSONS.index(lesson)}. {lesson.title.lower()}\n")
     assert text.count('<details markdown="1">') == 1
     assert f"pinfold learn {LESSONS.index(lesson)}" in text
-    (edit,) = blocks(text, "diff")
+    (edit,) = code_blocks(text, "diff")
     old, new = (
         "".join(line[1:] for line in edit.splitlines(True) if line[0] in kept)
         for kept in ("- ", "+ ")
     )
     assert old in lesson.right or lesson.right.strip() in old
     assert new in lesson.wrong or lesson.wrong.strip() in new
-    told = [
+    page_lines = [
         re.sub(r"^ +\d+ +", "", line)
-        for block in blocks(text, "text")
+        for block in code_blocks(text, "text")
         for line in block.splitlines()
     ]
-    story = result["broken"]["story"] if lesson.name != "0_protocol" else []
-    places = [
-        next((at for at, line in enumerate(told) if line.startswith(step.partition(";")[0])), -1)
-        for step in story
+    counterexample = result["broken"]["story"] if lesson.name != "0_protocol" else []
+    positions = [
+        next(
+            (
+                index
+                for index, line in enumerate(page_lines)
+                if line.startswith(step.partition(";")[0])
+            ),
+            -1,
+        )
+        for step in counterexample
     ]
-    assert -1 not in places
-    assert places == sorted(places)
+    assert -1 not in positions
+    assert positions == sorted(positions)
 
 
-def test_the_table_of_lesson_0_is_the_move_that_the_explorer_tells(checked: dict[str, Any]) -> None:
-    steps = re.findall(r"^\| \d \| `(.*?)` \|", page(LESSONS[0]), re.MULTILINE)
-    assert steps == [step.partition(";")[0] for step in checked["0_protocol"]["broken"]["story"]]
+def test_lesson_0_table_matches_model_checker_steps(lesson_results: dict[str, Any]) -> None:
+    steps = re.findall(r"^\| \d \| `(.*?)` \|", read_lesson_page(LESSONS[0]), re.MULTILINE)
+    assert steps == [
+        step.partition(";")[0] for step in lesson_results["0_protocol"]["broken"]["story"]
+    ]
 
 
-def test_the_code_of_lesson_1_runs_and_shows_the_machine_as_it_is() -> None:
-    text, said = page(LESSONS[1]), io.StringIO()
-    with redirect_stdout(said):
-        exec("\n".join(blocks(text, "python")), {})  # noqa: S102  # trusted code from the docs
-    assert "message='yes'" in said.getvalue()
-    assert said.getvalue().splitlines()[-1] == "FINE 42"
-    shown = blocks(text, "text")[0].splitlines()[1:]
+def test_lesson_1_code_runs_and_quotes_real_source() -> None:
+    text, output = read_lesson_page(LESSONS[1]), io.StringIO()
+    with redirect_stdout(output):
+        exec("\n".join(code_blocks(text, "python")), {})  # noqa: S102  # trusted code from the docs
+    assert "message='yes'" in output.getvalue()
+    assert output.getvalue().splitlines()[-1] == "FINE 42"
+    shown = code_blocks(text, "text")[0].splitlines()[1:]
     source = [
         line.strip() for line in Path(toy_machine.__file__).read_text(encoding="utf-8").splitlines()
     ]
     assert [line for line in shown if line.strip() not in source] == []
 
 
-def test_an_old_write_is_too_much_for_the_shelf_as_lesson_1_says(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_late_write_deadlocks_lesson_1_shelf(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(toy_machine, "LATE", toy_machine.SCRIPT)
     found = explore(toy_machine.ShelfWorld())
     assert (found.outcome, found.what) == (
@@ -102,15 +109,13 @@ def test_an_old_write_is_too_much_for_the_shelf_as_lesson_1_says(
     )
 
 
-def test_a_learner_edits_is_told_a_story_repairs_in_another_way_and_is_told_so(
-    tmp_path: Path,
-) -> None:
+def test_learner_can_break_lesson_and_fix_it_differently(tmp_path: Path) -> None:
     shutil.copytree(package_folder(), tmp_path / "pinfold")
     lesson = LESSONS[1]
     edited = tmp_path / "pinfold" / lesson.file
     shipped = edited.read_text(encoding="utf-8")
 
-    def learn(code: int, old: str, new: str) -> str:
+    def run_edited_lesson(code: int, old: str, new: str) -> str:
         edited.write_text(shipped.replace(old, new), encoding="utf-8")
         run = subprocess.run(
             [sys.executable, "-m", "pinfold", "learn", "1"],
@@ -124,14 +129,14 @@ def test_a_learner_edits_is_told_a_story_repairs_in_another_way_and_is_told_so(
         assert run.returncode == code, run.stderr
         return run.stdout
 
-    assert "The code is unmodified" in learn(0, "", "")
-    assert "Now fix the bug" in learn(12, lesson.right, lesson.wrong)
-    assert "your fix is correct within this configuration" in learn(
+    assert "The code is unmodified" in run_edited_lesson(0, "", "")
+    assert "Now fix the bug" in run_edited_lesson(12, lesson.right, lesson.wrong)
+    assert "your fix is correct within this configuration" in run_edited_lesson(
         0, "record.writer == who:", "who == record.writer:"
     )
 
 
-def test_a_lesson_that_is_broken_already_is_not_broken_again(
+def test_learn_refuses_to_break_a_modified_lesson(
     monkeypatch: pytest.MonkeyPatch, capsys: Any
 ) -> None:
     monkeypatch.setattr("pinfold.verify.course.lessons.edit_status", lambda lesson: ("broken", 1))
@@ -139,14 +144,14 @@ def test_a_lesson_that_is_broken_already_is_not_broken_again(
     assert "restore it first" in capsys.readouterr().err
 
 
-def test_the_list_of_lessons_and_bad_input(capsys: pytest.CaptureFixture[str]) -> None:
+def test_learn_lists_lessons_and_rejects_bad_input(capsys: pytest.CaptureFixture[str]) -> None:
     assert [edit_status(lesson)[0] for lesson in LESSONS] == ["whole"] * len(LESSONS)
     assert main(["learn", "--json"]) == 0
     assert [lesson["page"] for lesson in json.loads(capsys.readouterr().out)] == [
-        f"docs/learn/{one.name}.md" for one in LESSONS
+        f"docs/learn/{each.name}.md" for each in LESSONS
     ]
     contents = (PAGES / "README.md").read_text(encoding="utf-8")
-    assert [f"{one.name}.md" for one in LESSONS] == re.findall(
+    assert [f"{each.name}.md" for each in LESSONS] == re.findall(
         r"^\| \d \| \[.*?\]\((.*?)\)", contents, re.MULTILINE
     )
     for arguments in (["learn", "8"], ["learn", "--broken"]):
@@ -154,7 +159,7 @@ def test_the_list_of_lessons_and_bad_input(capsys: pytest.CaptureFixture[str]) -
         assert capsys.readouterr().err.count("\n") == 1
 
 
-LISTED = {
+DOCUMENTED_PRECONDITIONS = {
     check: (world, steps)
     for check, world, steps in re.findall(
         r"^\| `(\w+)` \| `\w+` \| (?:`(\w+)`|-) \| (\d+|-) \|",
@@ -164,16 +169,16 @@ LISTED = {
 }
 
 
-def test_each_check_of_the_law_is_listed() -> None:
-    assert set(LISTED) == set(precondition_page.checks())
+def test_precondition_page_lists_every_precondition() -> None:
+    assert set(DOCUMENTED_PRECONDITIONS) == set(precondition_page.precondition_refusals())
 
 
-@pytest.mark.parametrize("check", [check for check, (world, _) in LISTED.items() if world])
-def test_a_lost_check_is_noticed_in_the_world_and_after_the_steps_that_are_listed(
-    check: str,
-) -> None:
-    world, steps = LISTED[check]
-    with precondition_page.lost(check):
-        found = precondition_page.explored(world)
+@pytest.mark.parametrize(
+    "check", [check for check, (world, _) in DOCUMENTED_PRECONDITIONS.items() if world]
+)
+def test_removed_precondition_is_detected_as_documented(check: str) -> None:
+    world, steps = DOCUMENTED_PRECONDITIONS[check]
+    with precondition_page.disable_precondition(check):
+        found = precondition_page.explore_world(world)
     assert found.outcome not in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE)
     assert len(found.path) == int(steps)

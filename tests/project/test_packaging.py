@@ -22,7 +22,7 @@ PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 LINKS = {path.name: os.readlink(path) for path in (ROOT / "pinfold").iterdir() if path.is_symlink()}
 
 
-def modules() -> set[str]:
+def installed_modules() -> set[str]:
     """Return the installed path of every module."""
     linked = {
         f"pinfold/{path.relative_to(ROOT).as_posix()}"
@@ -36,7 +36,7 @@ def modules() -> set[str]:
     }
 
 
-def build(hook: str, source: Path, out: Path) -> Path:
+def run_build_hook(hook: str, source: Path, out: Path) -> Path:
     """Run a setuptools build hook in `source`, offline, and return the file that it built."""
     out.mkdir()
     call = f"from setuptools.build_meta import {hook} as hook; hook({str(out)!r})"
@@ -49,8 +49,8 @@ def build(hook: str, source: Path, out: Path) -> Path:
         check=False,
     )
     assert run.returncode == 0, run.stdout + run.stderr
-    (made,) = out.iterdir()
-    return made
+    (artifact,) = out.iterdir()
+    return artifact
 
 
 @pytest.fixture(scope="module")
@@ -77,7 +77,7 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for name, target in LINKS.items():
         (tree / "pinfold" / name).unlink()
         (tree / "pinfold" / name).write_text(target)
-    with tarfile.open(build("build_sdist", tree, tmp / "sdist")) as archive:
+    with tarfile.open(run_build_hook("build_sdist", tree, tmp / "sdist")) as archive:
         # `tarfile.data_filter` is absent before Python 3.11.4.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(tmp / "unpacked")
@@ -88,30 +88,30 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def wheel(sdist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel built from the sdist, which is how most users get it."""
-    return build("build_wheel", sdist, tmp_path_factory.mktemp("packaging") / "wheel")
+    return run_build_hook("build_wheel", sdist, tmp_path_factory.mktemp("packaging") / "wheel")
 
 
-def test_the_links_are_the_top_level_packages_and_the_worlds() -> None:
+def test_symlinks_cover_top_level_packages_and_worlds() -> None:
     folders = {path.parent.name for path in ROOT.glob("*/__init__.py")} - {"pinfold"}
     assert {folder: f"../{folder}" for folder in folders} | {"worlds": "../specs/worlds"} == LINKS
 
 
-def test_pyright_looks_behind_each_link() -> None:
+def test_pyright_includes_each_symlinked_package() -> None:
     packages = sorted(f"pinfold/{name}" for name in LINKS if name != "worlds")
     assert sorted(PYPROJECT["tool"]["pyright"]["include"]) == ["pinfold", *packages]
 
 
 def test_each_folder_of_modules_is_a_package() -> None:
-    folders = {path.rpartition("/")[0] for path in modules()}
-    assert {f"{folder}/__init__.py" for folder in folders} - modules() == set()
+    folders = {path.rpartition("/")[0] for path in installed_modules()}
+    assert {f"{folder}/__init__.py" for folder in folders} - installed_modules() == set()
 
 
 def test_pyproject_lists_every_package() -> None:
-    packages = {path.rpartition("/")[0].replace("/", ".") for path in modules()}
+    packages = {path.rpartition("/")[0].replace("/", ".") for path in installed_modules()}
     assert set(PYPROJECT["tool"]["setuptools"]["packages"]) == packages | {"pinfold.worlds"}
 
 
-def test_the_sdist_has_the_packages_and_what_builds_them(sdist: Path) -> None:
+def test_sdist_has_only_packages_and_build_files(sdist: Path) -> None:
     assert {path.name for path in sdist.iterdir() if path.is_dir()} == {
         "pinfold",
         "pinfold.egg-info",
@@ -120,11 +120,11 @@ def test_the_sdist_has_the_packages_and_what_builds_them(sdist: Path) -> None:
     } - {"worlds"}
 
 
-def test_the_wheel_has_each_module_once_and_nothing_else(wheel: Path) -> None:
+def test_wheel_has_each_module_once_and_nothing_else(wheel: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         names = [name for name in archive.namelist() if ".dist-info/" not in name]
     worlds = {f"pinfold/worlds/{path.name}" for path in (ROOT / "specs/worlds").iterdir()}
-    assert sorted(names) == sorted(modules() | worlds | {"pinfold/py.typed"})
+    assert sorted(names) == sorted(installed_modules() | worlds | {"pinfold/py.typed"})
 
 
 @pytest.mark.processes
@@ -141,7 +141,7 @@ def test_chaos_example_passes_with_the_wheel(wheel: Path, tmp_path: Path) -> Non
     assert run.returncode == 0, run.stdout
 
 
-def test_the_wheel_checks_its_worlds(wheel: Path, tmp_path: Path) -> None:
+def test_wheel_can_check_its_shipped_worlds(wheel: Path, tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path)
     run = subprocess.run(
@@ -155,14 +155,12 @@ def test_the_wheel_checks_its_worlds(wheel: Path, tmp_path: Path) -> None:
     assert run.returncode == 0, run.stderr
 
 
-def test_the_core_of_the_wheel_imports_with_attrs_and_nothing_else(
-    wheel: Path, tmp_path: Path
-) -> None:
+def test_wheel_core_imports_with_only_attrs(wheel: Path, tmp_path: Path) -> None:
     with zipfile.ZipFile(wheel) as archive:
         archive.extractall(tmp_path)
     for package in (attr, attrs):
         (tmp_path / package.__name__).symlink_to(Path(package.__file__).parent)
-    core = sorted(path for path in modules() if path.startswith("pinfold/core/"))
+    core = sorted(path for path in installed_modules() if path.startswith("pinfold/core/"))
     names = [path.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for path in core]
     code = "import sys\nsys.path.append(sys.argv[1])\nfor name in sys.argv[2:]: __import__(name)"
     run = subprocess.run(
@@ -176,7 +174,7 @@ def test_the_core_of_the_wheel_imports_with_attrs_and_nothing_else(
     assert run.returncode == 0, run.stderr
 
 
-def python(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
+def run_python(*arguments: str, **environment: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, *arguments],
         capture_output=True,
@@ -189,56 +187,54 @@ def python(*arguments: str, **environment: str) -> subprocess.CompletedProcess[s
 
 
 @pytest.mark.parametrize("library", ["click", "zmq", "lmdb", "msgspec", "numpy"])
-def test_a_missing_library_is_one_sentence_that_names_the_extra(
-    library: str, tmp_path: Path
-) -> None:
+def test_missing_library_error_names_the_extra(library: str, tmp_path: Path) -> None:
     command = "node" if library == "numpy" else "directory"
     script = (
         f"import sys; sys.modules[{library!r}] = None\n"
         f"from pinfold.cli import main\nsys.exit(main([{command!r}, '--data', {str(tmp_path)!r}, "
         "'--bind', 'tcp://127.0.0.1:0']))"
     )
-    ended = python("-c", script)
-    assert ended.returncode == 2
-    assert "pip install 'pinfold[server]'" in ended.stderr
-    assert library in ended.stderr
-    assert ended.stderr.count("\n") == 1
-    assert ended.stdout == ""
+    result = run_python("-c", script)
+    assert result.returncode == 2
+    assert "pip install 'pinfold[server]'" in result.stderr
+    assert library in result.stderr
+    assert result.stderr.count("\n") == 1
+    assert result.stdout == ""
 
 
 @pytest.mark.parametrize(
-    ("command", "code", "said"),
+    ("command", "code", "expected"),
     [("--help", 0, "  doctor "), ("config show", 0, "[node]"), ("doctor", 1, "fail  lmdb")],
 )
-def test_help_settings_and_doctor_need_click_alone(command: str, code: int, said: str) -> None:
+def test_help_config_and_doctor_need_only_click(command: str, code: int, expected: str) -> None:
     script = (
         f"import sys; sys.modules.update(dict.fromkeys({[*EXTRAS][1:]}))\n"
         f"from pinfold.cli import main\nsys.exit(main({command.split()}))"
     )
-    ended = python("-c", script)
-    assert (ended.returncode, ended.stderr) == (code, "")
-    assert said in ended.stdout
+    result = run_python("-c", script)
+    assert (result.returncode, result.stderr) == (code, "")
+    assert expected in result.stdout
 
 
-def test_the_version_is_said_once() -> None:
+def test_package_version_matches_pyproject() -> None:
     assert pinfold.__version__ == PYPROJECT["project"]["version"]
 
 
-def test_each_extra_is_in_all_but_for_the_peers_and_in_the_readme() -> None:
+def test_extras_are_documented_and_included_in_all() -> None:
     extras = PYPROJECT["project"]["optional-dependencies"]
 
-    def reach(name: str) -> set[str]:
+    def included_extras(name: str) -> set[str]:
         inner = {
             part
             for line in extras[name]
             for found in re.findall(r"^pinfold\[(.+)]$", line)
             for part in found.split(",")
         }
-        return {name}.union(*map(reach, inner))
+        return {name}.union(*map(included_extras, inner))
 
     # `all` omits the benchmark peers (`make bench`), the site's tools (`make docs`), and torch,
     # whose CUDA build takes gigabytes.
-    assert reach("all") == set(extras) - {"bench", "docs", "torch", "transformers"}
+    assert included_extras("all") == set(extras) - {"bench", "docs", "torch", "transformers"}
     rows = set(
         re.findall(r"^\| `(\w+)` \|", (ROOT / "docs" / "install.md").read_text(), re.MULTILINE)
     )

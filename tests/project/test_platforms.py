@@ -30,15 +30,15 @@ sys.exit(main(["up"]))
 
 
 @pytest.mark.parametrize("platform", ["darwin", "win32"])
-def test_core_imports_and_the_rest_asks_for_linux(platform):
-    ran = subprocess.run(
+def test_only_core_works_without_linux(platform):
+    result = subprocess.run(
         [sys.executable, "-c", PROGRAM, platform],
         capture_output=True,
         text=True,
         timeout=120,
         check=False,
     )
-    assert (ran.stdout + ran.stderr).splitlines() == [
+    assert (result.stdout + result.stderr).splitlines() == [
         f"{feature} needs Linux: use a container, a virtual machine or WSL 2"
         for feature in (
             "pinfold.LocalCache",
@@ -47,4 +47,4 @@ def test_core_imports_and_the_rest_asks_for_linux(platform):
             "pinfold: the command line",
         )
     ]
-    assert ran.returncode == 2
+    assert result.returncode == 2

@@ -30,7 +30,7 @@ SITE = ROOT / "build" / "site"
 FILES_MB_MAX = 15
 
 
-def why_not() -> str:
+def skip_reason() -> str:
     """Return why the playground cannot be tested here, or "" if it can."""
     built = PLAY / "files" / "pinfold.zip"
     if shutil.which("node") is None:
@@ -46,10 +46,10 @@ def why_not() -> str:
     return "the code has changed since `make play`" if changed else ""
 
 
-pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
+pytestmark = pytest.mark.skipif(bool(skip_reason()), reason=skip_reason())
 
 
-def node(script: str, *arguments: str) -> Any:
+def run_node_script(script: str, *arguments: str) -> Any:
     """Run a Node.js script and return its last line of output, parsed as JSON."""
     run = subprocess.run(
         ["node", str(HERE / "play" / script), *arguments],
@@ -62,30 +62,30 @@ def node(script: str, *arguments: str) -> Any:
     return json.loads(run.stdout.splitlines()[-1])
 
 
-def test_in_webassembly_the_machines_say_what_they_say_here() -> None:
-    said = node("node.mjs")
-    assert said["outcomes"] == {
+def test_webassembly_results_match_native_python() -> None:
+    result = run_node_script("node.mjs")
+    assert result["outcomes"] == {
         "": "FINE",
         "evicts_ignore_pins": "SAFETY",
         "evicts_ignore_refs": "SAFETY",
     }
     checked = check_world(load_world("held_group"))
-    assert (said["states"], said["steps"]) == (checked.states, checked.transitions)
-    assert said["digest"] == simulate(7, steps=60, profile="calm").digest
+    assert (result["states"], result["steps"]) == (checked.states, checked.transitions)
+    assert result["digest"] == simulate(7, steps=60, profile="calm").digest
     world = World(load_world("move"))
     state = world.initial()
-    for shown in said["shown"]:
+    for shown in result["shown"]:
         assert shown == json.loads(json.dumps(look(world, state)))
         state = go(world, state, 0)
 
 
-def test_what_a_visitor_has_to_fetch_is_small() -> None:
+def test_playground_download_is_small() -> None:
     assert (
         sum(path.stat().st_size for path in (PLAY / "files").iterdir()) < FILES_MB_MAX * 1_000_000
     )
 
 
-class Quiet(SimpleHTTPRequestHandler):
+class QuietHandler(SimpleHTTPRequestHandler):
     def log_message(self, *arguments: Any) -> None:
         pass
 
@@ -93,7 +93,9 @@ class Quiet(SimpleHTTPRequestHandler):
 @pytest.fixture
 def address(request) -> Iterator[str]:
     folder = getattr(request, "param", PLAY)
-    with ThreadingHTTPServer(("127.0.0.1", 0), partial(Quiet, directory=str(folder))) as server:
+    with ThreadingHTTPServer(
+        ("127.0.0.1", 0), partial(QuietHandler, directory=str(folder))
+    ) as server:
         serving = threading.Thread(target=server.serve_forever)
         serving.start()
         yield f"http://127.0.0.1:{server.server_port}/"
@@ -103,17 +105,15 @@ def address(request) -> Iterator[str]:
 
 @pytest.mark.processes
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="chromium is not on the PATH")
-def test_a_visitor_clicks_goes_back_sends_an_address_breaks_a_rule_and_finds_a_disaster(
-    address: str,
-) -> None:
-    said = node("page.mjs", address, str(shutil.which("chromium")))
-    assert said["errors"] == []
-    assert len(said["story"]) == 5
-    assert said["again"] == said["story"]
-    assert "USE-1: copy e3 would be freed under a hold" in said["broken"]
-    assert said["verdict"].startswith("7 steps to the violation")
-    assert len(said["way"]) == 6
-    assert not said["too_wide"]
+def test_playground_steps_shares_url_and_finds_violation(address: str) -> None:
+    result = run_node_script("page.mjs", address, str(shutil.which("chromium")))
+    assert result["errors"] == []
+    assert len(result["story"]) == 5
+    assert result["again"] == result["story"]
+    assert "USE-1: copy e3 would be freed under a hold" in result["broken"]
+    assert result["verdict"].startswith("7 steps to the violation")
+    assert len(result["way"]) == 6
+    assert not result["too_wide"]
 
 
 @pytest.mark.processes
@@ -121,7 +121,7 @@ def test_a_visitor_clicks_goes_back_sends_an_address_breaks_a_rule_and_finds_a_d
 @pytest.mark.skipif(not SITE.is_dir(), reason="`make docs` has not been run")
 @pytest.mark.parametrize("address", [SITE], indirect=True, ids=["site"])
 def test_site_renders_diagrams_and_lesson_answers_offline(address):
-    seen = node("site.mjs", address, str(shutil.which("chromium")))
+    seen = run_node_script("site.mjs", address, str(shutil.which("chromium")))
     assert seen["errors"] == []
     pages = ("docs/architecture", "specs/lifecycle")
     assert seen["diagrams"] == {

@@ -23,23 +23,23 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 SETTINGS = [key for section in SCHEMA.values() for key in section.values()]
 
 
-def read(folder):
+def read_pages(folder):
     return {page.stem: page.read_text(encoding="utf-8") for page in folder.glob("*.md")}
 
 
-PAGES = read(DOCS / "reference")
+PAGES = read_pages(DOCS / "reference")
 
 
-def contexts(command=root, parent=None):
+def walk_cli_contexts(command=root, parent=None):
     context = click.Context(
         command, parent, command.name if parent else "pinfold", terminal_width=78
     )
     yield context
     for name in command.list_commands(context) if isinstance(command, click.Group) else ():
-        yield from contexts(command.get_command(context, name), context)
+        yield from walk_cli_contexts(command.get_command(context, name), context)
 
 
-def methods():
+def public_methods():
     for kind in (pinfold.Connection, pinfold.AsyncConnection, pinfold.Writer):
         yield from (
             (f"{kind.__name__}.{name}", value)
@@ -48,19 +48,19 @@ def methods():
         )
 
 
-def test_the_reference_is_current(tmp_path):
+def test_generated_reference_is_current(tmp_path):
     # A new process, because other tests register policies and define exception classes.
     subprocess.run([sys.executable, DOCS / "generate.py", tmp_path], check=True)
-    fresh = read(tmp_path)
+    fresh = read_pages(tmp_path)
     assert [name for name in fresh | PAGES if fresh.get(name) != PAGES.get(name)] == [], (
         "run `make reference`"
     )
 
 
-def test_the_reference_lists_every_public_name():
+def test_reference_lists_every_public_name():
     expected = {
-        "python": [*pinfold.__all__, *dict(methods())],
-        "cli": [context.command_path for context in contexts() if context.parent],
+        "python": [*pinfold.__all__, *dict(public_methods())],
+        "cli": [context.command_path for context in walk_cli_contexts() if context.parent],
         "configuration": [key.path for key in SETTINGS],
         "metrics": [metric.name for metric in METRICS],
         "errors": [*REFUSALS, "CallFailed", "ConnectionEnded", "StoreFull", "TierFull"],
@@ -78,19 +78,20 @@ def test_every_setting_has_a_description():
 
 def test_every_public_class_and_method_has_a_docstring():
     exported = [(name, getattr(pinfold, name)) for name in pinfold.__all__]
-    assert [name for name, value in [*exported, *methods()] if not value.__doc__] == []
+    assert [name for name, value in [*exported, *public_methods()] if not value.__doc__] == []
 
 
 @pytest.mark.parametrize("package", [pinfold, pinfold.testing])
-def test_all_lists_every_exported_class_and_function(package):
+def test_dunder_all_lists_every_exported_callable(package):
     assert {
         name for name, value in vars(package).items() if callable(value) and name[0] != "_"
     } <= set(package.__all__)
 
 
-def test_the_types_that_calls_return_are_exported():
+def test_public_return_types_are_exported():
     pending = [
-        typing.get_type_hints(getattr(value, "fget", value))["return"] for _, value in methods()
+        typing.get_type_hints(getattr(value, "fget", value))["return"]
+        for _, value in public_methods()
     ]
     found = set()
     while pending:
@@ -110,8 +111,8 @@ def test_the_types_that_calls_return_are_exported():
     )
 
 
-def test_help_groups_the_commands_and_cuts_off_no_summary():
-    top, *others = contexts()
+def test_help_groups_commands_and_truncates_no_summary():
+    top, *others = walk_cli_contexts()
     sections = top.get_help().split("Commands:\n")[1:]
     assert len(sections) > 1
     assert sorted(re.findall(r"^  ([\w-]+)  ", "\n".join(sections), re.MULTILINE)) == sorted(
@@ -124,23 +125,23 @@ def test_help_groups_the_commands_and_cuts_off_no_summary():
         )
 
 
-def test_every_option_has_help():
+def test_every_cli_option_has_help():
     options = [
         each
-        for context in contexts()
+        for context in walk_cli_contexts()
         for each in context.command.params
         if isinstance(each, click.Option)
     ]
     assert [each.opts for each in options if not each.help and not each.hidden] == []
 
 
-def test_the_example_configuration_loads(tmp_path):
+def test_example_configuration_loads(tmp_path):
     file = tmp_path / "pinfold.toml"
     file.write_text(re.search(r"```toml\n(.*?)```", PAGES["configuration"], re.DOTALL)[1])
     assert load(flags={}, environment={}, file=file).settings.node.dram_bytes == 8 * 2**30
 
 
-def test_a_setting_that_zero_disables_accepts_zero():
+def test_setting_disabled_by_zero_accepts_zero():
     described = [key for key in SETTINGS if "0 disables" in key.help]
     assert SCHEMA["node"]["scrub"] in described
     assert [key.path for key in described if key.low] == []

@@ -14,12 +14,12 @@ PAGES = sorted(
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())
-def test_the_links_of_a_page_lead_somewhere(page: Path) -> None:
+def test_relative_links_in_docs_resolve(page: Path) -> None:
     links = re.findall(r"\]\(([^)#\s]+)[^)]*\)", page.read_text(encoding="utf-8"))
     assert [link for link in links if "://" not in link and not (page.parent / link).exists()] == []
 
 
-def test_each_page_is_in_the_menu_of_the_site_once() -> None:
+def test_site_menu_lists_each_page_once() -> None:
     listed = re.findall(
         r"^ +- (?:\w+: )?(\S+\.md)$",
         (ROOT / "mkdocs.yml").read_text(encoding="utf-8"),

@@ -10,20 +10,20 @@ from pathlib import Path
 TOUR = (Path(__file__).resolve().parents[2] / "docs" / "tour.md").read_text(encoding="utf-8")
 
 
-def said(code: str) -> list[str]:
-    heard = io.StringIO()
-    with redirect_stdout(heard):
+def run_and_capture(code: str) -> list[str]:
+    output = io.StringIO()
+    with redirect_stdout(output):
         # Trusted code from the docs.
         exec(compile(code, "docs/tour.md", "exec"), {"__name__": "tour"})  # noqa: S102
-    return heard.getvalue().splitlines()
+    return output.getvalue().splitlines()
 
 
-def test_the_code_of_the_tour_says_what_the_tour_says() -> None:
+def test_tour_code_prints_documented_output() -> None:
     toy, real = re.findall(r"^```python\n(.*?)^```", TOUR, re.DOTALL | re.MULTILINE)
-    assert said(toy) == ["24 interleavings, no violation"]
-    hole = re.sub(r"    elif group\.pins:.*\n        return group, .*\n", "", toy)
-    assert said(hole)[0].startswith("moved under a reader: ")
-    sessions, opened, refusal = said(real)
+    assert run_and_capture(toy) == ["24 interleavings, no violation"]
+    without_pin_check = re.sub(r"    elif group\.pins:.*\n        return group, .*\n", "", toy)
+    assert run_and_capture(without_pin_check)[0].startswith("moved under a reader: ")
+    sessions, opened, refusal = run_and_capture(real)
     assert sessions == "sessions"
     assert opened.startswith("SessionOpened(session=1, ")
     assert refusal == (

@@ -24,18 +24,16 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "pinfold.toml"
 
 
-def sentence(*arguments: object, **more: object) -> str:
+def load_error_message(*arguments: object, **options: object) -> str:
     """Return the one-line message of the `ConfigError` that `load` raises."""
     with pytest.raises(ConfigError) as caught:
-        load(*arguments, **more)  # type: ignore[arg-type]
+        load(*arguments, **options)  # type: ignore[arg-type]
     assert caught.value.exit_code == 2
     assert "\n" not in str(caught.value)
     return str(caught.value)
 
 
-def test_flags_win_over_the_environment_over_the_file_over_the_defaults_and_each_value_knows_its_source(
-    file: Path,
-) -> None:
+def test_setting_sources_follow_precedence_and_keep_origin(file: Path) -> None:
     """The order is flags, environment, file, defaults. Each value records its origin."""
     file.write_text(
         '[client]\ntimeout = "4s"\nlease = "40s"\nattempt = "400ms"\n[directory]\nwindow = 64\n'
@@ -45,13 +43,13 @@ def test_flags_win_over_the_environment_over_the_file_over_the_defaults_and_each
         {"PINFOLD_CLIENT_TIMEOUT": "3s", "PINFOLD_CLIENT_LEASE": "30s"},
         file,
     )
-    made = config.settings.client_config(Peer("client/a"), "boot")
-    assert (made.timeout_ms, made.lease_ms, made.attempt_ms, made.backoff_ms) == (
-        2_000,
-        30_000,
-        400,
-        20,
-    )
+    client_config = config.settings.client_config(Peer("client/a"), "boot")
+    assert (
+        client_config.timeout_ms,
+        client_config.lease_ms,
+        client_config.attempt_ms,
+        client_config.backoff_ms,
+    ) == (2_000, 30_000, 400, 20)
     assert config.origins["client.timeout"] == "--timeout"
     assert config.origins["client.lease"] == "PINFOLD_CLIENT_LEASE"
     assert config.origins["client.attempt"] == str(file)
@@ -59,18 +57,18 @@ def test_flags_win_over_the_environment_over_the_file_over_the_defaults_and_each
     assert config.settings.directory_config().window == 64
 
 
-def test_the_file_may_be_named_by_the_environment(file: Path) -> None:
+def test_config_file_can_be_set_by_the_environment(file: Path) -> None:
     file.write_text("[directory]\nwindow = 7\n")
     assert load(environment={"PINFOLD_CONFIG": str(file)}).settings.directory_config().window == 7
 
 
-def test_every_limit_of_every_machine_is_a_key_or_filled_in_by_its_process() -> None:
+def test_every_core_config_field_is_a_setting_or_derived() -> None:
     for section, kind in CORE_CONFIGS.items():
         fields = {attribute.name for attribute in attrs.fields(kind)}
         assert fields - {key.field for key in SCHEMA[section].values()} <= PROCESS_FIELDS
 
 
-def test_what_is_dumped_is_read_back_as_it_was(file: Path) -> None:
+def test_config_round_trips_through_toml(file: Path) -> None:
     flags = {
         "directory.eviction": "lfu",
         "directory.spill": "true",
@@ -83,50 +81,55 @@ def test_what_is_dumped_is_read_back_as_it_was(file: Path) -> None:
     }
     config = load(flags)
     file.write_text(config.to_toml())
-    again = load(file=file)
-    assert again.settings == config.settings
+    reloaded = load(file=file)
+    assert reloaded.settings == config.settings
     file.write_text(config.to_toml(only_set=False))
     assert load(file=file).settings == config.settings
     assert config.settings.client_limits["degradation"] is Degradation.RECOMPUTE
 
 
 @pytest.mark.parametrize("text", ["chat", "=1GiB", "chat=0"])
-def test_what_is_no_quota_is_told_what_one_looks_like(text: str) -> None:
-    assert sentence({"directory.quotas": text}).endswith(
+def test_invalid_quota_error_shows_the_expected_format(text: str) -> None:
+    assert load_error_message({"directory.quotas": text}).endswith(
         f"directory.quotas: invalid quota {text!r}: expected TENANT=SIZE, such as chat=200GiB"
     )
 
 
-def test_sizes_become_slots_and_a_tier_without_room_is_left_out() -> None:
+def test_tier_sizes_become_slots_and_empty_tiers_are_omitted() -> None:
     config = load({"node.dram": "0", "node.ssd": "1MiB", "stores": "s=/kv,2MiB"})
     node = config.settings.node_config(Peer("tcp://127.0.0.1:1"))
-    assert [(room.tier, room.slots, room.slab) for room in node.tiers] == [(Tier.SSD, 256, False)]
+    assert [(tier.tier, tier.slots, tier.slab) for tier in node.tiers] == [(Tier.SSD, 256, False)]
     assert [
         (store.name, store.capacity) for store in config.settings.directory_config().stores
     ] == [("s", 512)]
 
 
-def test_rows_show_values_as_one_would_write_them() -> None:
+def test_listed_settings_use_human_readable_values() -> None:
     rows = {row.key: (row.value, row.origin) for row in load({"node.dram": "1GiB"}).list_settings()}
     assert rows["node.dram"] == ("1GiB", "--dram")
     assert rows["directory.node_lease"] == ("3s", "default")
     assert rows["directory.checks"] == ("true", "default")
 
 
-def test_unknown_names_are_refused_with_the_nearest_known_one(file: Path) -> None:
+def test_unknown_setting_suggests_the_nearest_name(file: Path) -> None:
     file.write_text("[directory]\nwindw = 7\n")
-    assert sentence(file=file) == f"{file} [directory]: unknown key 'windw'; did you mean 'window'?"
+    assert (
+        load_error_message(file=file)
+        == f"{file} [directory]: unknown key 'windw'; did you mean 'window'?"
+    )
     file.write_text("[directry]\nwindow = 7\n")
-    assert "unknown section 'directry'; did you mean 'directory'?" in sentence(file=file)
+    assert "unknown section 'directry'; did you mean 'directory'?" in load_error_message(file=file)
     file.write_text('[stores.shared]\npath = "/kv"\ncapcity = "1GiB"\n')
-    assert "unknown key 'capcity'; did you mean 'capacity'?" in sentence(file=file)
-    assert "did you mean 'PINFOLD_NODE_DRAM'?" in sentence(environment={"PINFOLD_NODE_DRM": "8MiB"})
-    assert "did you mean 'PINFOLD_CLIENT_TIMEOUT'?" in sentence(
+    assert "unknown key 'capcity'; did you mean 'capacity'?" in load_error_message(file=file)
+    assert "did you mean 'PINFOLD_NODE_DRAM'?" in load_error_message(
+        environment={"PINFOLD_NODE_DRM": "8MiB"}
+    )
+    assert "did you mean 'PINFOLD_CLIENT_TIMEOUT'?" in load_error_message(
         environment={"PINFOLD_CLENT_TIMEOUT": "1s"}
     )
 
 
-def test_variables_that_are_not_meant_for_us_are_left_alone() -> None:
+def test_unrelated_environment_variables_are_ignored() -> None:
     load(
         environment={
             "PINFOLD_DIRECTORY_SERVICE_HOST": "10.0.0.1",
@@ -161,13 +164,13 @@ def test_variables_that_are_not_meant_for_us_are_left_alone() -> None:
         ("timeout = {}", "not a table"),
     ],
 )
-def test_a_value_that_can_not_be_meant_is_refused_with_what_was_expected(
+def test_invalid_setting_value_error_states_the_expectation(
     file: Path, line: str, expected: str
 ) -> None:
     file.write_text(f"[client]\n{line}\n")
-    said = sentence(file=file)
-    assert expected in said
-    assert str(file) in said
+    message = load_error_message(file=file)
+    assert expected in message
+    assert str(file) in message
 
 
 @pytest.mark.parametrize(
@@ -190,15 +193,15 @@ def test_a_value_that_can_not_be_meant_is_refused_with_what_was_expected(
         ({"stores": "a b=/kv"}, "invalid store name"),
     ],
 )
-def test_settings_that_contradict_each_other_are_refused(
+def test_invalid_or_conflicting_settings_are_rejected(
     flags: dict[str, str | None], expected: str
 ) -> None:
-    assert expected in sentence(flags)
+    assert expected in load_error_message(flags)
 
 
-def test_a_policy_of_ones_own_is_chosen_by_its_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_custom_policy_is_selected_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     flags = {"directory.eviction": "mine", "directory.placement": "my_own"}
-    assert "must be one of adaptive, lru, lfu," in sentence(flags)
+    assert "must be one of adaptive, lru, lfu," in load_error_message(flags)
     monkeypatch.setitem(POLICIES, "mine", lru)
     monkeypatch.setitem(PLACEMENTS, "my_own", round_robin)
     config = load(flags).settings.directory_config()
@@ -206,39 +209,40 @@ def test_a_policy_of_ones_own_is_chosen_by_its_name(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("wrong", "message"),
     [
         ({"eviction": "lruu"}, "unknown policy 'lruu': choose one of adaptive, lru, lfu"),
         ({"placement": "lru"}, "unknown policy 'lru': choose one of affinity, round_robin"),
         ({"high": 500, "low": 850}, "0 <= low <= high"),
     ],
 )
-def test_an_embedded_directory_hears_at_once_what_it_could_not_follow(
-    wrong: dict[str, Any], said: str
-) -> None:
-    with pytest.raises(ValueError, match=said):
+def test_directory_config_rejects_invalid_values(wrong: dict[str, Any], message: str) -> None:
+    with pytest.raises(ValueError, match=message):
         DirectoryConfig(**wrong)
 
 
-def test_a_file_that_can_not_be_read_is_one_sentence(file: Path) -> None:
-    assert sentence(file=file) == f"cannot read the configuration {file}: No such file or directory"
+def test_unreadable_config_file_gives_a_one_line_error(file: Path) -> None:
+    assert (
+        load_error_message(file=file)
+        == f"cannot read the configuration {file}: No such file or directory"
+    )
     file.write_text("[client\n")
-    assert f"{file} is not TOML" in sentence(file=file)
+    assert f"{file} is not TOML" in load_error_message(file=file)
     file.write_bytes(b"\xff\xfd")
-    assert f"{file} is not TOML" in sentence(file=file)
+    assert f"{file} is not TOML" in load_error_message(file=file)
     file.write_text("client = 3\n")
-    assert "client must be a table" in sentence(file=file)
+    assert "client must be a table" in load_error_message(file=file)
     file.write_text("[stores]\nshared = 3\n")
-    assert "stores.shared must be a table" in sentence(file=file)
+    assert "stores.shared must be a table" in load_error_message(file=file)
     file.write_text('[stores.shared]\ncapacity = "1GiB"\n')
-    assert "store 'shared' needs a path" in sentence(file=file)
+    assert "store 'shared' needs a path" in load_error_message(file=file)
 
 
 @pytest.mark.parametrize(
     ("text", "ms"),
     [("200ms", 200), ("1s", 1_000), ("1.5s", 1_500), ("5m", 300_000), ("2 h", 7_200_000), ("0", 0)],
 )
-def test_durations(text: str, ms: int) -> None:
+def test_durations_parse_and_round_trip(text: str, ms: int) -> None:
     assert parse_duration_ms(text) == ms
     assert parse_duration_ms(format_duration(ms)) == ms
 
@@ -255,7 +259,7 @@ def test_durations(text: str, ms: int) -> None:
         ("0", 0),
     ],
 )
-def test_sizes(text: str, size: int) -> None:
+def test_sizes_parse_and_round_trip(text: str, size: int) -> None:
     assert parse_size_bytes(text) == size
     assert parse_size_bytes(format_size(size)) == size
 
@@ -263,17 +267,17 @@ def test_sizes(text: str, size: int) -> None:
 @pytest.mark.parametrize(
     "text", ["", "5", "-1s", "1e3s", "s", "1 s s", "1ss", "9" * 40 + "s", "1.0000000001s"]
 )
-def test_what_is_no_duration_is_refused(text: str) -> None:
+def test_invalid_duration_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         parse_duration_ms(text)
 
 
-def test_a_configuration_is_equal_to_itself() -> None:
+def test_default_configs_compare_equal() -> None:
     assert isinstance(load(), Config)
     assert load() == load()
 
 
-def test_what_a_connection_is_told_is_checked() -> None:
+def test_connect_validates_its_options() -> None:
     with pytest.raises(TypeError, match="did you mean 'timeout_ms'"):
         connect("tcp://nowhere:1", timeout_mss=5)
     with pytest.raises(TypeError, match="unknown setting 'boot'"):
@@ -282,9 +286,9 @@ def test_what_a_connection_is_told_is_checked() -> None:
         connect("tcp://nowhere:1", timeout_ms="5s")
     with pytest.raises(ValueError, match="window must be at least 1, not 0"):
         connect("tcp://nowhere:1", window=0)
-    for no_endpoint in ([], "localhost"):
+    for invalid in ([], "localhost"):
         with pytest.raises(ValueError, match="endpoint"):
-            connect(no_endpoint)
+            connect(invalid)
 
 
 @pytest.mark.parametrize(
@@ -295,24 +299,24 @@ def test_what_a_connection_is_told_is_checked() -> None:
         ("directory.cluster", "two words"),
     ],
 )
-def test_what_would_end_a_process_later_is_refused_now(path: str, text: str) -> None:
-    assert repr(text) in sentence({path: text}).replace('"', "'")
+def test_invalid_address_or_cluster_id_fails_at_load_time(path: str, text: str) -> None:
+    assert repr(text) in load_error_message({path: text}).replace('"', "'")
 
 
 @pytest.mark.parametrize(("is_full", "code"), [(True, 1), (False, 0)])
-def test_a_command_whose_output_nobody_takes_says_so_in_a_sentence(
+def test_cli_handles_a_full_disk_or_closed_pipe_on_stdout(
     is_full: bool, code: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A full disk is an error. A closed pipe, as after `head`, is not."""
-    reader, gone = os.pipe()
+    reader, writer = os.pipe()
     os.close(reader)
-    with open("/dev/full", "w") as full, open(gone, "w") as pipe:
+    with open("/dev/full", "w") as full, open(writer, "w") as pipe:
         monkeypatch.setattr(sys, "stdout", full if is_full else pipe)
         assert main(["config", "show"]) == code
     assert capsys.readouterr().err == ("pinfold: No space left on device\n" if is_full else "")
 
 
-def test_a_named_store_takes_overflow_by_default():
+def test_named_store_enables_spilling_by_default():
     named = {"stores": "nfs=/mnt/kv"}
     found = [
         load(flags).settings.directory_config().spill
@@ -321,5 +325,5 @@ def test_a_named_store_takes_overflow_by_default():
     assert found == [False, True, False]
 
 
-def test_the_default_low_watermark_follows_a_lowered_high_one():
+def test_default_low_watermark_follows_a_lowered_high_one():
     assert load({"node.high_percent": "85"}).settings.node.low_percent == 83

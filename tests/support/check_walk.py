@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import reports
 from pinfold.core.answers import Answered, Refused
 from pinfold.core.directory.invariants import check_all, check_progress
@@ -26,310 +26,315 @@ from tests.support.directory_harness import (
     N3,
     OTHER_MANIFEST,
     STORE,
-    World,
-    entry,
-    id_of,
-    spec_of,
+    DirectoryHarness,
+    group_id_of,
+    make_inventory_entry,
+    make_spec,
 )
 
 OTHER_STORE: Final = NodeName("s2")
-A: Final = id_of("A")
+A: Final = group_id_of("A")
 GRACE_MS: Final = 3_400
 BACKOFF_MS: Final = 10
 
 
-def local(w: World) -> None:
-    w.put("A")
+def set_up_local(harness: DirectoryHarness) -> None:
+    harness.put("A")
 
 
-def writing(w: World) -> None:
-    w.create("A")
+def set_up_writing(harness: DirectoryHarness) -> None:
+    harness.create("A")
 
 
-def rewritten(w: World) -> None:
+def set_up_rewritten(harness: DirectoryHarness) -> None:
     """Write the group again while a pinned old copy still exists."""
-    w.put("A")
-    w.pin("A")
-    w.lapse(N1)
-    w.create("A", N2)
+    harness.put("A")
+    harness.pin("A")
+    harness.expire_node_lease(N1)
+    harness.create("A", N2)
 
 
-def replicated(w: World) -> None:
-    w.put("A")
-    w.replica("A", N2)
+def set_up_replicated(harness: DirectoryHarness) -> None:
+    harness.put("A")
+    harness.add_replica("A", N2)
 
 
-def replicated_owner_away(w: World) -> None:
+def set_up_absent_owner(harness: DirectoryHarness) -> None:
     """Make a replica the only readable copy of a referenced group."""
-    replicated(w)
-    w.ref("A")
-    w.lapse(N1)
+    set_up_replicated(harness)
+    harness.ref("A")
+    harness.expire_node_lease(N1)
 
 
-def moving_out(w: World) -> None:
-    w.put("A")
-    w.move("A", N2)
+def set_up_moving_out(harness: DirectoryHarness) -> None:
+    harness.put("A")
+    harness.start_move("A", N2)
 
 
-def moving_with_replica(w: World) -> None:
-    replicated(w)
-    w.do(c.Move(A, N3))
+def set_up_move_with_replica(harness: DirectoryHarness) -> None:
+    set_up_replicated(harness)
+    harness.execute(commands.Move(A, N3))
 
 
-def moved(w: World) -> None:
+def set_up_moved(harness: DirectoryHarness) -> None:
     """Complete a move, which leaves the source RETIRING."""
-    w.put("A")
-    w.moved("A", N2)
+    harness.put("A")
+    harness.move_and_commit("A", N2)
 
 
-def moved_under_a_pin(w: World) -> None:
-    w.put("A")
-    w.pin("A")
-    w.moved("A", N2, allow_pinned=True)
+def set_up_moved_while_pinned(harness: DirectoryHarness) -> None:
+    harness.put("A")
+    harness.pin("A")
+    harness.move_and_commit("A", N2, allow_pinned=True)
 
 
-def uploaded(w: World) -> None:
+def set_up_uploaded(harness: DirectoryHarness) -> None:
     """Move the group to the shared store, which leaves the source RETIRING."""
-    w.put("A")
-    w.moved("A", STORE)
+    harness.put("A")
+    harness.move_and_commit("A", STORE)
 
 
-def remote(w: World) -> None:
-    uploaded(w)
-    source = w.state.copies[A][0].id
-    w.advance(GRACE_MS + 500)
-    w.freed(source)
+def set_up_remote(harness: DirectoryHarness) -> None:
+    set_up_uploaded(harness)
+    source = harness.state.copies[A][0].id
+    harness.advance(GRACE_MS + 500)
+    harness.report_freed(source)
 
 
-def remote_with_replica(w: World) -> None:
-    remote(w)
-    w.replica("A", N2)
+def set_up_remote_with_replica(harness: DirectoryHarness) -> None:
+    set_up_remote(harness)
+    harness.add_replica("A", N2)
 
 
-def moving_in(w: World) -> None:
-    remote(w)
-    w.move("A", N3)
+def set_up_moving_in(harness: DirectoryHarness) -> None:
+    set_up_remote(harness)
+    harness.start_move("A", N3)
 
 
-def moving_in_with_replica(w: World) -> None:
-    remote_with_replica(w)
-    w.move("A", N3)
+def set_up_moving_in_with_replica(harness: DirectoryHarness) -> None:
+    set_up_remote_with_replica(harness)
+    harness.start_move("A", N3)
 
 
-def moving_on(w: World) -> None:
+def set_up_second_move(harness: DirectoryHarness) -> None:
     """Start a move to a third node while the first source is still RETIRING."""
-    moved(w)
-    w.now += BACKOFF_MS
-    w.move("A", N3)
+    set_up_moved(harness)
+    harness.now += BACKOFF_MS
+    harness.start_move("A", N3)
 
 
-def retired_source_comes_back(w: World) -> None:
+def set_up_returning_source(harness: DirectoryHarness) -> None:
     """Bring back a RETIRING source that was absent when the authoritative copy was lost.
 
     The loss occurs during a move from the shared store to a node.
     """
-    uploaded(w)
-    w.lapse(N1)
-    w.move("A", N3)
-    w.report(
-        N2, reports.CopyLost(next(copy.id for copy in w.state.copies[A] if copy.store), Reason.LOST)
+    set_up_uploaded(harness)
+    harness.expire_node_lease(N1)
+    harness.start_move("A", N3)
+    harness.send_report(
+        N2,
+        reports.CopyLost(
+            next(copy.id for copy in harness.state.copies[A] if copy.store), Reason.LOST
+        ),
     )
-    w.register(N1)
+    harness.register(N1)
 
 
-def moving_in_lost_and_found(w: World) -> None:
+def set_up_moving_in_lost_source(harness: DirectoryHarness) -> None:
     """Lose the source during a move from the store, then complete a pending replica."""
-    moving_in_replica_coming(w)
-    source_lost(w)
-    w.done(next(copy.id for copy in w.state.copies[A] if copy.node == N2))
+    set_up_moving_in_pending_replica(harness)
+    lose_authoritative_copy(harness)
+    harness.report_copy_done(next(copy.id for copy in harness.state.copies[A] if copy.node == N2))
 
 
-def moving_out_lost_and_found(w: World) -> None:
-    moving_replica_coming(w)
-    source_lost(w)
-    w.done(next(copy.id for copy in w.state.copies[A] if copy.node == N2))
+def set_up_moving_out_lost_source(harness: DirectoryHarness) -> None:
+    set_up_moving_out_pending_replica(harness)
+    lose_authoritative_copy(harness)
+    harness.report_copy_done(next(copy.id for copy in harness.state.copies[A] if copy.node == N2))
 
 
-def replica_coming(w: World) -> None:
-    w.put("A")
-    w.do(c.Replicate(A, N2))
+def set_up_pending_replica(harness: DirectoryHarness) -> None:
+    harness.put("A")
+    harness.execute(commands.Replicate(A, N2))
 
 
-def remote_replica_coming(w: World) -> None:
-    remote(w)
-    w.do(c.Replicate(A, N2))
+def set_up_remote_pending_replica(harness: DirectoryHarness) -> None:
+    set_up_remote(harness)
+    harness.execute(commands.Replicate(A, N2))
 
 
-def moving_replica_coming(w: World) -> None:
-    replica_coming(w)
-    w.do(c.Move(A, N3))
+def set_up_moving_out_pending_replica(harness: DirectoryHarness) -> None:
+    set_up_pending_replica(harness)
+    harness.execute(commands.Move(A, N3))
 
 
-def moving_in_replica_coming(w: World) -> None:
-    remote_replica_coming(w)
-    w.do(c.Move(A, N3))
+def set_up_moving_in_pending_replica(harness: DirectoryHarness) -> None:
+    set_up_remote_pending_replica(harness)
+    harness.execute(commands.Move(A, N3))
 
 
-def evicting(w: World) -> None:
-    w.put("A")
-    w.do(c.Evict(A))
+def set_up_evicting(harness: DirectoryHarness) -> None:
+    harness.put("A")
+    harness.execute(commands.Evict(A))
 
 
-def evicting_late(w: World) -> None:
+def set_up_evicting_pinned_source(harness: DirectoryHarness) -> None:
     """Evict the group while a move's source is RETIRING and pinned."""
-    moved_under_a_pin(w)
-    w.do(c.Evict(A))
+    set_up_moved_while_pinned(harness)
+    harness.execute(commands.Evict(A))
 
 
-def evicted(w: World) -> None:
-    evicting(w)
-    w.freed(w.state.copies[A][0].id)
+def set_up_evicted(harness: DirectoryHarness) -> None:
+    set_up_evicting(harness)
+    harness.report_freed(harness.state.copies[A][0].id)
 
 
-SHAPES: Final[tuple[Callable[[World], None], ...]] = (
-    local,
-    writing,
-    rewritten,
-    replicated,
-    replicated_owner_away,
-    moving_out,
-    moving_with_replica,
-    moved,
-    moved_under_a_pin,
-    uploaded,
-    remote,
-    remote_with_replica,
-    moving_in,
-    moving_in_with_replica,
-    replica_coming,
-    remote_replica_coming,
-    moving_replica_coming,
-    moving_in_replica_coming,
-    moving_on,
-    retired_source_comes_back,
-    moving_in_lost_and_found,
-    moving_out_lost_and_found,
-    evicting,
-    evicting_late,
-    evicted,
+SHAPES: Final[tuple[Callable[[DirectoryHarness], None], ...]] = (
+    set_up_local,
+    set_up_writing,
+    set_up_rewritten,
+    set_up_replicated,
+    set_up_absent_owner,
+    set_up_moving_out,
+    set_up_move_with_replica,
+    set_up_moved,
+    set_up_moved_while_pinned,
+    set_up_uploaded,
+    set_up_remote,
+    set_up_remote_with_replica,
+    set_up_moving_in,
+    set_up_moving_in_with_replica,
+    set_up_pending_replica,
+    set_up_remote_pending_replica,
+    set_up_moving_out_pending_replica,
+    set_up_moving_in_pending_replica,
+    set_up_second_move,
+    set_up_returning_source,
+    set_up_moving_in_lost_source,
+    set_up_moving_out_lost_source,
+    set_up_evicting,
+    set_up_evicting_pinned_source,
+    set_up_evicted,
 )
 
 
-def as_it_is(w: World) -> None:
+def leave_unchanged(harness: DirectoryHarness) -> None:
     pass
 
 
-def pinned(w: World) -> None:
-    w.do(c.Pin(A))
+def add_pin(harness: DirectoryHarness) -> None:
+    harness.execute(commands.Pin(A))
 
 
-def referred(w: World) -> None:
-    w.do(c.Ref(A))
+def add_ref(harness: DirectoryHarness) -> None:
+    harness.execute(commands.Ref(A))
 
 
-def leaving(w: World) -> None:
+def defer_eviction(harness: DirectoryHarness) -> None:
     """Request an eviction that must wait for a ref."""
-    w.do(c.Ref(A))
-    w.do(c.Evict(A, wait=True))
+    harness.execute(commands.Ref(A))
+    harness.execute(commands.Evict(A, wait=True))
 
 
-def full(w: World) -> None:
+def fill_nodes(harness: DirectoryHarness) -> None:
     """Use up the capacity of every live node."""
     for name in (N1, N2, N3):
-        for at in range(
-            w.state.nodes[name].capacity - w.state.used.get(name, 0)
-            if w.state.nodes[name].alive
+        for index in range(
+            harness.state.nodes[name].capacity - harness.state.used.get(name, 0)
+            if harness.state.nodes[name].alive
             else 0
         ):
-            w.do(c.Create(spec_of(f"{name}-{at}"), name))
+            harness.execute(commands.Create(make_spec(f"{name}-{index}"), name))
 
 
-def _away(name: NodeName) -> Callable[[World], None]:
-    def lapsed(w: World) -> None:
-        if w.state.nodes[name].alive:
-            w.lapse(name)
+def _make_lease_expirer(name: NodeName) -> Callable[[DirectoryHarness], None]:
+    def expire_lease(harness: DirectoryHarness) -> None:
+        if harness.state.nodes[name].alive:
+            harness.expire_node_lease(name)
 
-    lapsed.__name__ = f"{name}_away"
-    return lapsed
+    expire_lease.__name__ = f"{name}_away"
+    return expire_lease
 
 
-def failed(w: World) -> None:
+def fail_incoming_copies(harness: DirectoryHarness) -> None:
     """Fail every incoming copy, so that the next move is subject to backoff."""
-    for copy in w.state.copies.get(A, ()):
+    for copy in harness.state.copies.get(A, ()):
         if copy.role is Role.INCOMING:
-            w.failed(copy.id)
+            harness.report_copy_failed(copy.id)
 
 
-def source_lost(w: World) -> None:
-    for copy in w.state.copies.get(A, ()):
+def lose_authoritative_copy(harness: DirectoryHarness) -> None:
+    for copy in harness.state.copies.get(A, ()):
         if copy.role is Role.AUTHORITATIVE:
-            w.lost(copy.id)
+            harness.report_copy_lost(copy.id)
 
 
-SPOILERS: Final[tuple[Callable[[World], None], ...]] = (
-    as_it_is,
-    pinned,
-    referred,
-    leaving,
-    full,
-    _away(N1),
-    _away(N2),
-    _away(N3),
-    failed,
-    source_lost,
+VARIATIONS: Final[tuple[Callable[[DirectoryHarness], None], ...]] = (
+    leave_unchanged,
+    add_pin,
+    add_ref,
+    defer_eviction,
+    fill_nodes,
+    _make_lease_expirer(N1),
+    _make_lease_expirer(N2),
+    _make_lease_expirer(N3),
+    fail_incoming_copies,
+    lose_authoritative_copy,
 )
 
 
-def bodies(w: World) -> Iterator[c.Body]:
+def generate_commands(harness: DirectoryHarness) -> Iterator[commands.Body]:
     """Yield a command of every kind that concerns the group."""
     for target in (N1, N2, N3, STORE, OTHER_STORE):
-        yield c.Move(A, target)
-        yield c.Move(A, target, True)
-        yield c.Move(A, target, expected_epoch=1)
-        yield c.Replicate(A, target)
+        yield commands.Move(A, target)
+        yield commands.Move(A, target, True)
+        yield commands.Move(A, target, expected_epoch=1)
+        yield commands.Replicate(A, target)
     for policy in MovePolicy:
         for near in (N1, N2, STORE):
-            yield c.Pin(A, near=near, policy=policy)
-    yield c.Ref(A)
-    yield c.Create(spec_of("A"), N1)
+            yield commands.Pin(A, near=near, policy=policy)
+    yield commands.Ref(A)
+    yield commands.Create(make_spec("A"), N1)
     for wait in (False, True):
-        yield c.Evict(A, wait=wait)
-        yield c.Evict(A, 1, wait)
-    for copy in w.state.copies.get(A, ()):
-        yield c.Pin(A, copy=copy.id)
-        yield c.DropReplica(A, copy.id)
-        yield c.CancelMove(A, copy.id)
+        yield commands.Evict(A, wait=wait)
+        yield commands.Evict(A, 1, wait)
+    for copy in harness.state.copies.get(A, ()):
+        yield commands.Pin(A, copy=copy.id)
+        yield commands.DropReplica(A, copy.id)
+        yield commands.CancelMove(A, copy.id)
 
 
-def facts(w: World) -> Iterator[tuple[NodeName, reports.Fact]]:
+def generate_facts(harness: DirectoryHarness) -> Iterator[tuple[NodeName, reports.Fact]]:
     """Yield every fact, true or false, that a node could report about the group's copies."""
-    for copy in w.state.copies.get(A, ()):
-        speaker = N1 if copy.store else copy.node
+    for copy in harness.state.copies.get(A, ()):
+        reporter = N1 if copy.store else copy.node
         for manifest in (MANIFEST, OTHER_MANIFEST, b""):
-            yield speaker, reports.Sealed(copy.id, manifest)
-            yield speaker, reports.CopyDone(copy.id, manifest)
-        yield speaker, reports.CopyFailed(copy.id, Reason.FAILED)
-        yield speaker, reports.Freed(copy.id)
-        yield speaker, reports.CopyLost(copy.id, Reason.LOST)
-        yield speaker, reports.TierChanged(copy.id, Tier.SSD)
+            yield reporter, reports.Sealed(copy.id, manifest)
+            yield reporter, reports.CopyDone(copy.id, manifest)
+        yield reporter, reports.CopyFailed(copy.id, Reason.FAILED)
+        yield reporter, reports.Freed(copy.id)
+        yield reporter, reports.CopyLost(copy.id, Reason.LOST)
+        yield reporter, reports.TierChanged(copy.id, Tier.SSD)
 
 
-def happenings(w: World) -> Iterator[tuple[Any, int]]:
+def generate_events(harness: DirectoryHarness) -> Iterator[tuple[Any, int]]:
     """Yield the events to try, each as `(event, delay in ms)`."""
-    for body in bodies(w):
-        yield w.command(body), 0
-    for name, fact in facts(w):
-        yield reports.Report(name, w.state.nodes[name].incarnation, (fact,)), 0
-    number = max(w.state.numbers.values(), default=0)
-    for name, node in w.state.nodes.items():
+    for body in generate_commands(harness):
+        yield harness.next_command(body), 0
+    for name, fact in generate_facts(harness):
+        yield reports.Report(name, harness.state.nodes[name].incarnation, (fact,)), 0
+    number = max(harness.state.numbers.values(), default=0)
+    for name, node in harness.state.nodes.items():
         for condition in (Condition.VERIFIED, Condition.RESERVED, Condition.FREEING, None):
-            listed = w.state.copies_at.get(name, {})
+            listed = harness.state.copies_at.get(name, {})
             entries = (
-                () if condition is None else tuple([entry(copy, condition) for copy in listed])
+                ()
+                if condition is None
+                else tuple([make_inventory_entry(copy, condition) for copy in listed])
             )
             yield (
                 reports.Inventory(
-                    name, node.incarnation, w.state.meta.term, number, 1_000, 0, 1, entries
+                    name, node.incarnation, harness.state.meta.term, number, 1_000, 0, 1, entries
                 ),
                 0,
             )
@@ -337,7 +342,7 @@ def happenings(w: World) -> Iterator[tuple[Any, int]]:
         yield Tick(), late
 
 
-def walk() -> int:
+def check_all_combinations() -> int:
     """Try every combination of shape, variation and event, and return the number of steps.
 
     After each step, check all invariants, that no version or counter regresses, and that a refusal
@@ -345,8 +350,8 @@ def walk() -> int:
     """
     steps = 0
     for shape in SHAPES:
-        for spoil in SPOILERS:
-            w = World(
+        for vary in VARIATIONS:
+            harness = DirectoryHarness(
                 N1,
                 N2,
                 N3,
@@ -356,27 +361,27 @@ def walk() -> int:
                 backoff_ms=BACKOFF_MS,
                 absent_limit_ms=10_000,
             )
-            w.config = w.directory.config = evolve(
-                w.config, stores=(*w.config.stores, StoreSpec(OTHER_STORE, 3))
+            harness.config = harness.directory.config = evolve(
+                harness.config, stores=(*harness.config.stores, StoreSpec(OTHER_STORE, 3))
             )
-            shape(w)
-            spoil(w)
-            steps += _all_events(w)
+            shape(harness)
+            vary(harness)
+            steps += _check_all_events(harness)
     return steps
 
 
-def _all_events(w: World) -> int:
+def _check_all_events(harness: DirectoryHarness) -> int:
     steps = 0
-    for event, later in happenings(w):
-        directory = w.directory.copy()
-        ready = directory.step(event, w.now + later)
-        check_all(directory.state, w.config)
-        check_progress(w.state, directory.state)
+    for event, delay_ms in generate_events(harness):
+        directory = harness.directory.copy()
+        ready = directory.step(event, harness.now + delay_ms)
+        check_all(directory.state, harness.config)
+        check_progress(harness.state, directory.state)
         steps += 1
         for reply in ready.reply:
             if isinstance(reply.message, Answered) and isinstance(reply.message.answer, Refused):
                 for name in set(DURABLE) - {"answers", *LEASES}:
-                    assert getattr(directory.state, name) == getattr(w.state, name), (
+                    assert getattr(directory.state, name) == getattr(harness.state, name), (
                         f"REFUSE-1: {event} changed {name}"
                     )
     return steps

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
-from pinfold.core import requests as r
+from pinfold.core import answers as answers
+from pinfold.core import commands as commands
+from pinfold.core import requests as requests
 from pinfold.core.client import Client, next_alarm
 from pinfold.core.client.calls import Call, CancelCall, Failed, PutGroup
 from pinfold.core.client.rpc import StepContext
@@ -35,33 +35,33 @@ COPY = CopyId(0, 5, 0)
 LAYOUT = Layout()
 
 
-def spec_of(name: str, blocks: int = 2) -> c.Spec:
+def make_spec(name: str, blocks: int = 2) -> commands.Spec:
     key = Key("tenant", "model", "1", LAYOUT, name, blocks)
-    return c.Spec(group_id(key), key, (4,) * blocks)
+    return commands.Spec(group_id(key), key, (4,) * blocks)
 
 
-def put_of(name: str, blocks: int = 2, **changes: Any) -> PutGroup:
+def make_put(name: str, blocks: int = 2, **changes: Any) -> PutGroup:
     checksums = tuple(range(1, blocks + 1))
     data = tuple(f"{name[:3]:3}{index}".encode() for index in range(blocks))
-    return PutGroup(spec_of(name, blocks), checksums, data, **changes)
+    return PutGroup(make_spec(name, blocks), checksums, data, **changes)
 
 
 def manifest_of(put: PutGroup) -> bytes:
     return manifest_hash(put.spec.checksum, put.spec.sizes, put.checksums)
 
 
-def config_of(**changes: Any) -> ClientConfig:
+def make_config(**changes: Any) -> ClientConfig:
     return ClientConfig(CLIENT, (DIRECTORY,), "boot", seed=1, **changes)
 
 
-class Script:
+class ClientHarness:
     """A client state machine with a virtual clock, its sent messages and its replies to calls.
 
     `sent` holds only the messages that the test has not yet taken.
     """
 
     def __init__(self, **changes: Any) -> None:
-        self.client = Client(config_of(**changes))
+        self.client = Client(make_config(**changes))
         self.now = 1_000
         self.sent: list[Any] = []
         self.replies: dict[Any, Any] = {}
@@ -87,7 +87,7 @@ class Script:
     def cancel(self, call: Any) -> None:
         self.step(CancelCall(call))
 
-    def pass_ms(self, ms: int) -> None:
+    def advance(self, ms: int) -> None:
         """Advance the clock, and deliver a `Tick` at each alarm and at the end."""
         until = self.now + ms
         while self.alarm is not None and self.alarm <= until:
@@ -96,7 +96,7 @@ class Script:
         self.now = until
         self.step(Tick())
 
-    def take(self, kind: type) -> Any:
+    def take_message(self, kind: type) -> Any:
         """Remove and return the oldest sent message of `kind`, discarding all earlier messages."""
         while self.sent:
             _, message = self.sent.pop(0)
@@ -104,69 +104,79 @@ class Script:
                 return message
         raise AssertionError(f"no {kind.__name__} was sent")
 
-    def body(self, kind: type) -> c.Command:
+    def take_command(self, kind: type) -> commands.Command:
         """Remove and return the oldest command whose body is a `kind`, discarding earlier ones."""
         while True:
-            command: c.Command = self.take(c.Command)
+            command: commands.Command = self.take_message(commands.Command)
             if isinstance(command.body, kind):
                 return command
 
     def none_sent(self, kind: type) -> bool:
         """Return whether no message or command body of `kind` is waiting in `sent`."""
         found = [
-            m
-            for _, m in self.sent
-            if isinstance(m, kind) or isinstance(getattr(m, "body", None), kind)
+            message
+            for _, message in self.sent
+            if isinstance(message, kind) or isinstance(getattr(message, "body", None), kind)
         ]
         return not found
 
-    def tell(self, token: str, answer: a.QueryAnswer, revision: int = 1, term: int = 1) -> None:
-        self.step(a.Told(0, term, revision, token, answer))
+    def answer_query(
+        self, token: str, answer: answers.QueryAnswer, revision: int = 1, term: int = 1
+    ) -> None:
+        self.step(answers.Told(0, term, revision, token, answer))
 
-    def answer(self, command: c.Command, answer: Any, term: int = 1) -> None:
-        self.step(a.Answered(0, term, command.session, command.sequence, answer))
+    def answer_command(self, command: commands.Command, answer: Any, term: int = 1) -> None:
+        self.step(answers.Answered(0, term, command.session, command.sequence, answer))
 
-    def refuse(self, command: c.Command, reason: str, **changes: Any) -> None:
-        self.answer(command, a.Refused(Refusal(reason, **changes), 1))
+    def refuse_command(self, command: commands.Command, reason: str, **changes: Any) -> None:
+        self.answer_command(command, answers.Refused(Refusal(reason, **changes), 1))
 
-    def deny(self, request: Any, reason: str, **changes: Any) -> None:
+    def refuse_at_node(self, request: Any, reason: str, **changes: Any) -> None:
         self.step(
-            r.NodeRefused(NodeName("n1"), request.token, request.copy, Refusal(reason, **changes))
+            requests.NodeRefused(
+                NodeName("n1"), request.token, request.copy, Refusal(reason, **changes)
+            )
         )
 
-    def open(self, session: int = 7, lease_ms: int = 9_000) -> None:
+    def open_session(self, session: int = 7, lease_ms: int = 9_000) -> None:
         """Accept the `OpenSession` request that the client must have sent."""
-        opening = self.take(c.OpenSession)
-        self.tell(opening.token, a.SessionOpened(SessionId(session), lease_ms))
+        opening = self.take_message(commands.OpenSession)
+        self.answer_query(opening.token, answers.SessionOpened(SessionId(session), lease_ms))
 
-    def failed(self, call: Any) -> str:
+    def failure_reason(self, call: Any) -> str:
         reply = self.replies[call]
         assert isinstance(reply, Failed), reply
         return reply.refusal.reason
 
-    def routed(self, *puts: PutGroup, revision: int = 6, **changes: Any) -> c.Locate:
+    def answer_locate(self, *puts: PutGroup, revision: int = 6, **changes: Any) -> commands.Locate:
         """Answer the client's `Locate` with routes for `puts`, and other groups as unknown."""
-        query: c.Locate = self.take(c.Locate)
-        known = {put.spec.group: route_of(put, **changes) for put in puts}
+        query: commands.Locate = self.take_message(commands.Locate)
+        routes = {put.spec.group: make_route(put, **changes) for put in puts}
         missing = tuple(
-            [a.Missing(group, -1, Reason.NONE) for group in query.groups if group not in known]
+            [
+                answers.Missing(group, -1, Reason.NONE)
+                for group in query.groups
+                if group not in routes
+            ]
         )
-        self.tell(
+        self.answer_query(
             query.token,
-            a.Located(tuple([known[group] for group in query.groups if group in known]), missing),
+            answers.Located(
+                tuple([routes[group] for group in query.groups if group in routes]), missing
+            ),
             revision,
         )
         return query
 
 
-def hold_of(command: c.Command, ordinal: int = 0) -> HoldId:
+def hold_of(command: commands.Command, ordinal: int = 0) -> HoldId:
     return HoldId(command.session, command.sequence, ordinal)
 
 
-def route_of(put: PutGroup, copy: CopyId = COPY, address: Peer = NODE) -> a.Route:
+def make_route(put: PutGroup, copy: CopyId = COPY, address: Peer = NODE) -> answers.Route:
     spec = put.spec
     node = NodeName("n1" if address else "store")
-    return a.Route(
+    return answers.Route(
         spec.group,
         copy,
         node,
@@ -179,15 +189,15 @@ def route_of(put: PutGroup, copy: CopyId = COPY, address: Peer = NODE) -> a.Rout
     )
 
 
-def pinned(command: c.Command, put: PutGroup, **changes: Any) -> a.Pinned:
-    return a.Pinned(put.spec.group, route_of(put, **changes), hold_of(command), 6)
+def make_pinned(command: commands.Command, put: PutGroup, **changes: Any) -> answers.Pinned:
+    return answers.Pinned(put.spec.group, make_route(put, **changes), hold_of(command), 6)
 
 
-def blocks_of(read: r.Read, put: PutGroup) -> r.Blocks:
+def make_blocks(read: requests.Read, put: PutGroup) -> requests.Blocks:
     checksums = tuple(put.checksums[block] for block in read.blocks)
     data = tuple(put.data[block] for block in read.blocks)
     sizes, algorithm = tuple(put.spec.sizes[block] for block in read.blocks), put.spec.checksum
-    return r.Blocks(
+    return requests.Blocks(
         NodeName("n1"),
         read.token,
         read.copy,

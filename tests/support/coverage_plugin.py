@@ -18,7 +18,7 @@ import pytest
 
 from pinfold.verify.coverage import Coverage, record_coverage
 
-SEEN: dict[str, Coverage] = {}
+COVERAGE_BY_FILE: dict[str, Coverage] = {}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -35,7 +35,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[Any]:
     with record_coverage() as coverage:
         outcome: Any = yield
-    SEEN.setdefault(item.nodeid.partition("::")[0], Coverage()).merge(coverage)
+    COVERAGE_BY_FILE.setdefault(item.nodeid.partition("::")[0], Coverage()).merge(coverage)
     return outcome
 
 
@@ -43,7 +43,7 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
     target = session.config.getoption("--machine-coverage")
     if target is not None:
         lines = [
-            {"file": name, **{key: sorted(value) for key, value in attrs.asdict(seen).items()}}
-            for name, seen in SEEN.items()
+            {"file": name, **{key: sorted(value) for key, value in attrs.asdict(coverage).items()}}
+            for name, coverage in COVERAGE_BY_FILE.items()
         ]
         target.write_text("".join(json.dumps(line) + "\n" for line in lines))

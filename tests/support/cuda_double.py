@@ -48,13 +48,13 @@ IN_PLACE = {"zero_", "fill_", "add_"}
 LOCK = threading.RLock()
 
 
-def on_device(memory, device):
+def make_device_tensor(memory, device):
     tensor = memory.as_subclass(DeviceTensor)
     tensor.memory, tensor.place = memory, device
     return tensor
 
 
-def garbage(tensor):
+def fill_with_garbage(tensor):
     tensor.untyped_storage().fill_(0xA5)
     return tensor
 
@@ -72,7 +72,7 @@ class DeviceTensor(torch.Tensor):
         run = partial(function, *tree_map_only(cls, lambda each: each.memory, args), **kwargs)
         stream = gpu.current_stream(device)
         if name in VIEWS | METADATA | {"__repr__"}:
-            return tree_map_only(torch.Tensor, lambda each: on_device(each, device), run())
+            return tree_map_only(torch.Tensor, lambda each: make_device_tensor(each, device), run())
         if name == "cpu":
             return torch.empty(args[0].shape, dtype=args[0].dtype).copy_(args[0])
         if (
@@ -92,14 +92,14 @@ class DeviceTensor(torch.Tensor):
             stream.add(run)
             return args[0]
         assert name in KERNELS, f"{name} is not available on the device"
-        result = garbage(run())
+        result = fill_with_garbage(run())
         stream.add(lambda: result.copy_(run()))
-        return on_device(result, device)
+        return make_device_tensor(result, device)
 
 
 class Stream:
     def __init__(self, gpu, device=None):
-        self.device, self.work, self.added, self.done = gpu.resolve(device), deque(), 0, 0
+        self.device, self.work, self.added, self.done = gpu.resolve_device(device), deque(), 0, 0
 
     def add(self, work):
         with LOCK:
@@ -154,16 +154,16 @@ class FakeGpu:
             torch, "zeros", lambda *args, **options: torch.empty(*args, **options).zero_()
         )
 
-    def resolve(self, device):
+    def resolve_device(self, device):
         index = device if device is None or isinstance(device, int) else torch.device(device).index
         return torch.device("cuda", getattr(self._thread, "device", 0) if index is None else index)
 
     def current_stream(self, device=None):
-        index = self.resolve(device).index
+        index = self.resolve_device(device).index
         return getattr(self._thread, f"stream{index}", self._defaults[index])
 
     @contextmanager
-    def _set(self, **values):
+    def _override_thread_state(self, **values):
         state = vars(self._thread)
         before = dict(state)
         state.update(values)
@@ -174,20 +174,22 @@ class FakeGpu:
             state.update(before)
 
     def device(self, index):
-        return self._set(device=index)
+        return self._override_thread_state(device=index)
 
     def stream(self, stream):
-        return self._set(device=stream.device.index, **{f"stream{stream.device.index}": stream})
+        return self._override_thread_state(
+            device=stream.device.index, **{f"stream{stream.device.index}": stream}
+        )
 
     def empty(self, real, *shape, device="cpu", pin_memory=False, **options):
-        memory = garbage(real(*shape, **options))
+        memory = fill_with_garbage(real(*shape, **options))
         if pin_memory:
             self._pinned[memory.data_ptr()] = memory
         if torch.device(device).type == "cpu":
             return memory
         if self.is_full:
             raise torch.OutOfMemoryError("CUDA out of memory")
-        return on_device(memory, self.resolve(device))
+        return make_device_tensor(memory, self.resolve_device(device))
 
     def copy(self, stream, target, source, to, origin, non_blocking=False):
         host = next((each for each in (target, source) if each.is_cpu), None)
@@ -218,11 +220,13 @@ class RealGpu:
         monkeypatch.setattr(
             torch.Tensor,
             "copy_",
-            lambda to, source, **options: self._count(copy(to, source, **options), source),
+            lambda to, source, **options: self._count_transfer(copy(to, source, **options), source),
         )
-        monkeypatch.setattr(torch.Tensor, "cpu", lambda source: self._count(cpu(source), source))
+        monkeypatch.setattr(
+            torch.Tensor, "cpu", lambda source: self._count_transfer(cpu(source), source)
+        )
 
-    def _count(self, target, source):
+    def _count_transfer(self, target, source):
         if target.device != source.device:
             with LOCK:
                 self.bus_bytes += target.nbytes

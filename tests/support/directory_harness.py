@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Any, TypeVar
 
 from pinfold.backends.metadata.memory import MemoryStore
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders, reports
 from pinfold.core.answers import Answered, Created, Refused, Told
 from pinfold.core.directory import Directory
@@ -88,21 +88,21 @@ INDEXES = (
     "prioritized",
 )
 # These refusals leave the sequence number unused. `BadRequest` may or may not use it.
-DOOR = ("Early", "WindowFull", "Overloaded", "SessionEnded")
+ADMISSION_REFUSALS = ("Early", "WindowFull", "Overloaded", "SessionEnded")
 
 
-def spec_of(name: str, blocks: int = 1, **more: Any) -> c.Spec:
+def make_spec(name: str, blocks: int = 1, **more: Any) -> commands.Spec:
     """Return the spec of a group whose key has `name` as its prefix."""
     key = Key("t", "m", "1", LAYOUT, name, blocks)
     more.setdefault("block_ids", tuple(f"{name}{index}" for index in range(blocks)))
-    return c.Spec(group_id(key), key, (BLOCK,) * blocks, **more)
+    return commands.Spec(group_id(key), key, (BLOCK,) * blocks, **more)
 
 
-def id_of(name: str, blocks: int = 1) -> GroupId:
-    return spec_of(name, blocks).group
+def group_id_of(name: str, blocks: int = 1) -> GroupId:
+    return make_spec(name, blocks).group
 
 
-def entry(
+def make_inventory_entry(
     copy: CopyId,
     condition: Condition = Condition.VERIFIED,
     manifest: bytes = MANIFEST,
@@ -113,7 +113,7 @@ def entry(
     )
 
 
-class World:
+class DirectoryHarness:
     """A directory with registered, ready nodes and one session. All events go through `step`."""
 
     def __init__(
@@ -132,13 +132,13 @@ class World:
         self.sent: list[tuple[Peer, Any]] = []
         self.ready = Ready()
         self.sequences: dict[SessionId, int] = {}
-        self.reaches = (STORE,) if stores else ()
+        self.reachable_stores = (STORE,) if stores else ()
         self.boots: dict[NodeName, str] = {}
         self.snapshots = self.tokens = self.restores = 0
         self.cluster = ""
         self.directory = Directory(self.config, Directory.blank("hand", shard, shards))
-        self._begin()
-        self.session = self.open()
+        self._start_term()
+        self.session = self.open_session()
         for name in nodes or (N1, N2):
             self.register(name, capacity=capacity)
 
@@ -165,14 +165,14 @@ class World:
         assert self.store.commit(ready.persist) is Outcome.DONE
 
     def _check_durable(self) -> None:
-        again = Directory.load(self.store.load())
+        reloaded = Directory.load(self.store.load())
         for name in (*DURABLE, *INDEXES):
-            assert getattr(again, name) == getattr(self.state, name), f"DUR-1: {name}"
-        meta, live = again.meta, self.state.meta
+            assert getattr(reloaded, name) == getattr(self.state, name), f"DUR-1: {name}"
+        meta, live = reloaded.meta, self.state.meta
         assert (meta.term, meta.revision) == (live.term, live.revision)
         assert meta.clock_ms <= live.clock_ms
 
-    def _begin(self) -> None:
+    def _start_term(self) -> None:
         ready = self.directory.start(self.now, 0, self.cluster)
         self.store.fence(self.state.meta.term)
         self._commit(ready)
@@ -184,7 +184,7 @@ class World:
         self.now += pause_ms
         self.directory = Directory(self.config, Directory.load(self.store.load()))
         check_progress(durable, self.state)
-        self._begin()
+        self._start_term()
         assert self.state.meta.term == durable.meta.term + 1
         check_progress(durable, self.state)
 
@@ -208,33 +208,37 @@ class World:
         self.store.fence(self.state.meta.term)
         self._commit(ready)
         self._check_durable()
-        self.session = self.open()
+        self.session = self.open_session()
 
-    def changes_nothing(self, event: Any) -> Ready:
+    def expect_no_change(self, event: Any) -> Ready:
         """Apply an event, and assert that records, indexes and eviction order are unchanged.
 
         The only write allowed is the deletion of a persisted lease.
         """
         before = self.state.copy()
         ready = self.step(event)
-        self.same(before)
-        lifted = sum(len(getattr(before, name)) - len(getattr(self.state, name)) for name in LEASES)
-        assert len(ready.persist) == (2 if lifted else 0), (
+        self.assert_unchanged(before)
+        deleted_leases = sum(
+            len(getattr(before, name)) - len(getattr(self.state, name)) for name in LEASES
+        )
+        assert len(ready.persist) == (2 if deleted_leases else 0), (
             "only a lease deletion and the meta record may be persisted"
         )
         return ready
 
-    def same(self, before: DirectoryState, *, but: tuple[str, ...] = ()) -> None:
+    def assert_unchanged(self, before: DirectoryState, *, ignore: tuple[str, ...] = ()) -> None:
         for name in (*DURABLE, *INDEXES, "access", "touches", "placed"):
-            if name not in (*but, *LEASES):
+            if name not in (*ignore, *LEASES):
                 assert getattr(self.state, name) == getattr(before, name), (
                     f"REFUSE-1: {name} has changed"
                 )
         # Any message from a holder deletes its persisted lease, whatever the response (see
         # "Directory restart and restore" in protocol.md).
         for name in LEASES:
-            was, now = getattr(before, name), getattr(self.state, name)
-            assert now == {key: was.get(key) for key in now}, f"REFUSE-1: {name} has changed"
+            previous, current = getattr(before, name), getattr(self.state, name)
+            assert current == {key: previous.get(key) for key in current}, (
+                f"REFUSE-1: {name} has changed"
+            )
         assert self.state.meta.revision == before.meta.revision
 
     def tick(self, after_ms: int = 0) -> Ready:
@@ -244,58 +248,58 @@ class World:
     def advance(self, ms: int, alive: bool = True) -> None:
         """Advance the clock in steps of at most 500 ms. If `alive`, nodes and sessions renew."""
         while ms > 0:
-            piece = min(ms, 500)
-            ms -= piece
-            self.now += piece
+            step_ms = min(ms, 500)
+            ms -= step_ms
+            self.now += step_ms
             if alive:
-                self.renew()
+                self.renew_leases()
             self.tick()
 
-    def renew(self) -> None:
+    def renew_leases(self) -> None:
         for name, node in self.state.nodes.items():
             if node.alive:
-                self.beat(name)
+                self.send_heartbeat(name)
         for session in list(self.state.sessions):
-            self.ask(c.KeepAlive(CLIENT, "renew", session))
+            self.send_request(commands.KeepAlive(CLIENT, "renew", session))
 
-    def open(self, name: str = "", token: str = "", lease_ms: int = 10_000) -> SessionId:
+    def open_session(self, name: str = "", token: str = "", lease_ms: int = 10_000) -> SessionId:
         self.tokens += 1
-        opened = self.ask(
-            c.OpenSession(
+        opened = self.send_request(
+            commands.OpenSession(
                 CLIENT, token or f"open-{self.tokens}", name, lease_ms, over=SessionId(10**9)
             )
         )
         self.sequences.setdefault(opened.session, 0)
         return opened.session
 
-    def ask(self, event: Any) -> Any:
+    def send_request(self, event: Any) -> Any:
         """Send a query or session request, and return the single response to its sender."""
-        told = [reply for reply in self.step(event).reply if isinstance(reply.message, Told)]
-        own = [
+        responses = [reply for reply in self.step(event).reply if isinstance(reply.message, Told)]
+        matching = [
             reply.message.answer
-            for reply in told
+            for reply in responses
             if (reply.target, reply.message.token) == (event.client, event.token)
         ]
-        assert len(own) == 1
-        return own[0]
+        assert len(matching) == 1
+        return matching[0]
 
-    def query(self, event: Any) -> Any:
+    def run_query(self, event: Any) -> Any:
         """Return a query's response, and assert that it changed nothing but access statistics."""
         before = self.state.copy()
-        answer = self.ask(event)
-        self.same(before, but=("access", "touches"))
+        answer = self.send_request(event)
+        self.assert_unchanged(before, ignore=("access", "touches"))
         assert self.ready.persist == ()
         return answer
 
-    def command(
+    def next_command(
         self, body: Any, session: SessionId | None = None, sequence: int = 0, low: int = 0
-    ) -> c.Command:
+    ) -> commands.Command:
         """Build a session's next command without sending it."""
         session = self.session if session is None else session
         sequence = sequence or self.sequences.get(session, 0) + 1
-        return c.Command(CLIENT, session, sequence, low or sequence, body)
+        return commands.Command(CLIENT, session, sequence, low or sequence, body)
 
-    def send(self, command: c.Command) -> Answered:
+    def send_command(self, command: commands.Command) -> Answered:
         """Send a command and return its single response. Check REFUSE-1 if it is refused."""
         before = self.state.copy()
         replies = [
@@ -307,22 +311,22 @@ class World:
         if isinstance(answered.answer, Refused):
             reason = answered.answer.refusal.reason
             used = self.state.progress.get(command.session) != before.progress.get(command.session)
-            assert not (used and reason in DOOR)
+            assert not (used and reason in ADMISSION_REFUSALS)
             if reason != "HoldLost":
-                self.same(before, but=("answers", "progress") if used else ())
+                self.assert_unchanged(before, ignore=("answers", "progress") if used else ())
         return answered
 
-    def do(self, body: Any, session: SessionId | None = None) -> Any:
+    def execute(self, body: Any, session: SessionId | None = None) -> Any:
         """Send `body` once as the session's next command, and return the answer."""
-        command = self.command(body, session)
-        answered = self.send(command)
+        command = self.next_command(body, session)
+        answered = self.send_command(command)
         if (command.session, command.sequence) in self.state.answers:
             self.sequences[command.session] = command.sequence
         return answered.answer
 
-    def refused(self, body: Any, reason: str, session: SessionId | None = None) -> Any:
+    def expect_refusal(self, body: Any, reason: str, session: SessionId | None = None) -> Any:
         """Assert that the command is refused for `reason`, and return the refusal."""
-        answer = self.do(body, session)
+        answer = self.execute(body, session)
         assert isinstance(answer, Refused), answer
         assert answer.refusal.reason == reason, answer.refusal
         return answer.refusal
@@ -331,44 +335,50 @@ class World:
         self, name: NodeName, boot: str = "b1", capacity: int = 100, ready: bool = True, **more: Any
     ) -> int:
         self.boots[name] = boot
-        more.setdefault("stores", self.reaches)
+        more.setdefault("stores", self.reachable_stores)
         if name in self.state.nodes and self.state.nodes[name].boot != boot:
-            more.setdefault("over", self.incarnation(name))
-            self.beat(name, last=True)
+            more.setdefault("over", self.incarnation_of(name))
+            self.send_heartbeat(name, last=True)
         self.step(Register(name, boot, Peer(f"node/{name}"), capacity, **more))
         if ready:
-            self.inventory(name)
-        return self.incarnation(name)
+            self.send_inventory(name)
+        return self.incarnation_of(name)
 
-    def incarnation(self, name: NodeName) -> int:
+    def incarnation_of(self, name: NodeName) -> int:
         return self.state.nodes[name].incarnation
 
-    def beat(
+    def send_heartbeat(
         self, name: NodeName, number: int | None = None, incarnation: int = 0, last: bool = False
     ) -> Any:
         """Send a node's heartbeat, and return the directory's response, or None if there is none.
 
         By default the heartbeat acknowledges every order.
         """
-        taken = self.state.numbers.get(name, 0) if number is None else number
-        inc = incarnation or self.incarnation(name)
-        ready = self.step(reports.Heartbeat(name, inc, self.state.meta.term, taken, last=last))
+        acknowledged = self.state.numbers.get(name, 0) if number is None else number
+        reported_incarnation = incarnation or self.incarnation_of(name)
+        ready = self.step(
+            reports.Heartbeat(
+                name, reported_incarnation, self.state.meta.term, acknowledged, last=last
+            )
+        )
         return ready.send[-1].message if ready.send else None
 
-    def entries(self, name: NodeName) -> list[InventoryEntry]:
+    def expected_inventory(self, name: NodeName) -> list[InventoryEntry]:
         """Return the inventory of a node whose copies match the directory's records."""
         found = []
         for copy_id, group in self.state.copies_at.get(name, {}).items():
-            copy = self.copy(copy_id)
+            copy = self.get_copy(copy_id)
             condition = {Role.INCOMING: Condition.RESERVED, Role.FREEING: Condition.FREEING}.get(
                 copy.role, Condition.VERIFIED
             )
             found.append(
-                entry(copy_id, condition, self.state.groups[group].manifest or MANIFEST, copy.slots)
+                make_inventory_entry(
+                    copy_id, condition, self.state.groups[group].manifest or MANIFEST, copy.slots
+                )
             )
         return found
 
-    def inventory(
+    def send_inventory(
         self,
         name: NodeName,
         entries: Iterable[InventoryEntry] | None = None,
@@ -381,68 +391,68 @@ class World:
         return self.step(
             Inventory(
                 name,
-                incarnation or self.incarnation(name),
+                incarnation or self.incarnation_of(name),
                 self.state.meta.term if term is None else term,
                 self.state.numbers.get(name, 0) if number is None else number,
                 self.snapshots,
                 0,
                 1,
-                tuple(self.entries(name) if entries is None else entries),
+                tuple(self.expected_inventory(name) if entries is None else entries),
             )
         )
 
-    def report(self, name: NodeName, *facts: Any, incarnation: int = 0) -> Ready:
-        return self.step(Report(name, incarnation or self.incarnation(name), tuple(facts)))
+    def send_report(self, name: NodeName, *facts: Any, incarnation: int = 0) -> Ready:
+        return self.step(Report(name, incarnation or self.incarnation_of(name), tuple(facts)))
 
-    def _speaker(self, copy: CopyId) -> NodeName:
-        listed = self.copy(copy)
+    def _reporter_of(self, copy: CopyId) -> NodeName:
+        listed = self.get_copy(copy)
         return N1 if listed.store else listed.node
 
-    def sealed(self, copy: CopyId, manifest: bytes = MANIFEST) -> Ready:
-        return self.report(self._speaker(copy), reports.Sealed(copy, manifest))
+    def report_sealed(self, copy: CopyId, manifest: bytes = MANIFEST) -> Ready:
+        return self.send_report(self._reporter_of(copy), reports.Sealed(copy, manifest))
 
-    def done(self, copy: CopyId, manifest: bytes = MANIFEST) -> Ready:
-        return self.report(self._speaker(copy), reports.CopyDone(copy, manifest))
+    def report_copy_done(self, copy: CopyId, manifest: bytes = MANIFEST) -> Ready:
+        return self.send_report(self._reporter_of(copy), reports.CopyDone(copy, manifest))
 
-    def failed(self, copy: CopyId, reason: Reason = Reason.FAILED) -> Ready:
-        return self.report(self._speaker(copy), reports.CopyFailed(copy, reason))
+    def report_copy_failed(self, copy: CopyId, reason: Reason = Reason.FAILED) -> Ready:
+        return self.send_report(self._reporter_of(copy), reports.CopyFailed(copy, reason))
 
-    def freed(self, copy: CopyId) -> Ready:
-        return self.report(self._speaker(copy), reports.Freed(copy))
+    def report_freed(self, copy: CopyId) -> Ready:
+        return self.send_report(self._reporter_of(copy), reports.Freed(copy))
 
-    def lost(self, copy: CopyId, reason: Reason = Reason.LOST) -> Ready:
-        return self.report(self._speaker(copy), reports.CopyLost(copy, reason))
+    def report_copy_lost(self, copy: CopyId, reason: Reason = Reason.LOST) -> Ready:
+        return self.send_report(self._reporter_of(copy), reports.CopyLost(copy, reason))
 
-    def lapse(self, name: NodeName) -> None:
+    def expire_node_lease(self, name: NodeName) -> None:
         """Advance the clock until a node's lease expires, while renewing all other leases."""
         due = self.state.node_due[name]
         while self.state.nodes[name].alive:
             self.now += 500
             for other, node in list(self.state.nodes.items()):
                 if node.alive and other != name:
-                    self.beat(other)
+                    self.send_heartbeat(other)
             for session in list(self.state.sessions):
-                self.ask(c.KeepAlive(CLIENT, "renew", session))
+                self.send_request(commands.KeepAlive(CLIENT, "renew", session))
             self.tick()
             assert self.state.meta.clock_ms < due + 1_000
 
-    def group(self, name: str, blocks: int = 1) -> Group:
-        return self.state.groups[id_of(name, blocks)]
+    def get_group(self, name: str, blocks: int = 1) -> Group:
+        return self.state.groups[group_id_of(name, blocks)]
 
-    def is_in(self, name: str, state: State, blocks: int = 1) -> bool:
-        group = self.state.groups.get(id_of(name, blocks))
+    def is_in_state(self, name: str, state: State, blocks: int = 1) -> bool:
+        group = self.state.groups.get(group_id_of(name, blocks))
         return group is not None and group.state is state
 
-    def copy(self, copy: CopyId) -> Copy:
+    def get_copy(self, copy: CopyId) -> Copy:
         return next(
             listed for listed in self.state.copies[self.state.group_of[copy]] if listed.id == copy
         )
 
-    def role(self, copy: CopyId) -> Role | None:
+    def role_of(self, copy: CopyId) -> Role | None:
         """Return a copy's role, or None if no record lists the copy."""
-        return self.copy(copy).role if copy in self.state.group_of else None
+        return self.get_copy(copy).role if copy in self.state.group_of else None
 
-    def orders(self, kind: type[T], name: NodeName | None = None) -> list[T]:
+    def sent_orders(self, kind: type[T], name: NodeName | None = None) -> list[T]:
         """Return the bodies of all orders of `kind` sent so far, to node `name` or to any node."""
         return [
             message.body
@@ -452,7 +462,7 @@ class World:
             and name in (None, target[5:])
         ]
 
-    def counter(self, name: str) -> int:
+    def get_counter(self, name: str) -> int:
         return self.state.counters.get(name, 0)
 
     def create(
@@ -463,7 +473,7 @@ class World:
         session: SessionId | None = None,
         **more: Any,
     ) -> Created:
-        created = self.do(c.Create(spec_of(name, blocks, **more), node), session)
+        created = self.execute(commands.Create(make_spec(name, blocks, **more), node), session)
         assert isinstance(created, Created), created
         return created
 
@@ -477,43 +487,43 @@ class World:
     ) -> CopyId:
         """Create, seal and unpin a group, and return its copy ID."""
         created = self.create(name, node, blocks, **more)
-        self.sealed(created.copy, manifest)
-        self.do(c.Unpin(created.hold))
+        self.report_sealed(created.copy, manifest)
+        self.execute(commands.Unpin(created.hold))
         return created.copy
 
     def pin(
         self, name: str, session: SessionId | None = None, blocks: int = 1, **more: Any
     ) -> HoldId:
-        pinned = self.do(c.Pin(id_of(name, blocks), **more), session)
+        pinned = self.execute(commands.Pin(group_id_of(name, blocks), **more), session)
         assert not isinstance(pinned, Refused), pinned
         hold = pinned.hold
         assert isinstance(hold, HoldId)
         return hold
 
     def ref(self, name: str, session: SessionId | None = None) -> HoldId:
-        referred = self.do(c.Ref(id_of(name)), session)
+        referred = self.execute(commands.Ref(group_id_of(name)), session)
         assert not isinstance(referred, Refused), referred
         hold = referred.hold
         assert isinstance(hold, HoldId)
         return hold
 
-    def move(self, name: str, target: NodeName = N2, **more: Any) -> CopyId:
+    def start_move(self, name: str, target: NodeName = N2, **more: Any) -> CopyId:
         """Start a move and return its ID."""
-        accepted = self.do(c.Move(id_of(name), target, **more))
+        accepted = self.execute(commands.Move(group_id_of(name), target, **more))
         assert not isinstance(accepted, Refused), accepted
         assert not accepted.done
         move = accepted.move
         assert isinstance(move, CopyId)
         return move
 
-    def moved(self, name: str, target: NodeName = N2, **more: Any) -> CopyId:
+    def move_and_commit(self, name: str, target: NodeName = N2, **more: Any) -> CopyId:
         """Start a move, commit it, and return its ID."""
-        move = self.move(name, target, **more)
-        self.done(move)
+        move = self.start_move(name, target, **more)
+        self.report_copy_done(move)
         return move
 
-    def replica(self, name: str, target: NodeName = N2) -> CopyId:
-        accepted = self.do(c.Replicate(id_of(name), target))
+    def add_replica(self, name: str, target: NodeName = N2) -> CopyId:
+        accepted = self.execute(commands.Replicate(group_id_of(name), target))
         assert not isinstance(accepted, Refused), accepted
-        self.done(accepted.copy)
+        self.report_copy_done(accepted.copy)
         return accepted.copy  # type: ignore[no-any-return]

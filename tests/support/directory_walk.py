@@ -13,7 +13,7 @@ from typing import Any
 
 from attrs import define, field
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders, reports
 from pinfold.core.directory.records.table import READABLE
 from pinfold.core.directory.records.transitions import is_readable
@@ -29,14 +29,23 @@ from pinfold.core.ids import (
     Tier,
 )
 from pinfold.core.reports import Condition, InventoryEntry
-from tests.support.directory_harness import CLIENT, N1, N2, N3, STORE, World, id_of, spec_of
+from tests.support.directory_harness import (
+    CLIENT,
+    N1,
+    N2,
+    N3,
+    STORE,
+    DirectoryHarness,
+    group_id_of,
+    make_spec,
+)
 
 NODES = (N1, N2, N3)
 NAMES = ("A", "B", "C", "D")
 
 
 @define
-class Held:
+class NodeCopy:
     """A simulated node's state for one copy.
 
     `job` means that the copy is still being made, which ends in `CopyDone` or `CopyFailed`.
@@ -49,7 +58,7 @@ class Held:
 
 
 @define
-class HonestNode:
+class NodeStub:
     """A node as seen by the directory: it executes orders by number and reports truthfully."""
 
     name: NodeName
@@ -59,11 +68,11 @@ class HonestNode:
     term: int = 0
     number: int = 0
     cut_off: bool = False
-    held: dict[CopyId, Held] = field(factory=dict)
+    held: dict[CopyId, NodeCopy] = field(factory=dict)
     scans: list[tuple[int, int]] = field(factory=list)
 
 
-class Walk:
+class DirectoryWalk:
     """A random walk determined by `seed`. Call `run(steps)`, then `settle()`."""
 
     def __init__(
@@ -76,8 +85,8 @@ class Walk:
         **config: Any,
     ) -> None:
         self.random = Random(seed)
-        self.remote = remote
-        self.world = World(
+        self.store_probability = remote
+        self.harness = DirectoryHarness(
             *NODES,
             capacity=8,
             stores=stores,
@@ -87,77 +96,81 @@ class Walk:
             **config,
         )
         self.nodes = {
-            name: HonestNode(name, incarnation=self.world.incarnation(name), term=1)
+            name: NodeStub(name, incarnation=self.harness.incarnation_of(name), term=1)
             for name in NODES
         }
         self.objects: dict[CopyId, bytes] = {}
         self.orders: list[tuple[NodeName, orders.Order]] = []
         self.reports: list[Any] = []
-        self.read = 0
+        self.routed_count = 0
         self.holds: list[tuple[SessionId, HoldId, bool]] = []
-        self.sessions = [self.world.session, self.world.open(), self.world.open("named")]
-        self.commands: list[c.Command] = []
-        self.contents = 0
+        self.sessions = [
+            self.harness.session,
+            self.harness.open_session(),
+            self.harness.open_session("named"),
+        ]
+        self.commands: list[commands.Command] = []
+        self.content_count = 0
         self.restarts, self.restores = restarts, restores
-        self.specs: dict[CopyId, c.Spec] = {}
+        self.specs: dict[CopyId, commands.Spec] = {}
         self.backup: dict[str, dict[Any, Any]] = {}
-        self.story: list[str] = []
+        self.trace: list[str] = []
 
     def run(self, steps: int) -> None:
-        acts: list[tuple[int, Callable[[], None]]] = [
+        actions: list[tuple[int, Callable[[], None]]] = [
             (8, self.create),
             (8, self.pin),
             (4, self.ref),
-            (8, self.release),
+            (8, self.release_hold),
             (6, self.move),
-            (2, self.cancel),
+            (2, self.cancel_move),
             (4, self.replicate),
             (2, self.drop_replica),
             (3, self.evict),
             (1, self.drain),
-            (2, self.repeat),
-            (1, self.session_ends),
-            (2, self.look),
-            (12, self.take_order),
-            (12, self.work_ends),
-            (12, self.deliver),
-            (25, self.pump),
+            (2, self.resend_command),
+            (1, self.replace_session),
+            (2, self.run_queries),
+            (12, self.deliver_order),
+            (12, self.finish_random_job),
+            (12, self.deliver_report),
+            (25, self.make_progress),
             (2, self.lose_copy),
-            (6, self.beat),
-            (3, self.inventory),
-            (10, self.time),
-            (2, self.heal),
-            (2, self.cut),
-            (1, self.reboot),
-            (1 if self.restarts else 0, self.restart),
+            (6, self.send_heartbeats),
+            (3, self.queue_random_inventory),
+            (10, self.advance_clock),
+            (2, self.reconnect_node),
+            (2, self.partition_node),
+            (1, self.reboot_node),
+            (1 if self.restarts else 0, self.restart_directory),
             (1 if self.restores else 0, self.back_up),
             (1 if self.restores else 0, self.restore),
         ]
-        weights = [weight if weight > 1 else weight / 3 for weight, _ in acts]
+        weights = [weight if weight > 1 else weight / 3 for weight, _ in actions]
         for _ in range(steps):
-            act = self.random.choices([act for _, act in acts], weights)[0]
-            self.story.append(act.__name__)
-            act()
-            self.collect()
+            action = self.random.choices([action for _, action in actions], weights)[0]
+            self.trace.append(action.__name__)
+            action()
+            self.route_messages()
 
-    def collect(self) -> None:
+    def route_messages(self) -> None:
         """Route the directory's new messages to the nodes, dropping or duplicating some orders."""
-        while self.read < len(self.world.sent):
-            target, message = self.world.sent[self.read]
-            self.read += 1
-            self.notice(self.nodes[NodeName(target[5:])], message)
+        while self.routed_count < len(self.harness.sent):
+            target, message = self.harness.sent[self.routed_count]
+            self.routed_count += 1
+            self.on_directory_message(self.nodes[NodeName(target[5:])], message)
 
-    def notice(self, node: HonestNode, message: Any) -> None:
+    def on_directory_message(self, node: NodeStub, message: Any) -> None:
         if isinstance(message, orders.Order):
             for _ in range(self.random.choice((0, 1, 1, 1, 1, 1, 2))):
                 self.orders.append((node.name, message))
         elif isinstance(message, orders.Registered):
-            self.adopt(node, message.term, message.incarnation)
-            self.tell_inventory(node)
+            self.update_registration(node, message.term, message.incarnation)
+            self.queue_inventory(node)
         elif isinstance(message, orders.HeartbeatSeen) and not node.cut_off:
-            self.adopt(node, message.term, message.incarnation)
+            self.update_registration(node, message.term, message.incarnation)
             if message.inventory:
-                self.tell_inventory(node)
+                self.queue_inventory(node)
         elif isinstance(message, orders.RegisterAgain) and not node.cut_off:
             self.register(node)
         elif isinstance(message, orders.NameTaken) and not node.incarnation:
@@ -165,7 +178,7 @@ class Walk:
             if not message.holder:
                 self.register(node)
 
-    def adopt(self, node: HonestNode, term: int, incarnation: int) -> None:
+    def update_registration(self, node: NodeStub, term: int, incarnation: int) -> None:
         if (
             term >= node.term
             and incarnation >= node.incarnation
@@ -173,103 +186,138 @@ class Walk:
         ):
             node.term, node.incarnation, node.number = term, incarnation, 0
 
-    def next_of(self, queue: list[Any]) -> int:
+    def pick_queue_index(self, queue: list[Any]) -> int:
         """Pick a queue index, usually the oldest, because constant reordering prevents progress."""
         return 0 if self.random.random() < 0.8 else self.random.randrange(len(queue))
 
-    def one(self, items: Any) -> Any:
+    def pick_or_none(self, items: Any) -> Any:
         found = list(items)
         return self.random.choice(found) if found else None
 
-    def do(self, body: Any) -> Any:
-        session = self.one(
-            session for session in self.sessions if session in self.world.state.sessions
+    def execute(self, body: Any) -> Any:
+        session = self.pick_or_none(
+            session for session in self.sessions if session in self.harness.state.sessions
         )
         if session is None:
-            self.sessions.append(self.world.open())
+            self.sessions.append(self.harness.open_session())
             return None
-        self.commands.append(self.world.command(body, session))
-        answer = self.world.do(body, session)
+        self.commands.append(self.harness.next_command(body, session))
+        answer = self.harness.execute(body, session)
         hold = getattr(answer, "hold", None)
-        if isinstance(hold, HoldId) and not isinstance(body, c.Unpin | c.Unref):
-            self.holds.append((session, hold, isinstance(body, c.Ref)))
+        if isinstance(hold, HoldId) and not isinstance(body, commands.Unpin | commands.Unref):
+            self.holds.append((session, hold, isinstance(body, commands.Ref)))
         return answer
 
-    def name(self) -> str:
+    def pick_group_name(self) -> str:
         return self.random.choice(NAMES)
 
     def create(self) -> None:
-        self.do(c.Create(spec_of(self.name(), 2), self.random.choice((*NODES, NodeName("")))))
+        self.execute(
+            commands.Create(
+                make_spec(self.pick_group_name(), 2), self.random.choice((*NODES, NodeName("")))
+            )
+        )
 
     def pin(self) -> None:
         policy = self.random.choice(list(MovePolicy))
-        copy = self.one(self.world.state.group_of) if self.random.random() < 0.3 else None
-        group = id_of(self.name(), 2) if copy is None else self.world.state.group_of[copy]
-        body = c.Pin(group, policy=policy) if copy is None else c.Pin(group, copy, policy)
-        self.do(
+        copy = (
+            self.pick_or_none(self.harness.state.group_of) if self.random.random() < 0.3 else None
+        )
+        group = (
+            group_id_of(self.pick_group_name(), 2)
+            if copy is None
+            else self.harness.state.group_of[copy]
+        )
+        body = (
+            commands.Pin(group, policy=policy)
+            if copy is None
+            else commands.Pin(group, copy, policy)
+        )
+        self.execute(
             body
             if self.random.random() < 0.8
-            else c.PinPrefix(tuple(id_of(name, 2) for name in NAMES))
+            else commands.PinPrefix(tuple(group_id_of(name, 2) for name in NAMES))
         )
 
     def ref(self) -> None:
-        self.do(c.Ref(id_of(self.name(), 2)))
+        self.execute(commands.Ref(group_id_of(self.pick_group_name(), 2)))
 
-    def release(self) -> None:
+    def release_hold(self) -> None:
         if not self.holds:
             return
         session, hold, ref = self.holds.pop(self.random.randrange(len(self.holds)))
-        if session in self.world.state.sessions:
-            self.world.do(c.Unref(hold) if ref else c.Unpin(hold), session)
+        if session in self.harness.state.sessions:
+            self.harness.execute(commands.Unref(hold) if ref else commands.Unpin(hold), session)
 
     def move(self) -> None:
-        target = STORE if self.random.random() < self.remote else self.random.choice(NODES)
-        self.do(c.Move(id_of(self.name(), 2), target, allow_pinned=self.random.random() < 0.5))
+        target = (
+            STORE if self.random.random() < self.store_probability else self.random.choice(NODES)
+        )
+        self.execute(
+            commands.Move(
+                group_id_of(self.pick_group_name(), 2),
+                target,
+                allow_pinned=self.random.random() < 0.5,
+            )
+        )
 
-    def cancel(self) -> None:
-        group = self.one(self.world.state.groups.values())
+    def cancel_move(self) -> None:
+        group = self.pick_or_none(self.harness.state.groups.values())
         if group is not None:
-            self.do(c.CancelMove(group.id, group.target))
+            self.execute(commands.CancelMove(group.id, group.target))
 
     def replicate(self) -> None:
-        self.do(c.Replicate(id_of(self.name(), 2), self.random.choice(NODES)))
+        self.execute(
+            commands.Replicate(group_id_of(self.pick_group_name(), 2), self.random.choice(NODES))
+        )
 
     def drop_replica(self) -> None:
-        copy = self.one(self.world.state.group_of)
+        copy = self.pick_or_none(self.harness.state.group_of)
         if copy is not None:
-            self.do(c.DropReplica(self.world.state.group_of[copy], copy))
+            self.execute(commands.DropReplica(self.harness.state.group_of[copy], copy))
 
     def evict(self) -> None:
-        self.do(c.Evict(id_of(self.name(), 2), wait=self.random.random() < 0.5))
+        self.execute(
+            commands.Evict(group_id_of(self.pick_group_name(), 2), wait=self.random.random() < 0.5)
+        )
 
     def drain(self) -> None:
-        self.do(c.Drain(self.random.choice(NODES), self.random.random() < 0.4))
+        self.execute(commands.Drain(self.random.choice(NODES), self.random.random() < 0.4))
 
-    def repeat(self) -> None:
+    def resend_command(self) -> None:
         """Resend an old command. It must change nothing, and return any stored response again."""
-        command = self.one(self.commands)
+        command = self.pick_or_none(self.commands)
         if command is not None:
-            stored = self.world.state.answers.get((command.session, command.sequence))
-            ready = self.world.changes_nothing(command)
+            stored = self.harness.state.answers.get((command.session, command.sequence))
+            ready = self.harness.expect_no_change(command)
             if stored is not None:
                 assert [reply.message for reply in ready.reply] == [stored]
 
-    def session_ends(self) -> None:
-        session = self.one(self.world.state.sessions)
+    def replace_session(self) -> None:
+        session = self.pick_or_none(self.harness.state.sessions)
         if session is not None:
-            self.world.ask(c.CloseSession(CLIENT, "close", session))
-        self.sessions.append(self.world.open())
+            self.harness.send_request(commands.CloseSession(CLIENT, "close", session))
+        self.sessions.append(self.harness.open_session())
 
-    def look(self) -> None:
-        self.world.query(c.Locate(CLIENT, "l", tuple(id_of(name, 2) for name in NAMES)))
-        self.world.query(
-            c.Explain(CLIENT, "e", self.world.session, c.Move(id_of(self.name(), 2), N2))
+    def run_queries(self) -> None:
+        self.harness.run_query(
+            commands.Locate(CLIENT, "l", tuple(group_id_of(name, 2) for name in NAMES))
+        )
+        self.harness.run_query(
+            commands.Explain(
+                CLIENT,
+                "e",
+                self.harness.session,
+                commands.Move(group_id_of(self.pick_group_name(), 2), N2),
+            )
         )
 
-    def take_order(self, chosen: int | None = None) -> None:
+    def deliver_order(self, chosen: int | None = None) -> None:
         if not self.orders:
             return
-        name, order = self.orders.pop(self.next_of(self.orders) if chosen is None else chosen)
+        name, order = self.orders.pop(
+            self.pick_queue_index(self.orders) if chosen is None else chosen
+        )
         node = self.nodes[name]
         if (
             node.cut_off
@@ -277,60 +325,60 @@ class Walk:
             or (order.term, order.number) <= (node.term, node.number)
         ):
             return
-        self.adopt(node, order.term, order.incarnation)
+        self.update_registration(node, order.term, order.incarnation)
         node.number = order.number
         body = order.body
         if isinstance(body, orders.Reserve | orders.Fetch | orders.Spill):
-            known = node.held.get(body.copy)
+            existing = node.held.get(body.copy)
             self.specs[body.copy] = body.spec
-            if known is None:
+            if existing is None:
                 manifest = b"" if isinstance(body, orders.Reserve) else body.manifest
-                node.held[body.copy] = Held(
+                node.held[body.copy] = NodeCopy(
                     Condition.RESERVED, manifest, True, isinstance(body, orders.Spill)
                 )
-            elif known.condition is Condition.VERIFIED:
+            elif existing.condition is Condition.VERIFIED:
                 done = reports.CopyDone if isinstance(body, orders.Fetch) else reports.Sealed
-                self.say(node, done(body.copy, known.manifest))
+                self.queue_report(node, done(body.copy, existing.manifest))
         elif isinstance(body, orders.Free):
             if body.copy in node.held and self.random.random() < 0.3:
                 node.held[body.copy].condition = Condition.FREEING
             else:
                 node.held.pop(body.copy, None)
-                self.say(node, reports.Freed(body.copy))
+                self.queue_report(node, reports.Freed(body.copy))
         elif isinstance(body, orders.FreeObject):
             self.objects.pop(body.copy, None)
             node.held.pop(body.copy, None)
-            self.say(node, reports.Freed(body.copy))
+            self.queue_report(node, reports.Freed(body.copy))
         elif isinstance(body, orders.Identify):
-            self.tell_inventory(node, body.copies)
+            self.queue_inventory(node, body.copies)
         else:
             found = tuple(
                 [
-                    self.entry(copy, self.objects[copy], Tier.REMOTE_SSD)
+                    self.make_verified_entry(copy, self.objects[copy], Tier.REMOTE_SSD)
                     for copy in body.sought
                     if copy in self.objects
                 ]
             )
-            self.say(
+            self.queue_report(
                 node,
                 reports.StoreScanned(
                     STORE, order.term, order.number, tuple(sorted(self.objects)), found
                 ),
             )
 
-    def entry(self, copy: CopyId, manifest: bytes, tier: Tier) -> InventoryEntry:
+    def make_verified_entry(self, copy: CopyId, manifest: bytes, tier: Tier) -> InventoryEntry:
         """Build the inventory entry of a verified copy, including its spec."""
         return InventoryEntry(copy, Condition.VERIFIED, manifest, tier, 2, self.specs[copy])
 
-    def pump(self) -> None:
+    def make_progress(self) -> None:
         """Run a few rounds that deliver messages in flight and complete most pending copies."""
         for _ in range(6):
-            self.take_order()
-            self.deliver()
-            self.work_ends()
-            self.collect()
+            self.deliver_order()
+            self.deliver_report()
+            self.finish_random_job()
+            self.route_messages()
 
-    def work_ends(self) -> None:
+    def finish_random_job(self) -> None:
         node = self.nodes[self.random.choice(NODES)]
         working = [
             copy
@@ -338,75 +386,75 @@ class Walk:
             if held.job or held.condition is Condition.FREEING
         ]
         if working:
-            self.end_work(node, self.random.choice(working), self.random.random() < 0.15)
+            self.finish_job(node, self.random.choice(working), self.random.random() < 0.15)
 
-    def end_work(self, node: HonestNode, copy: CopyId, fails: bool) -> None:
+    def finish_job(self, node: NodeStub, copy: CopyId, fails: bool) -> None:
         held = node.held[copy]
         if held.condition is Condition.FREEING:
             del node.held[copy]
-            self.say(node, reports.Freed(copy))
+            self.queue_report(node, reports.Freed(copy))
             return
         held.job = False
         if fails:
             if held.store:
                 del node.held[copy]
-            self.say(node, reports.CopyFailed(copy, Reason.FAILED))
+            self.queue_report(node, reports.CopyFailed(copy, Reason.FAILED))
             return
         if held.store:
             self.objects[copy] = held.manifest
             del node.held[copy]
-            self.say(node, reports.CopyDone(copy, held.manifest))
+            self.queue_report(node, reports.CopyDone(copy, held.manifest))
             return
         held.condition = Condition.VERIFIED
         if held.manifest:
-            self.say(node, reports.CopyDone(copy, held.manifest))
+            self.queue_report(node, reports.CopyDone(copy, held.manifest))
             return
-        self.contents += 1
-        held.manifest = self.contents.to_bytes(16, "big")
-        self.say(node, reports.Sealed(copy, held.manifest))
+        self.content_count += 1
+        held.manifest = self.content_count.to_bytes(16, "big")
+        self.queue_report(node, reports.Sealed(copy, held.manifest))
 
-    def say(self, node: HonestNode, fact: Any) -> None:
+    def queue_report(self, node: NodeStub, fact: Any) -> None:
         for _ in range(self.random.choice((0, 1, 1, 1, 1, 1, 1, 2))):
             self.reports.append(reports.Report(node.name, node.incarnation, (fact,)))
 
     def lose_copy(self) -> None:
         node = self.nodes[self.random.choice(NODES)]
-        copy = self.one(
+        copy = self.pick_or_none(
             copy for copy, held in node.held.items() if held.condition is Condition.VERIFIED
         )
         if copy is not None:
             del node.held[copy]
-            self.say(node, reports.CopyLost(copy, Reason.LOST))
+            self.queue_report(node, reports.CopyLost(copy, Reason.LOST))
         elif self.objects and self.random.random() < 0.1:
             del self.objects[self.random.choice(sorted(self.objects))]
 
-    def deliver(self) -> None:
+    def deliver_report(self) -> None:
         if self.reports:
-            report = self.reports.pop(self.next_of(self.reports))
+            report = self.reports.pop(self.pick_queue_index(self.reports))
             if not self.nodes[report.node].cut_off:
-                self.world.step(report)
+                self.harness.step(report)
 
-    def beat(self) -> None:
+    def send_heartbeats(self) -> None:
         for node in self.nodes.values():
             if not node.cut_off:
-                self.speak(node)
+                self.heartbeat_or_register(node)
 
-    def inventory(self) -> None:
+    def queue_random_inventory(self) -> None:
         node = self.nodes[self.random.choice(NODES)]
         if not node.cut_off:
-            self.tell_inventory(node)
+            self.queue_inventory(node)
 
-    def tell_inventory(self, node: HonestNode, unknown: tuple[CopyId, ...] = ()) -> None:
-        self.world.snapshots += 1
+    def queue_inventory(self, node: NodeStub, unknown: tuple[CopyId, ...] = ()) -> None:
+        self.harness.snapshots += 1
         entries = []
         for copy, held in sorted(node.held.items()):
-            whole = held.condition is Condition.VERIFIED
-            if whole and copy in unknown:
-                entries.append(self.entry(copy, held.manifest, Tier.DRAM))
+            is_verified = held.condition is Condition.VERIFIED
+            if is_verified and copy in unknown:
+                entries.append(self.make_verified_entry(copy, held.manifest, Tier.DRAM))
             elif not held.store:
                 entries.append(
                     InventoryEntry(
-                        copy, held.condition, held.manifest if whole else b"", Tier.DRAM, 2
+                        copy, held.condition, held.manifest if is_verified else b"", Tier.DRAM, 2
                     )
                 )
         self.reports.append(
@@ -415,7 +463,7 @@ class Walk:
                 node.incarnation,
                 node.term,
                 node.number,
-                self.world.snapshots,
+                self.harness.snapshots,
                 0,
                 1,
                 tuple(entries),
@@ -423,12 +471,12 @@ class Walk:
         )
         for copy, held in sorted(node.held.items()):
             if held.condition is Condition.RESERVED and not held.job and not held.store:
-                self.say(node, reports.CopyFailed(copy, Reason.FAILED))
+                self.queue_report(node, reports.CopyFailed(copy, Reason.FAILED))
 
-    def speak(self, node: HonestNode, last: bool = False) -> None:
+    def heartbeat_or_register(self, node: NodeStub, last: bool = False) -> None:
         if node.incarnation:
             address = Peer(f"node/{node.name}")
-            self.world.step(
+            self.harness.step(
                 reports.Heartbeat(
                     node.name, node.incarnation, node.term, node.number, address=address, last=last
                 )
@@ -436,115 +484,115 @@ class Walk:
         elif not last:
             self.register(node)
 
-    def register(self, node: HonestNode) -> None:
-        self.world.step(
+    def register(self, node: NodeStub) -> None:
+        self.harness.step(
             reports.Register(
                 node.name, f"b{node.boot}", f"node/{node.name}", 8, (), (STORE,), 0, node.over
             )
         )
 
-    def time(self) -> None:
-        self.world.tick(self.random.choice((0, 1, 50, 200, 400)))
+    def advance_clock(self) -> None:
+        self.harness.tick(self.random.choice((0, 1, 50, 200, 400)))
 
-    def cut(self) -> None:
+    def partition_node(self) -> None:
         self.nodes[self.random.choice(NODES)].cut_off = True
 
-    def heal(self) -> None:
+    def reconnect_node(self) -> None:
         node = self.nodes[self.random.choice(NODES)]
         node.cut_off = False
-        self.speak(node)
+        self.heartbeat_or_register(node)
 
-    def reboot(self) -> None:
+    def reboot_node(self) -> None:
         node = self.nodes[self.random.choice(NODES)]
         if self.random.random() < 0.5 and not node.cut_off:
-            self.speak(node, last=True)
+            self.heartbeat_or_register(node, last=True)
         node.boot += 1
         node.held.clear()
         node.cut_off = False
         node.number = node.incarnation = node.over = 0
         self.register(node)
 
-    def restart(self) -> None:
-        self.world.restart(self.random.choice((0, 100, 5_000)))
+    def restart_directory(self) -> None:
+        self.harness.restart(self.random.choice((0, 100, 5_000)))
 
     def back_up(self) -> None:
-        self.backup = self.world.store.load()
+        self.backup = self.harness.store.load()
 
     def restore(self) -> None:
         """Restore the directory from the last backup, or from nothing if there is no backup yet."""
-        self.world.restore(self.backup)
-        self.sessions.append(self.world.session)
+        self.harness.restore(self.backup)
+        self.sessions.append(self.harness.session)
         self.holds.clear()
         self.commands.clear()
 
     def settle(self) -> None:
         """Stop all faults, close all sessions, and assert that directory and nodes converge."""
-        world = self.world
-        for session in list(world.state.sessions):
-            world.ask(c.CloseSession(CLIENT, "close", session))
+        harness = self.harness
+        for session in list(harness.state.sessions):
+            harness.send_request(commands.CloseSession(CLIENT, "close", session))
         for name in NODES:
             self.nodes[name].cut_off = False
-        keep = world.open()
+        session_to_keep = harness.open_session()
         for name in NODES:
-            world.do(c.Drain(name, False), keep)
+            harness.execute(commands.Drain(name, False), session_to_keep)
         for _ in range(120):
-            self.round(keep)
+            self.run_fault_free_round(session_to_keep)
             if (
-                not world.state.unsettled
-                and not world.state.timed
-                and not self.differences()
-                and not self.busy()
+                not harness.state.unsettled
+                and not harness.state.timed
+                and not self.find_mismatched_copies()
+                and not self.has_pending_jobs()
             ):
                 return
         raise AssertionError(
-            f"no quiescence: differences {self.differences()}, unsettled "
-            f"{len(world.state.unsettled)}, timed {world.state.timed}"
+            f"no quiescence: differences {self.find_mismatched_copies()}, unsettled "
+            f"{len(harness.state.unsettled)}, timed {harness.state.timed}"
         )
 
-    def busy(self) -> bool:
+    def has_pending_jobs(self) -> bool:
         return any(
             held.job or held.condition is Condition.FREEING
             for node in self.nodes.values()
             for held in node.held.values()
         )
 
-    def round(self, keep: SessionId) -> None:
-        world = self.world
-        world.tick(500)
-        world.ask(c.KeepAlive(CLIENT, "renew", keep))
+    def run_fault_free_round(self, session_to_keep: SessionId) -> None:
+        harness = self.harness
+        harness.tick(500)
+        harness.send_request(commands.KeepAlive(CLIENT, "renew", session_to_keep))
         for node in self.nodes.values():
-            self.speak(node)
-            self.collect()
-            self.tell_inventory(node)
+            self.heartbeat_or_register(node)
+            self.route_messages()
+            self.queue_inventory(node)
             for copy in list(node.held):
                 if node.held[copy].job or node.held[copy].condition is Condition.FREEING:
-                    self.end_work(node, copy, False)
+                    self.finish_job(node, copy, False)
         while self.orders:
-            self.take_order(0)
+            self.deliver_order(0)
         while self.reports:
-            world.step(self.reports.pop(0))
-            self.collect()
+            harness.step(self.reports.pop(0))
+            self.route_messages()
 
-    def readable(self) -> dict[GroupId, bytes]:
+    def readable_groups(self) -> dict[GroupId, bytes]:
         """Return the manifest of each group that has an intact copy where its record says."""
-        state = self.world.state
-        there = {
+        state = self.harness.state
+        present = {
             copy
             for node in self.nodes.values()
             for copy, held in node.held.items()
             if held.condition is Condition.VERIFIED
         }
-        there.update(self.objects)
+        present.update(self.objects)
         return {
             name: group.manifest
             for name, group in state.groups.items()
             if group.state in READABLE
-            and any(copy.id in there and is_readable(copy) for copy in state.copies[name])
+            and any(copy.id in present and is_readable(copy) for copy in state.copies[name])
         }
 
-    def differences(self) -> list[str]:
+    def find_mismatched_copies(self) -> list[str]:
         """Return the copies that only the directory, or only a node or the store, has."""
-        state = self.world.state
+        state = self.harness.state
         found = []
         for name, node in self.nodes.items():
             listed = set(state.copies_at.get(name, {}))

@@ -13,7 +13,7 @@ from pinfold.engines import chunks
 from pinfold.local import LocalCache
 
 
-class Shared:
+class SharedConnection:
     """One engine's connection to a `LocalCache` that several engines share."""
 
     def __init__(self, cache: LocalCache) -> None:
@@ -26,10 +26,10 @@ class Shared:
         """Do nothing, because other engines still use the cache."""
 
 
-def share(cache: LocalCache, monkeypatch: pytest.MonkeyPatch) -> None:
+def share_cache(cache: LocalCache, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make all later engine connections use `cache`."""
-    monkeypatch.setattr(chunks, "connect", lambda *_, **__: Shared(cache))
+    monkeypatch.setattr(chunks, "connect", lambda *_, **__: SharedConnection(cache))
 
 
-def nobody_hears(*_given: object, **_options: object) -> None:
+def raise_deadline_reached(*_args: object, **_options: object) -> None:
     raise CallFailed(Failed(Refusal("DeadlineReached"), definite=True))

@@ -20,10 +20,10 @@ NEEDS_ETCD = [
 class EtcdServer:
     def __init__(self, folder, members=1, quota=2**31):
         self.folder = folder
-        found = local_etcd.build_member_commands(folder, members, quota).values()
-        self.urls = [f"http://127.0.0.1:{port}" for port, _ in found]
-        quick = ["--heartbeat-interval=10", "--election-timeout=100"] if members == 1 else []
-        self.commands = [[*command, *quick] for _, command in found]
+        member_commands = local_etcd.build_member_commands(folder, members, quota).values()
+        self.urls = [f"http://127.0.0.1:{port}" for port, _ in member_commands]
+        fast_timing = ["--heartbeat-interval=10", "--election-timeout=100"] if members == 1 else []
+        self.commands = [[*command, *fast_timing] for _, command in member_commands]
         self.processes, self.clients, self.options = [], [], {}
 
     def start(self):
@@ -57,7 +57,7 @@ class EtcdServer:
         )
         return self.clients[-1]
 
-    def ctl(self, *arguments):
+    def run_etcdctl(self, *arguments):
         if not shutil.which("etcdctl"):
             pytest.skip("needs etcdctl: apt install etcd-client")
         command = [

@@ -11,39 +11,43 @@ from pinfold.core.ids import CopyId, NodeName, Runs, Tier
 from pinfold.testing.samples import Sample, make_sample
 
 STORE = NodeName("store")
-Work = InlineExecutor | ThreadedExecutor
+AnyExecutor = InlineExecutor | ThreadedExecutor
 
 
-def at(copy: CopyId, tier: Tier, slots: Runs = ()) -> Instance:
+def make_instance(copy: CopyId, tier: Tier, slots: Runs = ()) -> Instance:
     return Instance(copy, tier, slots, STORE if tier is Tier.REMOTE_SSD else NodeName(""))
 
 
-def dram(number: int, first_slot: int = 0) -> Sample:
+def make_dram_sample(number: int, first_slot: int = 0) -> Sample:
     return make_sample(number, (100, 60), slots=(first_slot, first_slot + 1), tier=Tier.DRAM)
 
 
-def settle(work: Work, count: int) -> list[Completion]:
+def wait_for_completions(executor: AnyExecutor, count: int) -> list[Completion]:
     """Poll until `count` completions have arrived, and return them."""
     done: list[Completion] = []
-    ends = monotonic() + 20
+    deadline = monotonic() + 20
     while len(done) < count:
-        assert monotonic() < ends, f"timed out with only these completions: {done}"
-        if isinstance(work, ThreadedExecutor):
-            select.select([work], [], [], 1)
-        done += work.poll()
+        assert monotonic() < deadline, f"timed out with only these completions: {done}"
+        if isinstance(executor, ThreadedExecutor):
+            select.select([executor], [], [], 1)
+        done += executor.poll()
     return done
 
 
-def do(work: Work, effect: Any) -> Completion:
-    work.submit(effect)
-    (completion,) = settle(work, 1)
+def run_operation(executor: AnyExecutor, effect: Any) -> Completion:
+    executor.submit(effect)
+    (completion,) = wait_for_completions(executor, 1)
     return completion
 
 
-def clone(number: int, one: Sample) -> CloneInstance:
-    return CloneInstance(number, one.instance, at(one.copy, Tier.SSD), one.spec, one.manifest)
+def make_clone_to_ssd(number: int, sample: Sample) -> CloneInstance:
+    return CloneInstance(
+        number, sample.instance, make_instance(sample.copy, Tier.SSD), sample.spec, sample.manifest
+    )
 
 
-def ssd_store(number: int, job: int) -> StoreBlocks:
-    one = make_sample(number)
-    return StoreBlocks(job, one.instance, one.spec, one.blocks, one.checksums, one.data)
+def make_ssd_write(number: int, job: int) -> StoreBlocks:
+    sample = make_sample(number)
+    return StoreBlocks(
+        job, sample.instance, sample.spec, sample.blocks, sample.checksums, sample.data
+    )

@@ -6,9 +6,9 @@ from typing import Any
 
 from attrs import define, field
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
-from pinfold.core import requests as r
+from pinfold.core import answers as answers
+from pinfold.core import commands as commands
+from pinfold.core import requests as requests
 from pinfold.core.errors import Refusal
 from pinfold.core.events import Tick
 from pinfold.core.ids import (
@@ -22,17 +22,17 @@ from pinfold.core.ids import (
     SessionId,
     Tier,
 )
-from tests.support.client_harness import NODE, Script
+from tests.support.client_harness import NODE, ClientHarness
 
 
 @define
 class FakeCopy:
     """A copy on the fake node. `sealed` is its manifest hash, or None during the write."""
 
-    put: c.Spec
+    spec: commands.Spec
     blocks: dict[int, tuple[int, Any]] = field(factory=dict)
     sealed: bytes | None = None
-    over: bool = False
+    discarded: bool = False
 
 
 @define
@@ -62,153 +62,156 @@ class FakeCluster:
     def receive(self, target: Peer, message: Any) -> list[Any]:
         """Process one message from the client, and return the responses."""
         if target == self.node_address:
-            answers = [] if self.node_down else [self.node(message)]
-            return answers + self.promised()
-        if isinstance(message, c.Command):
-            return [self.command(message)]
+            responses = [] if self.node_down else [self.handle_node_request(message)]
+            return responses + self.notify_waiters()
+        if isinstance(message, commands.Command):
+            return [self.handle_command(message)]
         answer: Any
-        if isinstance(message, c.OpenSession):
-            answer = self.open(message)
-        elif isinstance(message, c.KeepAlive):
+        if isinstance(message, commands.OpenSession):
+            answer = self.handle_open_session(message)
+        elif isinstance(message, commands.KeepAlive):
             live = message.session in self.sessions
             answer = (
-                a.KeptAlive(message.session, 9_000, ())
+                answers.KeptAlive(message.session, 9_000, ())
                 if live
-                else a.Refused(Refusal("SessionEnded"), self.revision)
+                else answers.Refused(Refusal("SessionEnded"), self.revision)
             )
-        elif isinstance(message, c.CloseSession):
-            answer = a.SessionClosed(message.session, self.end(message.session))
-        elif isinstance(message, c.Await):
+        elif isinstance(message, commands.CloseSession):
+            answer = answers.SessionClosed(message.session, self.end_session(message.session))
+        elif isinstance(message, commands.Await):
             self.promises[message.token] = message.group
-            return self.promised()
+            return self.notify_waiters()
         else:
-            assert isinstance(message, c.Locate), message
-            found = {group: self.route(group) for group in message.groups}
+            assert isinstance(message, commands.Locate), message
+            found = {group: self.find_route(group) for group in message.groups}
             missing = tuple(
                 [
-                    a.Missing(group, -1, Reason.NONE)
+                    answers.Missing(group, -1, Reason.NONE)
                     for group, route in found.items()
                     if route is None
                 ]
             )
-            answer = a.Located(
+            answer = answers.Located(
                 tuple([route for route in found.values() if route is not None]), missing
             )
-        return [a.Told(0, 1, self.revision, message.token, answer)]
+        return [answers.Told(0, 1, self.revision, message.token, answer)]
 
-    def open(self, message: c.OpenSession) -> a.QueryAnswer:
+    def handle_open_session(self, message: commands.OpenSession) -> answers.QueryAnswer:
         session = self.tokens.get(message.token)
         if session is None:
             self.revision += 1
             session = self.tokens[message.token] = self.revision
             self.sessions[session] = {"applied": 0, "low": 1, "answers": {}}
         if session not in self.sessions:
-            return a.Refused(Refusal("SessionEnded"), self.revision)
-        return a.SessionOpened(SessionId(session), 9_000)
+            return answers.Refused(Refusal("SessionEnded"), self.revision)
+        return answers.SessionOpened(SessionId(session), 9_000)
 
-    def end(self, session: int) -> int:
+    def end_session(self, session: int) -> int:
         """End a session, abort its unsealed writes, and return the number of holds released."""
         self.sessions.pop(session, None)
-        mine = [hold for hold in self.holds if hold.session == session]
-        for hold in mine:
-            self.release(hold)
+        session_holds = [hold for hold in self.holds if hold.session == session]
+        for hold in session_holds:
+            self.release_hold(hold)
         for copy in [
             copy
             for copy, writer in self.writers.items()
             if writer == session and self.copies[copy].sealed is None
         ]:
-            self.copies[copy].over = True
+            self.copies[copy].discarded = True
             self.groups = {group: listed for group, listed in self.groups.items() if listed != copy}
-        return len(mine)
+        return len(session_holds)
 
-    def release(self, hold: HoldId) -> None:
+    def release_hold(self, hold: HoldId) -> None:
         del self.holds[hold]
 
-    def command(self, message: c.Command) -> a.Answered:
+    def handle_command(self, message: commands.Command) -> answers.Answered:
         session = self.sessions.get(message.session)
 
-        def answered(answer: Any) -> a.Answered:
-            return a.Answered(0, 1, message.session, message.sequence, answer)
+        def make_response(answer: Any) -> answers.Answered:
+            return answers.Answered(0, 1, message.session, message.sequence, answer)
 
-        def door(reason: str) -> a.Answered:
-            return answered(a.Refused(Refusal(reason), self.revision))
+        def refuse_unapplied(reason: str) -> answers.Answered:
+            return make_response(answers.Refused(Refusal(reason), self.revision))
 
         if session is None:
-            return door("SessionEnded")
+            return refuse_unapplied("SessionEnded")
         if message.sequence <= session["applied"]:
             stored = session["answers"].get(message.sequence)
-            return answered(stored) if stored is not None else door("AlreadyDone")
+            return make_response(stored) if stored is not None else refuse_unapplied("AlreadyDone")
         if self.overloaded:
             self.overloaded -= 1
-            return door("Overloaded")
+            return refuse_unapplied("Overloaded")
         if message.sequence >= message.low + self.window:
-            return door("WindowFull")
+            return refuse_unapplied("WindowFull")
         if message.sequence != session["applied"] + 1:
-            return door("Early")
+            return refuse_unapplied("Early")
         session["low"] = max(session["low"], message.low)
-        for sequence in [s for s in session["answers"] if s < session["low"]]:
+        for sequence in [number for number in session["answers"] if number < session["low"]]:
             del session["answers"][sequence]
         session["applied"] = message.sequence
         self.revision += 1
-        if isinstance(message.body, c.Batch):
+        if isinstance(message.body, commands.Batch):
             items = tuple(
-                self.apply(message, item, index) for index, item in enumerate(message.body.items)
+                self.apply_command(message, item, index)
+                for index, item in enumerate(message.body.items)
             )
-            answer: Any = a.BatchAnswer(items, self.revision)
+            answer: Any = answers.BatchAnswer(items, self.revision)
         else:
-            answer = self.apply(message, message.body, 0)
+            answer = self.apply_command(message, message.body, 0)
         session["answers"][message.sequence] = answer
-        return answered(answer)
+        return make_response(answer)
 
-    def apply(self, message: c.Command, body: Any, ordinal: int) -> a.ItemAnswer:
+    def apply_command(
+        self, message: commands.Command, body: Any, ordinal: int
+    ) -> answers.ItemAnswer:
         hold = HoldId(message.session, message.sequence, ordinal)
         request = getattr(body, "request", "")
         if request:
             self.applied[request] = self.applied.get(request, 0) + 1
-        if isinstance(body, c.Cancel):
-            return a.CommandCancelled(self.revision)
-        if isinstance(body, c.Unpin | c.Unref):
+        if isinstance(body, commands.Cancel):
+            return answers.CommandCancelled(self.revision)
+        if isinstance(body, commands.Unpin | commands.Unref):
             if body.hold not in self.holds:
-                return a.Refused(Refusal("AlreadyDone"), self.revision)
+                return answers.Refused(Refusal("AlreadyDone"), self.revision)
             group = self.holds[body.hold][1]
-            self.release(body.hold)
-            return a.Released(group, body.hold, self.revision)
-        if isinstance(body, c.Ref):
+            self.release_hold(body.hold)
+            return answers.Released(group, body.hold, self.revision)
+        if isinstance(body, commands.Ref):
             self.holds[hold] = ("ref", body.group, CopyId(-1, -1, -1))
-            return a.Referred(body.group, hold, self.revision)
-        if isinstance(body, c.Create):
-            return self.create(body, hold)
-        assert isinstance(body, c.Pin), body
+            return answers.Referred(body.group, hold, self.revision)
+        if isinstance(body, commands.Create):
+            return self.handle_create(body, hold)
+        assert isinstance(body, commands.Pin), body
         if body.policy is MovePolicy.RECOMPUTE:
-            return a.Refused(Refusal("Recompute"), self.revision)
-        route = self.route(body.group)
+            return answers.Refused(Refusal("Recompute"), self.revision)
+        route = self.find_route(body.group)
         if route is None:
-            return a.Refused(Refusal("Unreadable"), self.revision)
+            return answers.Refused(Refusal("Unreadable"), self.revision)
         if body.copy.shard >= 0 and body.copy != route.copy:
-            return a.Refused(Refusal("StaleCopy"), self.revision)
+            return answers.Refused(Refusal("StaleCopy"), self.revision)
         self.holds[hold] = ("pin", body.group, route.copy)
-        return a.Pinned(body.group, route, hold, self.revision)
+        return answers.Pinned(body.group, route, hold, self.revision)
 
-    def create(self, body: c.Create, hold: HoldId) -> a.ItemAnswer:
+    def handle_create(self, body: commands.Create, hold: HoldId) -> answers.ItemAnswer:
         group = body.spec.group
         if self.full:
             self.full -= 1
-            return a.Refused(Refusal("NoSpace", retry_after_ms=5), self.revision)
-        route = self.route(group)
+            return answers.Refused(Refusal("NoSpace", retry_after_ms=5), self.revision)
+        route = self.find_route(group)
         if route is not None and body.pin:
             self.holds[hold] = ("pin", group, route.copy)
         if route is not None:
-            return a.Exists(group, route, hold if body.pin else None, self.revision)
+            return answers.Exists(group, route, hold if body.pin else None, self.revision)
         self.promises[body.promise] = group
         if group in self.groups:
-            return a.Joined(group, self.groups[group], self.revision)
+            return answers.Joined(group, self.groups[group], self.revision)
         copy = CopyId(0, self.revision, hold.ordinal)
         self.groups[group] = copy
         self.copies[copy] = FakeCopy(body.spec)
         self.writers[copy] = hold.session
         if body.pin:
             self.holds[hold] = ("writer", group, copy)
-        return a.Created(
+        return answers.Created(
             group,
             copy,
             NodeName("n1"),
@@ -218,27 +221,33 @@ class FakeCluster:
             self.revision,
         )
 
-    def promised(self) -> list[a.Told]:
+    def notify_waiters(self) -> list[answers.Told]:
         """Return a notification for each waiter whose group has become readable or is gone."""
-        told = []
+        notifications = []
         for token, group in list(self.promises.items()):
-            readable = self.route(group) is not None
+            readable = self.find_route(group) is not None
             if readable or group not in self.groups:
                 del self.promises[token]
                 outcome = "readable" if readable else "gone"
-                told.append(
-                    a.Told(0, 1, self.revision, token, a.Awaited(group, outcome, 1, 0, Reason.NONE))
+                notifications.append(
+                    answers.Told(
+                        0,
+                        1,
+                        self.revision,
+                        token,
+                        answers.Awaited(group, outcome, 1, 0, Reason.NONE),
+                    )
                 )
-        return told
+        return notifications
 
-    def route(self, group: GroupId) -> a.Route | None:
+    def find_route(self, group: GroupId) -> answers.Route | None:
         copy = self.groups.get(group)
         record = None if copy is None else self.copies[copy]
         if copy is None or record is None or record.sealed is None:
             return None
-        spec = record.put
+        spec = record.spec
         count = len(spec.sizes)
-        return a.Route(
+        return answers.Route(
             group,
             copy,
             NodeName("n1"),
@@ -255,25 +264,25 @@ class FakeCluster:
         held = any(group == held for _, held, _ in self.holds.values())
         if not held and group in self.groups:
             self.revision += 1
-            self.copies[self.groups.pop(group)].over = True
+            self.copies[self.groups.pop(group)].discarded = True
 
-    def node(self, message: Any) -> Any:
+    def handle_node_request(self, message: Any) -> Any:
         name = NodeName("n1")
         record = self.copies.get(message.copy)
 
-        def refused(reason: str) -> r.NodeRefused:
-            return r.NodeRefused(name, message.token, message.copy, Refusal(reason))
+        def make_refusal(reason: str) -> requests.NodeRefused:
+            return requests.NodeRefused(name, message.token, message.copy, Refusal(reason))
 
-        if record is None or record.over:
-            return refused("StaleCopy")
-        if isinstance(message, r.Read):
+        if record is None or record.discarded:
+            return make_refusal("StaleCopy")
+        if isinstance(message, requests.Read):
             if record.sealed is None:
-                return refused("NotVerified")
+                return make_refusal("NotVerified")
             found = [record.blocks[block] for block in message.blocks]
             checksums, data = tuple(item[0] for item in found), tuple(item[1] for item in found)
-            spec = record.put
+            spec = record.spec
             sizes = tuple(spec.sizes[block] for block in message.blocks)
-            return r.Blocks(
+            return requests.Blocks(
                 name,
                 message.token,
                 message.copy,
@@ -285,49 +294,49 @@ class FakeCluster:
                 data,
             )
         if (
-            isinstance(message, r.EndWrite | r.Write)
+            isinstance(message, requests.EndWrite | requests.Write)
             and record.sealed is not None
             and record.sealed == message.manifest
         ):
-            return r.WriteEnded(name, message.token, message.copy, message.manifest)
+            return requests.WriteEnded(name, message.token, message.copy, message.manifest)
         if record.sealed is not None:
-            return refused("BadRequest")
-        if isinstance(message, r.Write):
+            return make_refusal("BadRequest")
+        if isinstance(message, requests.Write):
             for block, checksum, data in zip(
                 message.blocks, message.checksums, message.data, strict=True
             ):
                 record.blocks[block] = (checksum, data)
-            if not message.manifest or len(record.blocks) != len(record.put.sizes):
-                return r.Written(name, message.token, message.copy, message.blocks)
-        if isinstance(message, r.AbortWrite):
-            record.over = True
+            if not message.manifest or len(record.blocks) != len(record.spec.sizes):
+                return requests.Written(name, message.token, message.copy, message.blocks)
+        if isinstance(message, requests.AbortWrite):
+            record.discarded = True
             self.groups = {
                 group: copy for group, copy in self.groups.items() if copy != message.copy
             }
-            return r.WriteAborted(name, message.token, message.copy)
-        assert isinstance(message, r.EndWrite | r.Write), message
-        if len(record.blocks) != len(record.put.sizes):
-            return refused("Incomplete")
+            return requests.WriteAborted(name, message.token, message.copy)
+        assert isinstance(message, requests.EndWrite | requests.Write), message
+        if len(record.blocks) != len(record.spec.sizes):
+            return make_refusal("Incomplete")
         self.revision += 1
         record.sealed = message.manifest
-        return r.WriteEnded(name, message.token, message.copy, message.manifest)
+        return requests.WriteEnded(name, message.token, message.copy, message.manifest)
 
 
-def run_to_quiet(script: Script, cluster: FakeCluster, rounds: int = 500) -> None:
+def run_until_idle(harness: ClientHarness, cluster: FakeCluster, rounds: int = 500) -> None:
     """Deliver all messages without faults, and advance the clock until the client is idle."""
     for _ in range(rounds):
-        sent, script.sent = script.sent, []
+        sent, harness.sent = harness.sent, []
         for target, message in sent:
             for answer in cluster.receive(target, message):
-                script.step(answer)
-        state = script.client.state
-        if script.sent:
+                harness.step(answer)
+        state = harness.client.state
+        if harness.sent:
             continue
         if not (state.calls or state.numbers or state.queue or state.releases or state.exchanges):
             return
-        assert script.alarm is not None, (
+        assert harness.alarm is not None, (
             "the client is stuck: no message is in flight and no alarm is set"
         )
-        script.now = max(script.now + 1, script.alarm)
-        script.step(Tick())
+        harness.now = max(harness.now + 1, harness.alarm)
+        harness.step(Tick())
     raise AssertionError("the client never became idle")

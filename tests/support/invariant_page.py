@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from pinfold.core.invariants import INVARIANTS
-from tests.mutants.registry import mutants
+from tests.mutants.registry import load_mutants
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "specs" / "invariants.md"
@@ -25,7 +25,7 @@ BEGIN: Final = (
 )
 END: Final = "<!-- end of the table -->"
 
-LOOKERS: Final[dict[str, tuple[str, ...]]] = {
+CHECKER_FILES: Final[dict[str, tuple[str, ...]]] = {
     "proofs": ("proofs/properties.py",),
     "model checker": (
         "pinfold/verify/checker/properties.py",
@@ -42,21 +42,21 @@ LOOKERS: Final[dict[str, tuple[str, ...]]] = {
 ID: Final = re.compile(r"\b([A-Z]+)-?(\d)\b")
 
 
-def named(text: str) -> set[str]:
+def find_invariant_ids(text: str) -> set[str]:
     """Return the invariant IDs that occur in `text`. TLA+ writes them without the hyphen."""
-    return {f"{word}-{number}" for word, number in ID.findall(text)} & set(INVARIANTS)
+    return {f"{prefix}-{number}" for prefix, number in ID.findall(text)} & set(INVARIANTS)
 
 
-def looked_for(files: tuple[str, ...]) -> set[str]:
+def invariants_in_files(files: tuple[str, ...]) -> set[str]:
     return {
         invariant
         for pattern in files
         for path in sorted(ROOT.glob(pattern))
-        for invariant in named(path.read_text(encoding="utf-8"))
+        for invariant in find_invariant_ids(path.read_text(encoding="utf-8"))
     }
 
 
-def killed_by() -> dict[str, tuple[int, int, list[str]]]:
+def count_mutant_kills() -> dict[str, tuple[int, int, list[str]]]:
     """Map each invariant to statistics of the mutants that break it.
 
     The values are the number of mutants, the number with at least two known killers, and the names
@@ -65,30 +65,38 @@ def killed_by() -> dict[str, tuple[int, int, list[str]]]:
     killers = json.loads(KILLERS.read_text(encoding="utf-8"))
     found: dict[str, tuple[int, int, list[str]]] = {}
     for invariant in INVARIANTS:
-        mine = [one.name for one in mutants().values() if invariant in named(one.breaks)]
-        dead = [name for name in mine if len(killers.get(name, ())) >= 2]
-        checks = {death["check"] for name in dead for death in killers[name]}
-        found[invariant] = len(mine), len(dead), sorted(checks, key=str.lower)
+        breaking = [
+            mutant.name
+            for mutant in load_mutants().values()
+            if invariant in find_invariant_ids(mutant.breaks)
+        ]
+        killed_twice = [name for name in breaking if len(killers.get(name, ())) >= 2]
+        checks = {killer["check"] for name in killed_twice for killer in killers[name]}
+        found[invariant] = len(breaking), len(killed_twice), sorted(checks, key=str.lower)
     return found
 
 
-def table() -> Iterator[str]:
-    machines = {invariant for invariant, listed in INVARIANTS.items() if listed.checks}
-    lookers = {"runtime": machines} | {who: looked_for(files) for who, files in LOOKERS.items()}
-    yield f"| id | {' | '.join(lookers)} | mutants, killed twice | fastest killers |"
-    yield "|---" * (len(lookers) + 3) + "|"
-    for invariant, (made, dead, checks) in killed_by().items():
-        marks = ["yes" if invariant in found else "" for found in lookers.values()]
-        yield f"| {invariant} | {' | '.join(marks)} | {made}, {dead} | {', '.join(checks)} |"
+def format_table() -> Iterator[str]:
+    checked_at_runtime = {invariant for invariant, listed in INVARIANTS.items() if listed.checks}
+    checked_by = {"runtime": checked_at_runtime} | {
+        tool: invariants_in_files(files) for tool, files in CHECKER_FILES.items()
+    }
+    yield f"| id | {' | '.join(checked_by)} | mutants, killed twice | fastest killers |"
+    yield "|---" * (len(checked_by) + 3) + "|"
+    for invariant, (total, killed_twice, checks) in count_mutant_kills().items():
+        marks = ["yes" if invariant in found else "" for found in checked_by.values()]
+        yield (
+            f"| {invariant} | {' | '.join(marks)} | {total}, {killed_twice} | {', '.join(checks)} |"
+        )
 
 
-def page() -> str:
+def format_page() -> str:
     """Return the text of `specs/invariants.md` with an up-to-date table."""
-    before, _, rest = PAGE.read_text(encoding="utf-8").partition(BEGIN)
-    after = rest.partition(END)[2]
-    return "\n".join([before + BEGIN, "", *table(), "", END]) + after
+    before, _, remainder = PAGE.read_text(encoding="utf-8").partition(BEGIN)
+    after = remainder.partition(END)[2]
+    return "\n".join([before + BEGIN, "", *format_table(), "", END]) + after
 
 
 if __name__ == "__main__":
-    PAGE.write_text(page(), encoding="utf-8")
+    PAGE.write_text(format_page(), encoding="utf-8")
     sys.exit(0)

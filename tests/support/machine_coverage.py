@@ -33,7 +33,7 @@ AREAS: Final[dict[str, tuple[str, ...]]] = {
     "transcripts": ("core/test_scenarios",),
     "directory": (
         "core/directory/test_transitions",
-        "core/directory/test_limits",
+        "core/directory/test_purge_requires_tenant_and_respects_purges_max",
         "core/directory/test_queries",
         "core/directory/test_creation",
         "core/directory/test_reconcile",
@@ -64,12 +64,12 @@ AREAS: Final[dict[str, tuple[str, ...]]] = {
 """Test files by area. They are a fast subset of the suite that covers every reachable item."""
 
 MUTANT_TESTS: Final = (
-    "tests/core/test_scenarios.py::test_the_story_of_a_seeded_fault_breaks_where_the_fault_is",
-    "tests/core/test_scenarios.py::test_the_explorer_writes_a_story_that_passes_and_breaks_with_the_fault",
+    "tests/core/test_scenarios.py::test_counterexample_fails_under_its_mutant",
+    "tests/core/test_scenarios.py::test_model_checker_reproduces_stored_counterexample",
 )
 """Tests in `AREAS` that run with a mutant, and so must not count toward coverage."""
 
-ARGUED: Final[dict[str, str]] = {
+UNREACHABLE: Final[dict[str, str]] = {
     "*/RETURN/*: is_absent": "inventories apply RETURN only to absent copies",
     "*/DUE/RETIRING: no_pins_on_it": "housekeeping skips a copy until its last pin ends",
     "*/DUE/RETIRING: grace_over": "housekeeping visits a copy only when it is due",
@@ -99,7 +99,7 @@ ARGUED: Final[dict[str, str]] = {
 """Patterns of unreachable items, each with the reason. Reaching such an item fails a test."""
 
 KINDS: Final = ("rows", "checks", "reasons", "events")
-HEADS: Final = {
+TABLE_HEADINGS: Final = {
     "rows": ("Transitions", "transition", "taken"),
     "checks": ("Failed preconditions", "transition: precondition", "refused"),
     "reasons": ("Refusal reasons by state machine", "reason", "given"),
@@ -107,18 +107,20 @@ HEADS: Final = {
 }
 
 
-def items(kind: str) -> list[str]:
+def list_items(kind: str) -> list[str]:
     """Return all items of one kind, such as all transitions, in a fixed order."""
     if kind == "rows":
-        return [row.name for row in table.TRANSITIONS]
+        return [transition.name for transition in table.TRANSITIONS]
     if kind == "checks":
         return all_preconditions()
     return list(REFUSALS) if kind == "reasons" else all_events()
 
 
-def argument(item: str) -> str:
+def unreachable_reason(item: str) -> str:
     """Return the reason why `item` is unreachable, or "" if none is listed."""
-    return next((why for pattern, why in ARGUED.items() if fnmatchcase(item, pattern)), "")
+    return next(
+        (reason for pattern, reason in UNREACHABLE.items() if fnmatchcase(item, pattern)), ""
+    )
 
 
 def reached_by_tests() -> dict[str, dict[str, list[str]]]:
@@ -149,31 +151,33 @@ def reached_by_tests() -> dict[str, dict[str, list[str]]]:
             str(target),
             *files,
         ]
-        ended = subprocess.run(
+        result = subprocess.run(
             command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False
         )
-        assert ended.returncode in (0, 1), (
-            f"cannot run the coverage tests:\n{ended.stdout[-3_000:]}{ended.stderr[-3_000:]}"
+        assert result.returncode in (0, 1), (
+            f"cannot run the coverage tests:\n{result.stdout[-3_000:]}{result.stderr[-3_000:]}"
         )
-        seen = [json.loads(line) for line in target.read_text().splitlines()]
+        records = [json.loads(line) for line in target.read_text().splitlines()]
     area_of = {f"tests/{name}.py": area for area, names in AREAS.items() for name in names}
     found: dict[str, dict[str, list[str]]] = {kind: {} for kind in KINDS}
-    givers: dict[tuple[str, str], list[str]] = {}
+    areas_by_refusal: dict[tuple[str, str], list[str]] = {}
     for area in AREAS:
-        mine = [one for one in seen if area_of[one["file"]] == area]
+        area_records = [record for record in records if area_of[record["file"]] == area]
         for kind in KINDS:
-            for item in sorted({item for one in mine for item in one[HEADS[kind][2]]}):
+            for item in sorted(
+                {item for record in area_records for item in record[TABLE_HEADINGS[kind][2]]}
+            ):
                 if kind == "reasons":
                     machine, _, reason = item.partition(": ")
-                    givers.setdefault((reason, machine), []).append(area)
+                    areas_by_refusal.setdefault((reason, machine), []).append(area)
                 else:
                     found[kind].setdefault(item, []).append(area)
-    for (reason, machine), areas in sorted(givers.items()):
+    for (reason, machine), areas in sorted(areas_by_refusal.items()):
         found["reasons"].setdefault(reason, []).append(f"{machine} ({', '.join(areas)})")
     return found
 
 
-def reached_by_explorer(document: dict[str, Any]) -> dict[str, dict[str, str]]:
+def reached_by_model_checker(document: dict[str, Any]) -> dict[str, dict[str, str]]:
     """Return, by kind and item, the number of worlds that reach it and the smallest of them."""
     names = {
         "rows": "rows_taken",
@@ -186,12 +190,12 @@ def reached_by_explorer(document: dict[str, Any]) -> dict[str, dict[str, str]]:
     for kind in KINDS:
         counts: Counter[str] = Counter()
         for world in worlds:
-            told = {
+            reached = {
                 item.partition(": ")[2] if kind == "reasons" else item
                 for item in world[names[kind]]
             }
-            counts.update(told)
-            for item in told:
+            counts.update(reached)
+            for item in reached:
                 found[kind].setdefault(item, world["world"])
         found[kind] = {item: f"{counts[item]}: {first}" for item, first in found[kind].items()}
     return found
@@ -206,14 +210,19 @@ def read_page() -> dict[str, dict[str, tuple[str, str]]]:
     kind = ""
     for line in PAGE.read_text(encoding="utf-8").splitlines() if PAGE.is_file() else ():
         if line.startswith("## "):
-            kind = next((one for one in KINDS if line == f"## {HEADS[one][0]}"), "")
+            kind = next(
+                (candidate for candidate in KINDS if line == f"## {TABLE_HEADINGS[candidate][0]}"),
+                "",
+            )
         cells = [cell.strip() for cell in line.strip("|").split(" | ")]
         if kind and line.startswith("| `") and len(cells) == 3:
             found[kind][cells[0].strip("`")] = (cells[1], cells[2])
     return found
 
 
-def page(explored: dict[str, dict[str, str]], tested: dict[str, dict[str, list[str]]]) -> str:
+def format_page(
+    explored: dict[str, dict[str, str]], tested: dict[str, dict[str, list[str]]]
+) -> str:
     lines = [
         "# State machine coverage",
         "",
@@ -239,37 +248,37 @@ def page(explored: dict[str, dict[str, str]], tested: dict[str, dict[str, list[s
         "| | all | model checker | tests | unreachable |",
         "|---|---|---|---|---|",
     ]
-    rows: list[str] = []
+    sections: list[str] = []
     for kind in KINDS:
-        title, head, _ = HEADS[kind]
-        names = items(kind)
-        by_explorer = [item for item in names if explored[kind].get(item)]
+        title, head, _ = TABLE_HEADINGS[kind]
+        names = list_items(kind)
+        by_checker = [item for item in names if explored[kind].get(item)]
         by_tests = [item for item in names if tested[kind].get(item)]
-        argued = [item for item in names if item not in by_tests and argument(item)]
+        unreachable = [item for item in names if item not in by_tests and unreachable_reason(item)]
         lines.append(
-            f"| {title.lower()} | {len(names)} | {len(by_explorer)} | {len(by_tests)} | "
-            f"{len(argued)} |"
+            f"| {title.lower()} | {len(names)} | {len(by_checker)} | {len(by_tests)} | "
+            f"{len(unreachable)} |"
         )
-        rows += ["", f"## {title}", "", f"| {head} | model checker | tests |", "|---|---|---|"]
+        sections += ["", f"## {title}", "", f"| {head} | model checker | tests |", "|---|---|---|"]
         for item in names:
             areas = ", ".join(tested[kind].get(item, ()))
-            rows.append(
+            sections.append(
                 f"| `{item}` | {explored[kind].get(item, '-')} | "
-                f"{areas or f'*cannot occur*: {argument(item)}'} |"
+                f"{areas or f'*cannot occur*: {unreachable_reason(item)}'} |"
             )
-    return "\n".join([*lines, *rows, ""])
+    return "\n".join([*lines, *sections, ""])
 
 
 def main(arguments: list[str]) -> None:
     if arguments:
-        explored = reached_by_explorer(json.loads(Path(arguments[0]).read_text()))
+        explored = reached_by_model_checker(json.loads(Path(arguments[0]).read_text()))
     else:
-        told = read_page()
+        current = read_page()
         explored = {
-            kind: {item: said for item, (said, _) in told[kind].items() if said != "-"}
+            kind: {item: cell for item, (cell, _) in current[kind].items() if cell != "-"}
             for kind in KINDS
         }
-    sys.stdout.write(page(explored, reached_by_tests()))
+    sys.stdout.write(format_page(explored, reached_by_tests()))
 
 
 if __name__ == "__main__":

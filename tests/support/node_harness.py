@@ -52,30 +52,30 @@ C9 = CopyId(0, 9, 0)
 T = TypeVar("T")
 
 
-def copy_id(revision: int, shard: int = 0) -> CopyId:
+def make_copy_id(revision: int, shard: int = 0) -> CopyId:
     return CopyId(shard, revision, 0)
 
 
-def spec_of(name: str, blocks: int = 2) -> Spec:
+def make_spec(name: str, blocks: int = 2) -> Spec:
     key = Key("t", "m", "1", LAYOUT, name, blocks)
     return Spec(group_id(key), key, (BLOCK,) * blocks)
 
 
-def content(name: str, block: int) -> bytes:
+def block_content(name: str, block: int) -> bytes:
     return f"{name}/{block}".encode().ljust(BLOCK, b".")
 
 
 def checksums_of(name: str, blocks: int = 2) -> tuple[int, ...]:
-    return tuple(zlib.crc32(content(name, block)) for block in range(blocks))
+    return tuple(zlib.crc32(block_content(name, block)) for block in range(blocks))
 
 
 def manifest_of(name: str, blocks: int = 2) -> bytes:
     return manifest_hash("crc32", (BLOCK,) * blocks, checksums_of(name, blocks))
 
 
-def config_of(dram: int = 8, ssd: int = 8, **more: Any) -> NodeConfig:
+def make_config(dram: int = 8, ssd: int = 8, **more: Any) -> NodeConfig:
     """Return the configuration of a node with a slab tier, a file tier and round watermarks."""
-    given: dict[str, Any] = {
+    values: dict[str, Any] = {
         "name": NodeName("n1"),
         "address": Peer("node/n1"),
         "directories": (DIRECTORY,),
@@ -87,29 +87,29 @@ def config_of(dram: int = 8, ssd: int = 8, **more: Any) -> NodeConfig:
         "group_slots": 4,
         **more,
     }
-    return NodeConfig(**given)
+    return NodeConfig(**values)
 
 
-def slots_in(runs: Runs) -> list[int]:
+def slot_numbers(runs: Runs) -> list[int]:
     """Return the slot numbers that `runs` covers."""
     return [first + i for first, count in runs for i in range(count)]
 
 
-class NodeWorld:
+class NodeHarness:
     """A node with a virtual clock and fake storage.
 
     `step` checks all invariants, and that the node persists no records.
     """
 
     def __init__(self, config: NodeConfig | None = None, boot: str = "b1") -> None:
-        self.node = Node(config or config_of(), boot)
+        self.node = Node(config or make_config(), boot)
         self.now = 0
         self.term = 1
         self.incarnation = 1
-        self.numbers = 0
+        self.order_number = 0
         self.bytes: dict[tuple[Any, ...], bytes] = {}
         self.objects: dict[CopyId, tuple[Spec, bytes]] = {}
-        self.works: dict[int, Transfer] = {}
+        self.operations: dict[int, Transfer] = {}
         self.sent: list[tuple[Peer, Any]] = []
         self.replies: list[tuple[Peer, Any]] = []
         self.ready = Ready()
@@ -122,9 +122,9 @@ class NodeWorld:
         assert ready.persist == ()
         self.sent += [(send.target, send.message) for send in ready.send]
         self.replies += [(reply.target, reply.message) for reply in ready.reply]
-        for work in ready.transfer:
-            assert work.job not in self.works
-            self.works[work.job] = work
+        for operation in ready.transfer:
+            assert operation.job not in self.operations
+            self.operations[operation.job] = operation
         self.ready = ready
         return ready
 
@@ -132,7 +132,7 @@ class NodeWorld:
         self.now += after_ms
         return self.step(events.Tick())
 
-    def changes_nothing(self, event: Any) -> Ready:
+    def expect_no_change(self, event: Any) -> Ready:
         before = self.node.state.copy()
         ready = self.step(event)
         assert self.node.state == before
@@ -140,12 +140,12 @@ class NodeWorld:
         assert not ready.send
         return ready
 
-    def refused(self, event: Any, reason: str, guard: str = "") -> requests.NodeRefused:
+    def expect_refusal(self, event: Any, reason: str, guard: str = "") -> requests.NodeRefused:
         """Assert that the request is refused for `reason` and changes nothing.
 
         If `guard` is not "", it must be the name of the failed check.
         """
-        self.changes_nothing(event)
+        self.expect_no_change(event)
         answer = self.replies[-1][1]
         assert isinstance(answer, requests.NodeRefused)
         assert answer.refusal.reason == reason
@@ -160,160 +160,173 @@ class NodeWorld:
             orders.Registered(0, self.term, node.config.name, node.boot, self.incarnation, 10_000)
         )
 
-    def order(self, body: Any) -> Ready:
-        self.numbers += 1
-        return self.step(orders.Order(0, self.term, self.incarnation, self.numbers, body))
+    def send_order(self, body: Any) -> Ready:
+        self.order_number += 1
+        return self.step(orders.Order(0, self.term, self.incarnation, self.order_number, body))
 
-    def facts(self) -> list[Any]:
-        return [f for _, m in self.sent if isinstance(m, reports.Report) for f in m.facts]
+    def reported_facts(self) -> list[Any]:
+        return [
+            fact
+            for _, message in self.sent
+            if isinstance(message, reports.Report)
+            for fact in message.facts
+        ]
 
-    def messages(self, kind: type[T]) -> list[T]:
+    def sent_messages(self, kind: type[T]) -> list[T]:
         return [message for _, message in self.sent if isinstance(message, kind)]
 
-    def answers(self, kind: type[T]) -> list[T]:
+    def sent_responses(self, kind: type[T]) -> list[T]:
         return [message for _, message in self.replies if isinstance(message, kind)]
 
-    def work(self, kind: type[T]) -> T:
+    def oldest_operation(self, kind: type[T]) -> T:
         """Return the oldest pending storage operation of `kind`."""
-        found = [work for work in self.works.values() if isinstance(work, kind)]
+        found = [operation for operation in self.operations.values() if isinstance(operation, kind)]
         assert found, f"no {kind.__name__} is pending"
         return found[0]
 
-    def running(self, kind: type[T]) -> list[T]:
-        return [work for work in self.works.values() if isinstance(work, kind)]
+    def pending_operations(self, kind: type[T]) -> list[T]:
+        return [operation for operation in self.operations.values() if isinstance(operation, kind)]
 
-    def keys(self, instance: Instance, blocks: int) -> list[tuple[Any, ...]]:
+    def storage_keys(self, instance: Instance, blocks: int) -> list[tuple[Any, ...]]:
         if instance.slots:
-            return [(instance.tier, slot) for slot in slots_in(instance.slots)]
+            return [(instance.tier, slot) for slot in slot_numbers(instance.slots)]
         return [(instance.tier, instance.place, instance.copy, block) for block in range(blocks)]
 
-    def there(self, instance: Instance, spec: Spec) -> list[bytes]:
-        return [self.bytes.get(key, b"") for key in self.keys(instance, len(spec.sizes))]
+    def stored_blocks(self, instance: Instance, spec: Spec) -> list[bytes]:
+        return [self.bytes.get(key, b"") for key in self.storage_keys(instance, len(spec.sizes))]
 
-    def manifest_there(self, instance: Instance, spec: Spec) -> bytes:
+    def stored_manifest(self, instance: Instance, spec: Spec) -> bytes:
         return manifest_hash(
             spec.checksum,
             spec.sizes,
-            tuple(zlib.crc32(data) for data in self.there(instance, spec)),
+            tuple(zlib.crc32(data) for data in self.stored_blocks(instance, spec)),
         )
 
-    def complete(self, work: Any) -> Ready:
+    def complete_io(self, operation: Any) -> Ready:
         """Perform a pending storage operation, and deliver its completion to the node."""
-        del self.works[work.job]
-        return self.step(self.perform(work))
+        del self.operations[operation.job]
+        return self.step(self.perform_io(operation))
 
-    def perform(self, work: Any) -> Any:
-        if isinstance(work, StoreBlocks):
-            keys = self.keys(work.instance, len(work.spec.sizes))
-            for block, data in zip(work.blocks, work.data, strict=True):
+    def perform_io(self, operation: Any) -> Any:
+        if isinstance(operation, StoreBlocks):
+            keys = self.storage_keys(operation.instance, len(operation.spec.sizes))
+            for block, data in zip(operation.blocks, operation.data, strict=True):
                 self.bytes[keys[block]] = bytes(data)
-            return events.BlocksStored(work.job, work.instance.copy)
-        if isinstance(work, VerifyInstance):
-            found = self.manifest_there(work.instance, work.spec)
-            return events.InstanceVerified(work.job, work.instance.copy, found)
-        if isinstance(work, LoadBlocks):
-            there = self.there(work.instance, work.spec)
-            data = tuple(there[block] for block in work.blocks)
+            return events.BlocksStored(operation.job, operation.instance.copy)
+        if isinstance(operation, VerifyInstance):
+            found = self.stored_manifest(operation.instance, operation.spec)
+            return events.InstanceVerified(operation.job, operation.instance.copy, found)
+        if isinstance(operation, LoadBlocks):
+            stored = self.stored_blocks(operation.instance, operation.spec)
+            data = tuple(stored[block] for block in operation.blocks)
             return events.BlocksLoaded(
-                work.job, work.instance.copy, tuple(zlib.crc32(d) for d in data), data
+                operation.job, operation.instance.copy, tuple(zlib.crc32(d) for d in data), data
             )
-        if isinstance(work, CloneInstance):
-            return self.clone(work)
-        if isinstance(work, ListStore):
+        if isinstance(operation, CloneInstance):
+            return self.perform_clone(operation)
+        if isinstance(operation, ListStore):
             names = sorted(
-                {key[2] for key in self.bytes if key[0] is Tier.REMOTE_SSD and key[1] == work.store}
+                {
+                    key[2]
+                    for key in self.bytes
+                    if key[0] is Tier.REMOTE_SSD and key[1] == operation.store
+                }
             )
-            whole = [self.object(copy) for copy in work.sought if copy in names]
-            return events.StoreListed(work.job, work.store, tuple(names), tuple(whole))
-        assert isinstance(work, ReleaseInstance)
+            entries = [self.describe_object(copy) for copy in operation.sought if copy in names]
+            return events.StoreListed(operation.job, operation.store, tuple(names), tuple(entries))
+        assert isinstance(operation, ReleaseInstance)
         for key in list(self.bytes):
-            if key in self.keys(work.instance, 64):
+            if key in self.storage_keys(operation.instance, 64):
                 del self.bytes[key]
-        return events.InstanceReleased(work.job, work.instance.copy)
+        return events.InstanceReleased(operation.job, operation.instance.copy)
 
-    def object(self, copy: CopyId) -> reports.InventoryEntry:
+    def describe_object(self, copy: CopyId) -> reports.InventoryEntry:
         """Return the inventory entry that describes an object in the shared store."""
         spec, manifest = self.objects[copy]
         return reports.InventoryEntry(
             copy, reports.Condition.VERIFIED, manifest, Tier.REMOTE_SSD, len(spec.sizes), spec
         )
 
-    def clone(self, work: CloneInstance) -> Any:
-        there = self.there(work.source, work.spec)
-        found = self.manifest_there(work.source, work.spec)
-        if found != work.manifest:
-            reason = Reason.CORRUPT if any(there) else Reason.LOST
-            return events.WorkFailed(work.job, work.target.copy, reason)
-        for key, data in zip(self.keys(work.target, len(there)), there, strict=True):
+    def perform_clone(self, operation: CloneInstance) -> Any:
+        stored = self.stored_blocks(operation.source, operation.spec)
+        found = self.stored_manifest(operation.source, operation.spec)
+        if found != operation.manifest:
+            reason = Reason.CORRUPT if any(stored) else Reason.LOST
+            return events.WorkFailed(operation.job, operation.target.copy, reason)
+        for key, data in zip(self.storage_keys(operation.target, len(stored)), stored, strict=True):
             self.bytes[key] = data
-        self.objects[work.target.copy] = (work.spec, found)
-        return events.InstanceCloned(work.job, work.target.copy, found)
+        self.objects[operation.target.copy] = (operation.spec, found)
+        return events.InstanceCloned(operation.job, operation.target.copy, found)
 
-    def fail(self, work: Any, reason: Reason = Reason.FAILED) -> Ready:
-        del self.works[work.job]
+    def fail_io(self, operation: Any, reason: Reason = Reason.FAILED) -> Ready:
+        del self.operations[operation.job]
         instance = (
-            work.target if isinstance(work, CloneInstance) else getattr(work, "instance", None)
+            operation.target
+            if isinstance(operation, CloneInstance)
+            else getattr(operation, "instance", None)
         )
-        copy = instance.copy if instance is not None else copy_id(0)
-        return self.step(events.WorkFailed(work.job, copy, reason, "by the test"))
+        copy = instance.copy if instance is not None else make_copy_id(0)
+        return self.step(events.WorkFailed(operation.job, copy, reason, "by the test"))
 
     def complete_all(self) -> None:
-        while self.works:
-            self.complete(next(iter(self.works.values())))
+        while self.operations:
+            self.complete_io(next(iter(self.operations.values())))
 
-    def scribble(self, instance: Instance) -> None:
+    def corrupt_blocks(self, instance: Instance) -> None:
         """Overwrite the stored blocks of `instance` with garbage."""
-        for key in self.keys(instance, 64):
+        for key in self.storage_keys(instance, 64):
             if key in self.bytes:
                 self.bytes[key] = b"damaged"
 
     def reserve(self, copy: CopyId, name: str, blocks: int = 2, tier: Tier = Tier.DRAM) -> None:
-        self.order(orders.Reserve(copy, spec_of(name, blocks), tier, WRITER))
+        self.send_order(orders.Reserve(copy, make_spec(name, blocks), tier, WRITER))
 
     def put(self, copy: CopyId, name: str, blocks: int = 2, tier: Tier = Tier.DRAM) -> None:
         """Reserve, write and seal a copy. Storage operations of other copies stay pending."""
         self.reserve(copy, name, blocks, tier)
-        self.do(write_of(copy, name, range(blocks)))
-        self.do(requests.EndWrite(WRITER, f"end {copy}", copy, manifest_of(name, blocks)))
-        assert reports.Sealed(copy, manifest_of(name, blocks)) in self.facts()
+        self.step_and_complete(make_write(copy, name, range(blocks)))
+        self.step_and_complete(
+            requests.EndWrite(WRITER, f"end {copy}", copy, manifest_of(name, blocks))
+        )
+        assert reports.Sealed(copy, manifest_of(name, blocks)) in self.reported_facts()
 
-    def do(self, event: Any) -> None:
+    def step_and_complete(self, event: Any) -> None:
         """Deliver an event, and complete the storage operations it starts, except for clones."""
-        for work in self.step(event).transfer:
-            if not isinstance(work, CloneInstance):
-                self.complete(work)
+        for operation in self.step(event).transfer:
+            if not isinstance(operation, CloneInstance):
+                self.complete_io(operation)
 
     def read(self, copy: CopyId, *blocks: int) -> requests.Blocks:
-        self.do(read_of(copy, *blocks))
+        self.step_and_complete(make_read(copy, *blocks))
         answer = self.replies[-1][1]
         assert isinstance(answer, requests.Blocks), answer
         return answer
 
-    def node_fills(self) -> tuple[reports.TierFill, ...]:
+    def tier_fills(self) -> tuple[reports.TierFill, ...]:
         return tier_usage(self.node.state)
 
-    def used(self, tier: Tier = Tier.DRAM) -> int:
+    def used_slots(self, tier: Tier = Tier.DRAM) -> int:
         return self.node.state.slots[tier].used
 
 
-def write_of(copy: CopyId, name: str, blocks: Any = (0, 1), token: str = "") -> requests.Write:
+def make_write(copy: CopyId, name: str, blocks: Any = (0, 1), token: str = "") -> requests.Write:
     numbers = tuple(blocks)
-    data = tuple(content(name, block) for block in numbers)
+    data = tuple(block_content(name, block) for block in numbers)
     checksums = tuple(zlib.crc32(buffer) for buffer in data)
     return requests.Write(
         WRITER, token or f"write {copy} {numbers}", copy, numbers, checksums, data
     )
 
 
-def read_of(copy: CopyId, *blocks: int, token: str = "read") -> requests.Read:
+def make_read(copy: CopyId, *blocks: int, token: str = "read") -> requests.Read:
     return requests.Read(READER, token, copy, blocks or (0, 1))
 
 
-def fetch_of(name: str, copy: CopyId, blocks: int = 2, deadline_ms: int = 5_000) -> orders.Fetch:
+def make_fetch(name: str, copy: CopyId, blocks: int = 2, deadline_ms: int = 5_000) -> orders.Fetch:
     """Build an order to fetch `copy` from copy `C9` on node n2."""
     return orders.Fetch(
         copy,
-        spec_of(name, blocks),
+        make_spec(name, blocks),
         manifest_of(name, blocks),
         C9,
         N2,
@@ -323,6 +336,6 @@ def fetch_of(name: str, copy: CopyId, blocks: int = 2, deadline_ms: int = 5_000)
     )
 
 
-def instances(world: NodeWorld, copy: CopyId) -> Iterator[Instance]:
-    for place in world.node.state.copies[copy].places:
+def instances_of(harness: NodeHarness, copy: CopyId) -> Iterator[Instance]:
+    for place in harness.node.state.copies[copy].places:
         yield place.instance

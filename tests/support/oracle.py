@@ -19,127 +19,137 @@ from pinfold.core.directory.records.table import TRANSITIONS, On, Transition, fi
 from pinfold.core.directory.records.transitions import Facts
 from pinfold.core.directory.state import Copy, Group
 from pinfold.core.ids import NO_COPY, CopyId, MovePolicy, NodeName, Role, State, Tier
-from tests.support.directory_harness import MANIFEST, OTHER_MANIFEST, spec_of
+from tests.support.directory_harness import MANIFEST, OTHER_MANIFEST, make_spec
 
-SUBJECT = CopyId(0, 10, 0)
-ELSE = CopyId(0, 11, 0)
+AFFECTED_COPY = CopyId(0, 10, 0)
+OTHER_COPY = CopyId(0, 11, 0)
 SPARE = CopyId(0, 12, 0)
 EPOCH, NOW, REVISION = 20, 1_000, 50
-HERE = NodeName("n1")
+NODE = NodeName("n1")
 
 
 @define
-class Case:
+class TransitionCase:
     """A transition's inputs (group, affected copy and facts) as editable dictionaries."""
 
     group: dict[str, Any] = field(factory=dict)
     copy: dict[str, Any] = field(factory=dict)
-    known: dict[str, Any] = field(factory=dict)
+    facts: dict[str, Any] = field(factory=dict)
 
     def fields_of(self, part: str) -> dict[str, Any]:
-        return {"group": self.group, "copy": self.copy, "facts": self.known}[part]
+        return {"group": self.group, "copy": self.copy, "facts": self.facts}[part]
 
-    def g(self) -> Group:
+    def build_group(self) -> Group:
         return Group(**self.group)
 
-    def c(self) -> Copy:
+    def build_copy(self) -> Copy:
         return Copy(**self.copy)
 
-    def k(self) -> Facts:
-        return Facts(**self.known)
+    def build_facts(self) -> Facts:
+        return Facts(**self.facts)
 
 
-def blank(row: Transition, role: Role) -> Case:
+def make_default_case(transition: Transition, role: Role) -> TransitionCase:
     """Return a default case for a transition, before any precondition's outcome is set."""
-    replica_in_the_making = row.event in (On.COPY_DONE, On.ENDED) and row.role is Role.REPLICA
-    moving = row.state in (State.MIGRATING_OUT, State.MIGRATING_IN)
-    target = SUBJECT if row.event in (On.COPY_DONE, On.ENDED, On.SEALED) else ELSE
-    if replica_in_the_making or not (moving or row.state is State.WRITING):
-        target = ELSE if moving else NO_COPY
-    spec = spec_of("oracle")
+    is_pending_replica = (
+        transition.event in (On.COPY_DONE, On.ENDED) and transition.role is Role.REPLICA
+    )
+    moving = transition.state in (State.MIGRATING_OUT, State.MIGRATING_IN)
+    target = (
+        AFFECTED_COPY if transition.event in (On.COPY_DONE, On.ENDED, On.SEALED) else OTHER_COPY
+    )
+    if is_pending_replica or not (moving or transition.state is State.WRITING):
+        target = OTHER_COPY if moving else NO_COPY
+    spec = make_spec("oracle")
     group = {
         "id": spec.group,
         "spec": spec,
-        "state": row.state,
+        "state": transition.state,
         "epoch": EPOCH,
         "version": 3,
         "manifest": MANIFEST,
         "target": target,
     }
     copy = {
-        "id": SUBJECT,
-        "node": HERE,
+        "id": AFFECTED_COPY,
+        "node": NODE,
         "store": False,
         "tier": Tier.DRAM,
         "slots": 1,
-        "role": Role.INCOMING if replica_in_the_making else role,
+        "role": Role.INCOMING if is_pending_replica else role,
     }
-    return Case(
-        group, copy, {"revision": REVISION, "now": NOW, "manifest": MANIFEST, "authority": ELSE}
+    return TransitionCase(
+        group,
+        copy,
+        {"revision": REVISION, "now": NOW, "manifest": MANIFEST, "authority": OTHER_COPY},
     )
 
 
-def _set(part: str, name: str, yes: Any, no: Any) -> Callable[[Case, bool], None]:
-    def put(case: Case, says: bool) -> None:
-        case.fields_of(part)[name] = yes if says else no
+def _make_setter(
+    part: str, name: str, passing: Any, failing: Any
+) -> Callable[[TransitionCase, bool], None]:
+    def set_field(case: TransitionCase, passes: bool) -> None:
+        case.fields_of(part)[name] = passing if passes else failing
 
-    return put
-
-
-def _can_be_read(case: Case, says: bool) -> None:
-    case.copy["absent"] = not says
+    return set_field
 
 
-def _present(case: Case, says: bool) -> None:
-    case.known["authority_absent"] = not says
+def _set_copy_readable(case: TransitionCase, passes: bool) -> None:
+    case.copy["absent"] = not passes
 
 
-def _policy(case: Case, says: bool) -> None:
-    if case.known.get("policy") is not MovePolicy.RECOMPUTE:
-        case.known["policy"] = MovePolicy.SOURCE if says else MovePolicy.WAIT
+def _set_authority_present(case: TransitionCase, passes: bool) -> None:
+    case.facts["authority_absent"] = not passes
 
 
-def _last(case: Case, says: bool) -> None:
-    case.known["refs"], case.known["readable"] = (0, 1) if says else (1, 0)
+def _set_move_policy(case: TransitionCase, passes: bool) -> None:
+    if case.facts.get("policy") is not MovePolicy.RECOMPUTE:
+        case.facts["policy"] = MovePolicy.SOURCE if passes else MovePolicy.WAIT
 
 
-def _grace(case: Case, says: bool) -> None:
-    case.copy["due"] = NOW if says else NOW + 1
+def _set_not_last_readable(case: TransitionCase, passes: bool) -> None:
+    case.facts["refs"], case.facts["readable"] = (0, 1) if passes else (1, 0)
 
 
-def _nothing(case: Case, says: bool) -> None:
+def _set_grace_over(case: TransitionCase, passes: bool) -> None:
+    case.copy["due"] = NOW if passes else NOW + 1
+
+
+def _set_nothing(case: TransitionCase, passes: bool) -> None:
     """Set nothing, because the copy's role or the transition determines the outcome."""
 
 
-SETTERS: Final[dict[str, Callable[[Case, bool], None]]] = {
-    "is_target": _set("group", "target", SUBJECT, ELSE),
-    "is_incoming": _nothing,
-    "matches_manifest": _set("facts", "manifest", MANIFEST, OTHER_MANIFEST),
-    "not_leaving": _set("group", "leaving", False, True),
-    "copy_is_readable": _can_be_read,
-    "some_copy_readable": _set("facts", "readable", 1, 0),
-    "nothing_readable": _set("facts", "readable", 0, 1),
-    "not_being_brought": _set("facts", "authority", ELSE, NO_COPY),
-    "policy_allows_moving": _policy,
-    "not_recompute": _set("facts", "policy", MovePolicy.SOURCE, MovePolicy.RECOMPUTE),
-    "epoch_as_expected": _set("facts", "wanted_epoch", EPOCH, EPOCH - 1),
-    "authority_present": _present,
-    "unpinned_or_allowed": _set("facts", "readable_pins", 0, 1),
-    "unpinned": _set("facts", "readable_pins", 0, 1),
-    "unreferenced": _set("facts", "refs", 0, 1),
-    "backed_off": _set("group", "move_after", NOW, NOW + 1),
-    "not_at_target": _set("facts", "at_target", False, True),
-    "has_room": _set("facts", "room", True, False),
-    "target_is_node": _set("copy", "store", False, True),
-    "can_take_over": _can_be_read,
-    "is_replica": _nothing,
-    "not_last_readable": _last,
-    "no_pins_on_it": _set("facts", "pins", 0, 1),
-    "grace_over": _grace,
-    "not_the_last": _set("facts", "readable", 1, 0),
-    "is_newest": _set("facts", "newest", SUBJECT.revision - 1, SUBJECT.revision),
-    "is_absent": _set("copy", "absent", True, False),
-    "list_empty": _set("facts", "others", 0, 1),
+SETTERS: Final[dict[str, Callable[[TransitionCase, bool], None]]] = {
+    "is_target": _make_setter("group", "target", AFFECTED_COPY, OTHER_COPY),
+    "is_incoming": _set_nothing,
+    "matches_manifest": _make_setter("facts", "manifest", MANIFEST, OTHER_MANIFEST),
+    "not_leaving": _make_setter("group", "leaving", False, True),
+    "copy_is_readable": _set_copy_readable,
+    "some_copy_readable": _make_setter("facts", "readable", 1, 0),
+    "nothing_readable": _make_setter("facts", "readable", 0, 1),
+    "not_being_brought": _make_setter("facts", "authority", OTHER_COPY, NO_COPY),
+    "policy_allows_moving": _set_move_policy,
+    "not_recompute": _make_setter("facts", "policy", MovePolicy.SOURCE, MovePolicy.RECOMPUTE),
+    "epoch_as_expected": _make_setter("facts", "wanted_epoch", EPOCH, EPOCH - 1),
+    "authority_present": _set_authority_present,
+    "unpinned_or_allowed": _make_setter("facts", "readable_pins", 0, 1),
+    "unpinned": _make_setter("facts", "readable_pins", 0, 1),
+    "unreferenced": _make_setter("facts", "refs", 0, 1),
+    "backed_off": _make_setter("group", "move_after", NOW, NOW + 1),
+    "not_at_target": _make_setter("facts", "at_target", False, True),
+    "has_room": _make_setter("facts", "room", True, False),
+    "target_is_node": _make_setter("copy", "store", False, True),
+    "can_take_over": _set_copy_readable,
+    "is_replica": _set_nothing,
+    "not_last_readable": _set_not_last_readable,
+    "no_pins_on_it": _make_setter("facts", "pins", 0, 1),
+    "grace_over": _set_grace_over,
+    "not_the_last": _make_setter("facts", "readable", 1, 0),
+    "is_newest": _make_setter(
+        "facts", "newest", AFFECTED_COPY.revision - 1, AFFECTED_COPY.revision
+    ),
+    "is_absent": _make_setter("copy", "absent", True, False),
+    "list_empty": _make_setter("facts", "others", 0, 1),
 }
 """For each precondition, a function that makes it pass or fail in a `TransitionCase`."""
 
@@ -149,7 +159,7 @@ DIMENSIONS: Final[dict[On, dict[str, tuple[tuple[str, str, Any], ...]]]] = {
     On.ENDED: {
         "gone": (("facts", "gone", False), ("facts", "gone", True)),
         "others": (("facts", "others", 0), ("facts", "others", 1)),
-        "authority": (("facts", "authority", ELSE), ("facts", "authority", NO_COPY)),
+        "authority": (("facts", "authority", OTHER_COPY), ("facts", "authority", NO_COPY)),
         "promote": (("facts", "promote", NO_COPY), ("facts", "promote", SPARE)),
         "kind": (("facts", "promote_store", False), ("facts", "promote_store", True)),
     },
@@ -163,55 +173,66 @@ DIMENSIONS: Final[dict[On, dict[str, tuple[tuple[str, str, Any], ...]]]] = {
         "others": (("facts", "others", 0), ("facts", "others", 1)),
         "promote": (("facts", "promote", NO_COPY), ("facts", "promote", SPARE)),
         "kind": (("facts", "promote_store", False), ("facts", "promote_store", True)),
-        "target": (("group", "target", NO_COPY), ("group", "target", ELSE)),
+        "target": (("group", "target", NO_COPY), ("group", "target", OTHER_COPY)),
     },
 }
 """For each event, the other inputs that determine the next state. All combinations are tried."""
 
 
-def cases(row: Transition) -> Iterator[tuple[Case, Role, dict[str, bool]]]:
+def generate_cases(
+    transition: Transition,
+) -> Iterator[tuple[TransitionCase, Role, dict[str, bool]]]:
     """Yield a case for each role, combination of precondition outcomes, and entry in `DIMENSIONS`.
 
     Combinations that are impossible (such as a readable FREEING copy) or that select another
     transition are skipped.
     """
-    for role in Role if row.role is None else (row.role,):
-        dimensions = DIMENSIONS.get(row.event, {})
-        for says in product((True, False), repeat=len(row.checks)):
+    for role in Role if transition.role is None else (transition.role,):
+        dimensions = DIMENSIONS.get(transition.event, {})
+        for outcomes in product((True, False), repeat=len(transition.checks)):
             for values in product(*dimensions.values()):
-                case = blank(row, role)
+                case = make_default_case(transition, role)
                 for part, name, value in values:
                     case.fields_of(part)[name] = value
-                for check, yes in zip(row.checks, says, strict=True):
-                    SETTERS[check.name](case, yes)
-                g, c, k = case.g(), case.c(), case.k()
-                wanted = {check.name: yes for check, yes in zip(row.checks, says, strict=True)}
-                if find_transition(g, row.event, c) is row and wanted == {
-                    check.name: check.predicate(g, c, k) for check in row.checks
+                for check, passes in zip(transition.checks, outcomes, strict=True):
+                    SETTERS[check.name](case, passes)
+                group, copy, facts = case.build_group(), case.build_copy(), case.build_facts()
+                wanted = {
+                    check.name: passes
+                    for check, passes in zip(transition.checks, outcomes, strict=True)
+                }
+                if find_transition(group, transition.event, copy) is transition and wanted == {
+                    check.name: check.predicate(group, copy, facts) for check in transition.checks
                 }:
                     yield case, role, wanted
 
 
-def lands_in(row: Transition, case: Case) -> State:
+def expected_next_state(transition: Transition, case: TransitionCase) -> State:
     """Return the state in which `transition` must end for this case."""
-    if len(row.next_states) == 1:
-        return row.next_states[0]
-    k, c = case.k(), case.c()
-    if row.event in (On.ADOPT, On.COPY_DONE, On.FOUND):
-        return State.REMOTE if c.store else State.LOCAL
-    leaves = k.gone or row.event is On.GONE or (row.event is On.DUE and c.absent)
-    emptied = (
-        State.EVICTED if k.others == 0 and (leaves or row.event is On.EVICT) else State.EVICTING
+    if len(transition.next_states) == 1:
+        return transition.next_states[0]
+    facts, copy = case.build_facts(), case.build_copy()
+    if transition.event in (On.ADOPT, On.COPY_DONE, On.FOUND):
+        return State.REMOTE if copy.store else State.LOCAL
+    leaves = (
+        facts.gone or transition.event is On.GONE or (transition.event is On.DUE and copy.absent)
     )
-    promoted = State.REMOTE if k.promote_store else State.LOCAL
-    if row.event is On.ENDED and row.state is not State.WRITING:
-        if k.authority != NO_COPY:
-            return {State.MIGRATING_OUT: State.LOCAL, State.MIGRATING_IN: State.REMOTE}[row.state]
-        return promoted if k.promote != NO_COPY else emptied
-    if row.event is On.GONE and c.role is Role.AUTHORITATIVE:
-        if k.promote != NO_COPY:
+    emptied = (
+        State.EVICTED
+        if facts.others == 0 and (leaves or transition.event is On.EVICT)
+        else State.EVICTING
+    )
+    promoted = State.REMOTE if facts.promote_store else State.LOCAL
+    if transition.event is On.ENDED and transition.state is not State.WRITING:
+        if facts.authority != NO_COPY:
+            return {State.MIGRATING_OUT: State.LOCAL, State.MIGRATING_IN: State.REMOTE}[
+                transition.state
+            ]
+        return promoted if facts.promote != NO_COPY else emptied
+    if transition.event is On.GONE and copy.role is Role.AUTHORITATIVE:
+        if facts.promote != NO_COPY:
             return promoted
-        return row.state if case.group["target"] != NO_COPY else emptied
+        return transition.state if case.group["target"] != NO_COPY else emptied
     return emptied
 
 
@@ -223,8 +244,8 @@ class Oracle:
     """
 
     def __init__(self) -> None:
-        self.says: dict[str, bool] = {}
-        self.end = ""
+        self.outcomes: dict[str, bool] = {}
+        self.next_state = ""
         self.refusal = ""
         self.machine = Machine(
             self,
@@ -232,57 +253,64 @@ class Oracle:
             initial=State.EVICTED.name,
             auto_transitions=False,
         )
-        for row in TRANSITIONS:
-            for role in Role if row.role is None else (row.role,):
-                self._add(row, trigger_of(row.event, role))
+        for transition in TRANSITIONS:
+            for role in Role if transition.role is None else (transition.role,):
+                self._add_transition(transition, trigger_name(transition.event, role))
 
-    def _add(self, row: Transition, trigger: str) -> None:
+    def _add_transition(self, transition: Transition, trigger: str) -> None:
         """Add library transitions: one that refuses per precondition, and one per next state."""
-        asked: list[Callable[[], bool]] = []
-        for check in row.checks:
-            says = self._answer(check.name)
-            refuse = self._refuse(check.refusal)
-            self.machine.add_transition(
-                trigger, row.state.name, None, conditions=list(asked), unless=[says], after=refuse
-            )
-            asked.append(says)
-        for target in row.next_states:
+        earlier: list[Callable[[], bool]] = []
+        for check in transition.checks:
+            condition = self._make_condition(check.name)
+            refuse = self._make_refusal_callback(check.refusal)
             self.machine.add_transition(
                 trigger,
-                row.state.name,
+                transition.state.name,
+                None,
+                conditions=list(earlier),
+                unless=[condition],
+                after=refuse,
+            )
+            earlier.append(condition)
+        for target in transition.next_states:
+            self.machine.add_transition(
+                trigger,
+                transition.state.name,
                 target.name,
-                conditions=[*asked, self._ends_in(target.name)],
+                conditions=[*earlier, self._make_next_state_check(target.name)],
             )
 
-    def _answer(self, name: str) -> Callable[[], bool]:
-        return lambda: self.says[name]
+    def _make_condition(self, name: str) -> Callable[[], bool]:
+        return lambda: self.outcomes[name]
 
-    def _ends_in(self, name: str) -> Callable[[], bool]:
-        return lambda: self.end == name
+    def _make_next_state_check(self, name: str) -> Callable[[], bool]:
+        return lambda: self.next_state == name
 
-    def _refuse(self, word: str) -> Callable[[], None]:
-        def refuse() -> None:
-            self.refusal = word
+    def _make_refusal_callback(self, reason: str) -> Callable[[], None]:
+        def record_refusal() -> None:
+            self.refusal = reason
 
-        return refuse
+        return record_refusal
 
-    def verdict(
-        self, state: State, on: On, role: Role, says: dict[str, bool], end: State
+    def evaluate_event(
+        self, state: State, event: On, role: Role, outcomes: dict[str, bool], next_state: State
     ) -> tuple[str, State]:
         """Return the refusal and the next state.
 
         The refusal is "" if the event is allowed, and "no row" if the table has no transition for
         it.
         """
-        self.says, self.end, self.refusal = says, end.name, ""
+        self.outcomes, self.next_state, self.refusal = outcomes, next_state.name, ""
         self.machine.set_state(state.name)
         try:
-            happened = self.trigger(trigger_of(on, role))  # type: ignore[attr-defined]
+            triggered = self.trigger(trigger_name(event, role))  # type: ignore[attr-defined]
         except (MachineError, AttributeError):
             return "no row", state
-        assert happened, f"{state.name}/{on.name}/{role.name} has no transition to {end.name}"
+        assert triggered, (
+            f"{state.name}/{event.name}/{role.name} has no transition to {next_state.name}"
+        )
         return self.refusal, State[self.state]  # type: ignore[attr-defined]
 
 
-def trigger_of(on: On, role: Role) -> str:
-    return f"{on.name}_{role.name}"
+def trigger_name(event: On, role: Role) -> str:
+    return f"{event.name}_{role.name}"

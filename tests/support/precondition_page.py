@@ -20,8 +20,8 @@ from pinfold.verify.checker.search import CheckOutcome, SearchResult, explore
 from pinfold.verify.checker.world import World
 from pinfold.verify.checker.world_file import load_world, world_names
 from pinfold.verify.coverage import all_preconditions, record_coverage
-from pinfold.verify.mutants.patching import Planting
-from tests.support.machine_coverage import ARGUED
+from pinfold.verify.mutants.patching import Patcher
+from tests.support.machine_coverage import UNREACHABLE
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "learn" / "checks.md"
 STATES_MAX = 12_000
@@ -40,80 +40,90 @@ each fast world.
 | precondition | refusal | world | steps | violation |
 |---|---|---|---|---|
 """
-NOWHERE = "unknown: this precondition fails in no fast world"
+NEVER_FAILS = "unknown: this precondition fails in no fast world"
 HARMLESS = "none: in the fast worlds, the operation is harmless or another check refuses it"
 
 
 @define
-class Row:
+class TableRow:
     check: str
     refusal: str
     world: str = ""
     steps: int = 0
     breaks: str = ""
 
-    def line(self) -> str:
+    def format_line(self) -> str:
         where = f"`{self.world}` | {self.steps}" if self.world else "- | -"
         return f"| `{self.check}` | `{self.refusal}` | {where} | {self.breaks} |\n"
 
 
-def checks() -> dict[str, str]:
+def precondition_refusals() -> dict[str, str]:
     """Return the refusal reason of each precondition in the transition table."""
-    return {check.name: check.refusal for row in table.TRANSITIONS for check in row.checks}
+    return {
+        check.name: check.refusal for transition in table.TRANSITIONS for check in transition.checks
+    }
 
 
 @contextmanager
-def lost(check: str) -> Iterator[None]:
+def disable_precondition(check: str) -> Iterator[None]:
     """Force a precondition to pass within the `with` block."""
-    planting = Planting()
-    asked = getattr(transitions, check)
+    patcher = Patcher()
+    predicate = getattr(transitions, check)
     try:
-        planting.says_yes(asked)
-        planting.function(asked, lambda g, c, k: True)
+        patcher.disable_precondition(predicate)
+        patcher.replace_function(predicate, lambda group, copy, facts: True)
         yield
     finally:
-        planting.undo()
+        patcher.undo()
 
 
-def explored(world: str) -> SearchResult:
+def explore_world(world: str) -> SearchResult:
     return explore(World(load_world(world)).packed, states_max=STATES_MAX)
 
 
-def says_no() -> dict[str, list[str]]:
+def find_refusing_worlds() -> dict[str, list[str]]:
     """Map each precondition to the fast worlds in which it fails, smallest first."""
-    found: dict[str, list[tuple[int, str]]] = {check: [] for check in checks()}
+    found: dict[str, list[tuple[int, str]]] = {check: [] for check in precondition_refusals()}
     for world in world_names():
         if load_world(world).tier == "fast":
             with record_coverage() as coverage:
-                states = explored(world).states
+                states = explore_world(world).states
             for check in {refused.partition(": ")[2] for refused in coverage.refused}:
                 found[check].append((states, world))
     return {check: [world for _, world in sorted(worlds)] for check, worlds in found.items()}
 
 
-def noticed(check: str, refusal: str, worlds: list[str]) -> Row:
+def find_counterexample(check: str, refusal: str, worlds: list[str]) -> TableRow:
     for world in worlds:
-        with lost(check):
-            found = explored(world)
+        with disable_precondition(check):
+            found = explore_world(world)
         if found.outcome not in (CheckOutcome.FINE, CheckOutcome.INCOMPLETE):
-            return Row(check, refusal, world, len(found.path), found.what.partition("\n")[0])
-    return Row(check, refusal, breaks=HARMLESS if worlds else argued(check) or NOWHERE)
+            return TableRow(check, refusal, world, len(found.path), found.what.partition("\n")[0])
+    return TableRow(
+        check, refusal, breaks=HARMLESS if worlds else explain_unreachable(check) or NEVER_FAILS
+    )
 
 
-def argued(check: str) -> str:
+def explain_unreachable(check: str) -> str:
     """Explain why a precondition never fails, or return "" unless every use has a listed reason."""
-    asked = [name for name in all_preconditions() if name.endswith(f": {check}")]
+    uses = [name for name in all_preconditions() if name.endswith(f": {check}")]
     why = [
-        next((f"none: {why}" for where, why in ARGUED.items() if fnmatchcase(name, where)), "")
-        for name in asked
+        next(
+            (f"none: {why}" for pattern, why in UNREACHABLE.items() if fnmatchcase(name, pattern)),
+            "",
+        )
+        for name in uses
     ]
     return why[0] if all(why) else ""
 
 
 if __name__ == "__main__":
-    where = says_no()
-    told = [noticed(check, refusal, where[check]) for check, refusal in checks().items()]
+    refusing_worlds = find_refusing_worlds()
+    rows = [
+        find_counterexample(check, refusal, refusing_worlds[check])
+        for check, refusal in precondition_refusals().items()
+    ]
     PAGE.write_text(
-        HEAD + "".join(row.line() for row in sorted(told, key=lambda row: not row.world)),
+        HEAD + "".join(row.format_line() for row in sorted(rows, key=lambda row: not row.world)),
         encoding="utf-8",
     )

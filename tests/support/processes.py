@@ -36,19 +36,19 @@ FAST = {
 }
 
 
-def small(*nodes: str, **more: str) -> LocalCluster:
+def make_small_cluster(*nodes: str, **more: str) -> LocalCluster:
     """Return a small cluster with short timeouts, not yet started."""
     values = FAST | {name.replace("__", "."): value for name, value in more.items()}
     return LocalCluster(ClusterOptions(nodes=nodes or ("n1", "n2"), values=values))
 
 
-def with_defaults(*nodes: str) -> LocalCluster:
+def make_default_cluster(*nodes: str) -> LocalCluster:
     """Return a cluster with the default settings, not yet started."""
     return LocalCluster(ClusterOptions(nodes=nodes))
 
 
 @define
-class Said:
+class CliResult:
     """The exit code and output of one CLI command."""
 
     code: int
@@ -60,36 +60,36 @@ class Said:
         return json.loads(self.out)
 
 
-Cli = Callable[..., Said]
+Cli = Callable[..., CliResult]
 
 
-def in_process(capfd: pytest.CaptureFixture[str], before: Sequence[str] = ()) -> Cli:
+def make_cli_runner(capfd: pytest.CaptureFixture[str], leading_args: Sequence[str] = ()) -> Cli:
     """Return a function that runs the CLI in this process, as in `cli("ls", "--json")`."""
 
-    def cli(*arguments: str, code: int | None = 0) -> Said:
+    def cli(*arguments: str, code: int | None = 0) -> CliResult:
         capfd.readouterr()
-        ended = main([*before, *arguments])
+        exit_code = main([*leading_args, *arguments])
         out, err = capfd.readouterr()
-        said = Said(ended, out, err)
-        assert code is None or ended == code, said
+        result = CliResult(exit_code, out, err)
+        assert code is None or exit_code == code, result
         assert "Traceback" not in err
-        return said
+        return result
 
     return cli
 
 
-def until(what: Callable[[], Any], why: str, wait_s: float = WAIT_S) -> Any:
+def wait_until(condition: Callable[[], Any], description: str, wait_s: float = WAIT_S) -> Any:
     """Poll `condition` until it returns a truthy value, and return that value."""
-    end = time.monotonic() + wait_s
+    deadline = time.monotonic() + wait_s
     while True:
-        found = what()
-        if found:
-            return found
-        assert time.monotonic() < end, f"timed out waiting until {why}"
+        value = condition()
+        if value:
+            return value
+        assert time.monotonic() < deadline, f"timed out waiting until {description}"
         time.sleep(0.05)
 
 
-def below(folder: Path, text: str) -> str:
+def prefix_paths(folder: Path, text: str) -> str:
     """Return `text` with `folder` prepended to each absolute path.
 
     Tests use this to run the commands in `deploy/` without their usual supervisor.
@@ -97,6 +97,6 @@ def below(folder: Path, text: str) -> str:
     return re.sub(r"(?<![\w/.:])/(?=\w)", f"{folder}/", text)
 
 
-def network() -> str:
+def random_loopback_subnet() -> str:
     """Return the first three octets of a random loopback subnet, where all ports should be free."""
     return ".".join(["127", *(str(random.randint(1, 250)) for _ in range(2))])

@@ -40,15 +40,15 @@ from pinfold.core.ids import (
     State,
     Tier,
 )
-from proofs import view as w
+from proofs import view as proof_view
 from proofs.view import Any as AnyView
 from proofs.view import CopyAfter, CopyBefore, Named
-from tests.support.directory_harness import MANIFEST, OTHER_MANIFEST, spec_of
+from tests.support.directory_harness import MANIFEST, OTHER_MANIFEST, make_spec
 
 NOW = 1_000
 REVISION = 50
 """The directory's revision before the step. The step's revision is one higher."""
-SPEC = spec_of("view")
+SPEC = make_spec("view")
 
 
 @define
@@ -66,23 +66,25 @@ class Record:
     def copies(self) -> tuple[Copy, ...]:
         return self.state.copies[self.name]
 
-    def turn(self) -> StepContext:
+    def make_context(self) -> StepContext:
         return StepContext(self.state, DirectoryConfig(), NOW, revision=REVISION)
 
 
-def number_of(manifest: bytes) -> int:
+def manifest_to_int(manifest: bytes) -> int:
     """Return the integer that represents a manifest hash in a view, or 0 for no manifest."""
     return int.from_bytes(manifest, "big")
 
 
-def record_of(group: Group, copies: tuple[Copy, ...], pins: dict[CopyId, int], refs: int) -> Record:
+def build_record(
+    group: Group, copies: tuple[Copy, ...], pins: dict[CopyId, int], refs: int
+) -> Record:
     """Build a directory state that contains this group, its copies and its holds."""
     targets = [(HoldKind.PIN, copy) for copy, count in pins.items() for _ in range(count)] + [
         (HoldKind.REF, NO_COPY)
     ] * refs
     holds = [
-        Hold(HoldId(1, at + 1, 0), kind, group.id, copy, "")
-        for at, (kind, copy) in enumerate(targets)
+        Hold(HoldId(1, index + 1, 0), kind, group.id, copy, "")
+        for index, (kind, copy) in enumerate(targets)
     ]
     places = {NodeName("new"), *(copy.node for copy in copies if not copy.store)}
     tables: dict[str, dict[Any, Any]] = {
@@ -99,7 +101,7 @@ def record_of(group: Group, copies: tuple[Copy, ...], pins: dict[CopyId, int], r
     return Record(Directory.load(tables))
 
 
-def _roles(state: State) -> list[Role]:
+def _other_copy_roles(state: State) -> list[Role]:
     """Return the roles allowed in `state` for copies other than the target and the owner's."""
     if state is State.EVICTED:
         return []
@@ -111,30 +113,38 @@ def _roles(state: State) -> list[Role]:
 
 
 @st.composite
-def records(draw: st.DrawFn, state: State) -> Record:
+def any_record(draw: st.DrawFn, state: State) -> Record:
     """Generate any record in `state` that satisfies the invariants, with up to five copies."""
     created = draw(st.integers(1, 20))
-    roles = draw(st.lists(st.sampled_from(_roles(state)), max_size=3)) if _roles(state) else []
+    roles = (
+        draw(st.lists(st.sampled_from(_other_copy_roles(state)), max_size=3))
+        if _other_copy_roles(state)
+        else []
+    )
     if state is State.EVICTING and not roles:
         roles = [Role.FREEING]
-    carried = state in MOVING and draw(st.booleans())
-    if state in READABLE and not carried:
+    source_lost = state in MOVING and draw(st.booleans())
+    if state in READABLE and not source_lost:
         roles.append(Role.AUTHORITATIVE)
     if state is State.WRITING or state in MOVING:
         roles.append(Role.INCOMING)  # the last copy is the target
-    young = draw(
+    new_revisions = draw(
         st.lists(
             st.integers(created, REVISION), min_size=len(roles), max_size=len(roles), unique=True
         )
     )
-    old = list(range(created - len(roles), created)) if created > len(roles) else young
+    old_revisions = (
+        list(range(created - len(roles), created)) if created > len(roles) else new_revisions
+    )
     copies: list[Copy] = []
     pins: dict[CopyId, int] = {}
-    for at, role in enumerate(roles):
+    for index, role in enumerate(roles):
         number = (
-            old[at] if role in (Role.RETIRING, Role.FREEING) and draw(st.booleans()) else young[at]
+            old_revisions[index]
+            if role in (Role.RETIRING, Role.FREEING) and draw(st.booleans())
+            else new_revisions[index]
         )
-        copy = _copy(draw, state, role, CopyId(0, number, 0), target=at == len(roles) - 1)
+        copy = _draw_copy(draw, state, role, CopyId(0, number, 0), target=index == len(roles) - 1)
         copies.append(copy)
         if role in (Role.AUTHORITATIVE, Role.REPLICA, Role.RETIRING) or (
             role is Role.INCOMING and state is State.WRITING
@@ -166,10 +176,10 @@ def records(draw: st.DrawFn, state: State) -> Record:
     )
     shuffled = tuple(draw(st.permutations(copies)))
     refs = draw(st.integers(0, 1)) if state in READABLE else 0
-    return record_of(group, shuffled, pins, refs)
+    return build_record(group, shuffled, pins, refs)
 
 
-def _copy(draw: st.DrawFn, state: State, role: Role, name: CopyId, *, target: bool) -> Copy:
+def _draw_copy(draw: st.DrawFn, state: State, role: Role, name: CopyId, *, target: bool) -> Copy:
     in_store = state in (State.REMOTE, State.MIGRATING_IN)
     if role is Role.AUTHORITATIVE:
         store = in_store
@@ -195,23 +205,23 @@ def _copy(draw: st.DrawFn, state: State, role: Role, name: CopyId, *, target: bo
     )
 
 
-def subjects(row: Transition, record: Record) -> list[Copy]:
+def affected_copy_candidates(transition: Transition, record: Record) -> list[Copy]:
     """Return the copies that the ledger's callers could pass as a transition's affected copy."""
-    if row.event in w.NO_COPY_EVENTS:
+    if transition.event in proof_view.NO_COPY_EVENTS:
         return [NULL_COPY]
-    if row.event is On.FOUND:
-        listed = {copy.id.revision for copy in record.copies}
+    if transition.event is On.FOUND:
+        listed = {candidate.id.revision for candidate in record.copies}
         names = [CopyId(0, number, 0) for number in (1, REVISION) if number not in listed]
-        role = Role.REPLICA if row.role is Role.REPLICA else Role.AUTHORITATIVE
+        role = Role.REPLICA if transition.role is Role.REPLICA else Role.AUTHORITATIVE
         places = ((NodeName("s1"), True), (NodeName("new"), False))
         return [
             Copy(name, place, store, Tier.SSD, role, 2, 1)
             for name in names
             for place, store in places
         ]
-    if row.event in w.CREATING_EVENTS:
+    if transition.event in proof_view.CREATING_EVENTS:
         name = CopyId(0, REVISION + 1, 0)
-        places = (False,) if row.event is On.CREATE else (False, True)
+        places = (False,) if transition.event is On.CREATE else (False, True)
         return [
             Copy(
                 name,
@@ -226,67 +236,69 @@ def subjects(row: Transition, record: Record) -> list[Copy]:
             for store in places
         ]
     group, found = record.group, []
-    for copy in record.copies:
-        if row.event in (On.COPY_DONE, On.ENDED):
-            fits = copy.role is Role.INCOMING and (copy.id == group.target) == (
-                row.role is Role.INCOMING
+    for candidate in record.copies:
+        if transition.event in (On.COPY_DONE, On.ENDED):
+            fits = candidate.role is Role.INCOMING and (candidate.id == group.target) == (
+                transition.role is Role.INCOMING
             )
         else:
-            fits = row.role is None or copy.role is row.role
-        if fits and not (row.event is On.LAPSE and (copy.absent or copy.store)):
-            found.append(copy)
+            fits = transition.role is None or candidate.role is transition.role
+        if fits and not (transition.event is On.LAPSE and (candidate.absent or candidate.store)):
+            found.append(candidate)
     return found
 
 
-def known_of(draw: st.DrawFn, row: Transition, record: Record) -> dict[str, Any]:
+def draw_fact_overrides(draw: st.DrawFn, transition: Transition, record: Record) -> dict[str, Any]:
     """Draw the facts that the ledger's callers supply for this transition's event."""
-    known: dict[str, Any] = {}
-    if row.event is On.EVICT:
+    overrides: dict[str, Any] = {}
+    if transition.event is On.EVICT:
         state = record.state
         # The same count as in `migration.try_evict_group`.
-        known["others"] = sum(
+        overrides["others"] = sum(
             1 for copy in record.copies if not copy.absent or copy.id in state.pinned
         )
-    if row.event is On.GONE:
-        known["gone"] = True
-    if row.event is On.ENDED:
-        known["gone"] = draw(st.booleans())
-    if row.event is On.LAPSE:
-        known["due"] = NOW + 60
-    if row.event is On.RETURN:
-        known["incarnation"] = 9
-    if row.event is On.FOUND:
-        known["newest"] = max(
-            [one.id.revision for one in record.copies if one.role is not Role.FREEING], default=0
+    if transition.event is On.GONE:
+        overrides["gone"] = True
+    if transition.event is On.ENDED:
+        overrides["gone"] = draw(st.booleans())
+    if transition.event is On.LAPSE:
+        overrides["due"] = NOW + 60
+    if transition.event is On.RETURN:
+        overrides["incarnation"] = 9
+    if transition.event is On.FOUND:
+        overrides["newest"] = max(
+            [copy.id.revision for copy in record.copies if copy.role is not Role.FREEING], default=0
         )
-        known["at_target"] = draw(st.booleans())
-    if row.event in (On.COPY_DONE, On.SEALED, On.FOUND):
-        known["manifest"] = draw(st.sampled_from((MANIFEST, OTHER_MANIFEST)))
-    if row.event in (On.MOVE, On.ADOPT, On.EVICT):
-        known["wanted_epoch"] = draw(
+        overrides["at_target"] = draw(st.booleans())
+    if transition.event in (On.COPY_DONE, On.SEALED, On.FOUND):
+        overrides["manifest"] = draw(st.sampled_from((MANIFEST, OTHER_MANIFEST)))
+    if transition.event in (On.MOVE, On.ADOPT, On.EVICT):
+        overrides["wanted_epoch"] = draw(
             st.sampled_from((0, record.group.epoch, record.group.epoch + 1))
         )
-    if row.event in (On.MOVE, On.ADOPT):
-        known["allow_pinned"] = draw(st.booleans())
-    if row.event in (On.MOVE, On.REPLICATE):
-        known["room"] = draw(st.booleans())
-        known["at_target"] = draw(st.booleans())
-    return known
+    if transition.event in (On.MOVE, On.ADOPT):
+        overrides["allow_pinned"] = draw(st.booleans())
+    if transition.event in (On.MOVE, On.REPLICATE):
+        overrides["room"] = draw(st.booleans())
+        overrides["at_target"] = draw(st.booleans())
+    return overrides
 
 
-def told(row: Transition, record: Record, c: Copy, known: dict[str, Any]) -> Facts:
+def gather_record_facts(
+    transition: Transition, record: Record, copy: Copy, overrides: dict[str, Any]
+) -> Facts:
     """Return the facts that the ledger would pass. `NO_SCAN_EVENTS` get none from the copy list."""
-    if row.event in w.NO_SCAN_EVENTS:
-        return Facts(REVISION + 1, NOW, **known)
-    return ledger.gather_facts(record.turn(), record.group, c, **known)
+    if transition.event in proof_view.NO_SCAN_EVENTS:
+        return Facts(REVISION + 1, NOW, **overrides)
+    return ledger.gather_facts(record.make_context(), record.group, copy, **overrides)
 
 
-NOBODY = CopyBefore(0, w.FREEING, 0, 0, 0, 0, False, False)
+MISSING_COPY = CopyBefore(0, proof_view.FREEING, 0, 0, 0, 0, False, False)
 
 
-def seen(record: Record, copy: Copy | None) -> CopyBefore:
+def build_copy_before(record: Record, copy: Copy | None) -> CopyBefore:
     if copy is None:
-        return NOBODY
+        return MISSING_COPY
     pins = record.state.pinned.get(copy.id, 0)
     return CopyBefore(
         copy.id.revision,
@@ -300,96 +312,121 @@ def seen(record: Record, copy: Copy | None) -> CopyBefore:
     )
 
 
-def views(
-    row: Transition, record: Record, c: Copy, k: Facts
-) -> list[tuple[w.View, tuple[Copy | None, ...]]]:
+def build_views(
+    transition: Transition, record: Record, copy: Copy, facts: Facts
+) -> list[tuple[proof_view.View, tuple[Copy | None, ...]]]:
     """Return every view of the record for this event, each with the other copies that it shows."""
-    others = [copy for copy in record.copies if copy.id != c.id]
-    base = _base(row, record, c, k)
+    others = [other_copy for other_copy in record.copies if other_copy.id != copy.id]
+    base = _base_view_fields(transition, record, copy, facts)
     arbitrary: list[Copy | None] = [*others] or [None]
-    shown: list[tuple[w.View, tuple[Copy | None, ...]]] = [
-        (AnyView(**base, other=seen(record, o)), (o,)) for o in arbitrary
+    shown: list[tuple[proof_view.View, tuple[Copy | None, ...]]] = [
+        (AnyView(**base, other=build_copy_before(record, shown_copy)), (shown_copy,))
+        for shown_copy in arbitrary
     ]
     group = record.group
-    authority = next((copy for copy in others if copy.role is Role.AUTHORITATIVE), None)
-    promote = next((copy for copy in others if copy.id.revision == base["promote"]), None)
-    target = next((copy for copy in others if copy.id == group.target), None)
+    authority = next(
+        (other_copy for other_copy in others if other_copy.role is Role.AUTHORITATIVE), None
+    )
+    promote = next(
+        (other_copy for other_copy in others if other_copy.id.revision == base["promote"]), None
+    )
+    target = next((other_copy for other_copy in others if other_copy.id == group.target), None)
     named = Named(
         **base,
-        authority_copy=seen(record, authority),
-        promote_copy=seen(record, promote),
-        target_copy=seen(record, target),
+        authority_copy=build_copy_before(record, authority),
+        promote_copy=build_copy_before(record, promote),
+        target_copy=build_copy_before(record, target),
     )
     shown.append((named, (authority, promote, target)))
     return shown
 
 
-def _base(row: Transition, record: Record, c: Copy, k: Facts) -> dict[str, Any]:
+def _base_view_fields(
+    transition: Transition, record: Record, copy: Copy, facts: Facts
+) -> dict[str, Any]:
     group = record.group
     # A view describes the copy list even for `NO_SCAN_EVENTS`, whose transitions do not see it.
-    read = ledger.gather_facts(record.turn(), group, c)
-    others = [copy for copy in record.copies if copy.id != c.id]
+    read = ledger.gather_facts(record.make_context(), group, copy)
+    others = [other_copy for other_copy in record.copies if other_copy.id != copy.id]
     return {
         "epoch": group.epoch,
         "version": group.version,
-        "manifest": number_of(group.manifest),
-        "reported_manifest": number_of(k.manifest),
+        "manifest": manifest_to_int(group.manifest),
+        "reported_manifest": manifest_to_int(facts.manifest),
         "target": group.target.revision,
         "source": group.source.revision,
         "created": group.created,
         "move_after": group.move_after,
         "failures": group.failures,
         "others": len(others),
-        "stay": sum(1 for copy in others if not copy.absent or copy.id in record.state.pinned),
+        "stay": sum(
+            1
+            for other_copy in others
+            if not other_copy.absent or other_copy.id in record.state.pinned
+        ),
         "readable": read.readable,
         "readable_pins": read.readable_pins,
-        "newest": k.newest,
+        "newest": facts.newest,
         "refs": read.refs,
         "promote": read.promote.revision,
         "authority": read.authority.revision,
-        "revision": k.revision,
-        "now": k.now,
-        "due": k.due,
-        "grace_due": k.grace_due,
-        "backoff_ms": k.backoff_ms,
-        "wanted_epoch": k.wanted_epoch,
-        "incarnation": k.incarnation,
+        "revision": facts.revision,
+        "now": facts.now,
+        "due": facts.due,
+        "grace_due": facts.grace_due,
+        "backoff_ms": facts.backoff_ms,
+        "wanted_epoch": facts.wanted_epoch,
+        "incarnation": facts.incarnation,
         "promote_store": read.promote_store,
-        "spare": any(c.id == read.promote and c.role is Role.RETIRING for c in others),
+        "spare": any(copy.id == read.promote and copy.role is Role.RETIRING for copy in others),
         "authority_absent": read.authority_absent,
         "leaving": group.leaving,
-        "allow_pinned": k.allow_pinned,
-        "has_capacity": k.room,
-        "at_target": k.at_target,
-        "gone": k.gone,
-        "copy": seen(record, c),
+        "allow_pinned": facts.allow_pinned,
+        "has_capacity": facts.room,
+        "at_target": facts.at_target,
+        "gone": facts.gone,
+        "copy": build_copy_before(record, copy),
     }
 
 
-def after_of(
-    row: Transition, v: w.View, shown: tuple[Copy | None, ...], c: Copy, after: Record, takes: bool
-) -> w.RecordAfter:
+def build_record_after(
+    transition: Transition,
+    view: proof_view.View,
+    shown: tuple[Copy | None, ...],
+    copy: Copy,
+    after: Record,
+    takes_pin: bool,
+) -> proof_view.RecordAfter:
     """Build a view's `RecordAfter` from the real record after the step."""
-    g = after.group
+    group = after.group
     pins = after.state.pinned
-    ends = []
-    for copy in (c, *shown):
-        left = copy if copy is not None else NULL_COPY
-        kept = next((one for one in after.copies if copy is not None and one.id == copy.id), None)
-        now = left if kept is None else kept
-        took = 1 if takes and copy is c else 0
-        held = pins.get(now.id, 0) + took if kept is not None else 0
-        ends.append(
+    copies_after = []
+    for shown_copy in (copy, *shown):
+        before = shown_copy if shown_copy is not None else NULL_COPY
+        kept = next(
+            (
+                listed
+                for listed in after.copies
+                if shown_copy is not None and listed.id == shown_copy.id
+            ),
+            None,
+        )
+        current = before if kept is None else kept
+        new_pins = 1 if takes_pin and shown_copy is copy else 0
+        held = pins.get(current.id, 0) + new_pins if kept is not None else 0
+        copies_after.append(
             CopyAfter(
-                now.id.revision,
-                int(now.role),
-                now.slots,
-                now.incarnation,
+                current.id.revision,
+                int(current.role),
+                current.slots,
+                current.incarnation,
                 held,
-                now.store,
-                now.absent,
+                current.store,
+                current.absent,
                 kept is not None,
             )
         )
-    manifest: Any = number_of(g.manifest)
-    return w.RecordAfter(evolve(g, manifest=manifest), ends[0], tuple(ends[1:]))
+    manifest: Any = manifest_to_int(group.manifest)
+    return proof_view.RecordAfter(
+        evolve(group, manifest=manifest), copies_after[0], tuple(copies_after[1:])
+    )

@@ -35,7 +35,10 @@ class ReferenceCache:
 
     def request(self, hash_ids: Sequence[int], group_blocks: int) -> int:
         """Serve one request and return its hit blocks."""
-        runs = [hash_ids[at : at + group_blocks] for at in range(0, len(hash_ids), group_blocks)]
+        runs = [
+            hash_ids[start : start + group_blocks]
+            for start in range(0, len(hash_ids), group_blocks)
+        ]
         keys = [(run[-1], len(run)) for run in runs]
         parents: list[Prefix | None] = [None, *keys]
         hits = next((n for n, key in enumerate(keys) if key not in self.present), len(keys))
@@ -47,7 +50,7 @@ class ReferenceCache:
                 break
         self.pinned.clear()
         # The released pins may have been all that kept usage above the high watermark.
-        self._relieve()
+        self._apply_watermarks()
         hit_blocks = sum(size for _, size in keys[:hits])
         self.blocks += len(hash_ids)
         self.hit_blocks += hit_blocks
@@ -71,10 +74,10 @@ class ReferenceCache:
             self.children[parent] += 1
         self.used += size
         self._touch(key)
-        self._relieve()
+        self._apply_watermarks()
         return True
 
-    def _relieve(self) -> None:
+    def _apply_watermarks(self) -> None:
         """Evict down to the low watermark if usage exceeds the high watermark."""
         if self.capacity is not None and self.used * 1000 > self.high * self.capacity:
             self._evict(self.low * self.capacity // 1000)
@@ -85,18 +88,22 @@ class ReferenceCache:
         One pass suffices. A parent that becomes a leaf is evicted next if the pass is already
         beyond its position, and is reached later otherwise.
         """
-        places = {key: place for place, key in enumerate(self.present)}
+        positions = {key: position for position, key in enumerate(self.present)}
         for key in list(self.present):
-            at: Prefix | None = key
-            while at is not None and self._may_go(at) and places[at] <= places[key]:
+            candidate: Prefix | None = key
+            while (
+                candidate is not None
+                and self._is_evictable(candidate)
+                and positions[candidate] <= positions[key]
+            ):
                 if self.used <= target:
                     return
-                at = self._drop(at)
+                candidate = self._evict_leaf(candidate)
 
-    def _may_go(self, key: Prefix) -> bool:
+    def _is_evictable(self, key: Prefix) -> bool:
         return key in self.present and key not in self.pinned and self.children[key] == 0
 
-    def _drop(self, key: Prefix) -> Prefix | None:
+    def _evict_leaf(self, key: Prefix) -> Prefix | None:
         """Evict a leaf and return its parent."""
         parent = self.present.pop(key)
         del self.children[key]

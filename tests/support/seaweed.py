@@ -10,14 +10,14 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
-from tests.support.processes import until
+from tests.support.processes import wait_until
 
 BUCKET = "cache"
 fetch = build_opener(ProxyHandler({})).open
 
 
 @contextmanager
-def environment(endpoint):
+def local_aws_environment(endpoint):
     """Point the AWS environment variables at `endpoint`, with dummy keys and no proxies.
 
     Without them, obstore would contact AWS and the instance metadata service.
@@ -37,7 +37,7 @@ def environment(endpoint):
 
 
 @contextmanager
-def seaweed(folder):
+def run_seaweed(folder):
     """Run SeaweedFS in `folder`, and yield its process once `BUCKET` is writable."""
     from obstore.exceptions import BaseError
     from obstore.store import S3Store
@@ -78,20 +78,20 @@ def seaweed(folder):
         *(f"-{name}={port}" for name, port in ports.items()),
     ]
 
-    def succeeds(call):
+    def call_succeeds(call):
         assert server.poll() is None, (folder / "log").read_text()[-2_000:]
         with suppress(OSError, BaseError):
             call()
             return True
 
     with (
-        environment(f"http://127.0.0.1:{ports['s3.port']}"),
+        local_aws_environment(f"http://127.0.0.1:{ports['s3.port']}"),
         (folder / "log").open("w") as log,
         subprocess.Popen(command, cwd=folder, stdout=log, stderr=log) as server,
     ):
         try:
-            until(
-                lambda: succeeds(
+            wait_until(
+                lambda: call_succeeds(
                     lambda: fetch(f"{os.environ['AWS_ENDPOINT_URL']}/status", timeout=30).close()
                 ),
                 "SeaweedFS is up",
@@ -104,8 +104,8 @@ def seaweed(folder):
             raw = S3Store(
                 BUCKET, client_options={"allow_http": True}, retry_config={"max_retries": 0}
             )
-            until(
-                lambda: succeeds(lambda: raw.put("first", bytes(1 << 20))),
+            wait_until(
+                lambda: call_succeeds(lambda: raw.put("first", bytes(1 << 20))),
                 "the bucket is writable",
                 120,
             )

@@ -15,27 +15,27 @@ from pinfold.core.driver import Outcome
 from pinfold.testing.records import KIT_SCHEMA, Small
 
 
-def say(*words: object) -> None:
-    print(*words, flush=True)
+def print_line(*values: object) -> None:
+    print(*values, flush=True)
 
 
-def hold(folder: str) -> None:
+def hold_writer_lock(folder: str) -> None:
     """Open the store for writing, print "open", and wait until stdin closes."""
     with LmdbStore(folder, KIT_SCHEMA):
-        say("open")
+        print_line("open")
         sys.stdin.read()
 
 
-def look(folder: str) -> None:
+def hold_read_scan(folder: str) -> None:
     """Read the first record of a scan, print "reads", and wait to be killed."""
     with LmdbStore(folder, KIT_SCHEMA, readonly=True) as store:
         scan = store.scan()
         next(scan)
-        say("reads")
+        print_line("reads")
         sys.stdin.read()
 
 
-def usurp(folder: str, term: int) -> None:
+def usurp_term(folder: str, term: int) -> None:
     """Claim a term as if the other writer's lock were lost.
 
     That happens if the lock file is deleted manually, or on a file system without locks.
@@ -43,10 +43,10 @@ def usurp(folder: str, term: int) -> None:
     os.unlink(os.path.join(folder, "pinfold.lock"))
     with LmdbStore(folder, KIT_SCHEMA, verify=False) as store:
         store.fence(term)
-        say(store.term)
+        print_line(store.term)
 
 
-def stream(folder: str) -> None:
+def commit_forever(folder: str) -> None:
     """Commit batches of three records forever, and print each batch's number once it is DONE."""
     store = LmdbStore(folder, KIT_SCHEMA)
     for n in count():
@@ -54,31 +54,31 @@ def stream(folder: str) -> None:
         if n >= 10:
             batch += [("small", (n - 10, part), None) for part in range(3)]
         if store.commit(batch) is Outcome.DONE:
-            say(n)
+            print_line(n)
 
 
-def fill(folder: str, limit: int) -> None:
+def fill_to_size_limit(folder: str, limit: int) -> None:
     """Commit until a file size limit is hit, lift the limit, retry, and print the outcomes."""
     store = LmdbStore(folder, KIT_SCHEMA)
     store.fence(1)
     resource.setrlimit(resource.RLIMIT_FSIZE, (limit, resource.RLIM_INFINITY))
     done = 0
-    while (outcome := commit(store, done)) is Outcome.DONE:
+    while (outcome := commit_batch(store, done)) is Outcome.DONE:
         done += 1
-    say(outcome.name, type(store.failure).__name__, len(store.load()["small"]) == 8 * done)
-    say(commit(store, done).name, len(store.load()["small"]) == 8 * done)
+    print_line(outcome.name, type(store.failure).__name__, len(store.load()["small"]) == 8 * done)
+    print_line(commit_batch(store, done).name, len(store.load()["small"]) == 8 * done)
     resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
-    say(commit(store, done).name, len(store.load()["small"]) == 8 * (done + 1))
+    print_line(commit_batch(store, done).name, len(store.load()["small"]) == 8 * (done + 1))
     store.close()
     with LmdbStore(folder, KIT_SCHEMA) as store:
-        say(len(store.load()["small"]) == 8 * (done + 1), store.term)
+        print_line(len(store.load()["small"]) == 8 * (done + 1), store.term)
 
 
-def commit(store: LmdbStore, number: int) -> Outcome:
+def commit_batch(store: LmdbStore, number: int) -> Outcome:
     return store.commit([("small", (number, part), Small(part, "x" * 2000)) for part in range(8)])
 
 
-def fork(folder: str) -> None:
+def fork_with_open_store(folder: str) -> None:
     """Fork with an open store, and print what the child and the parent can still do.
 
     The child must not be able to use the store, its exit must not affect the parent, and it must
@@ -97,9 +97,9 @@ def fork(folder: str) -> None:
             lambda: list(scan),
         ):
             try:
-                say("child", call())
+                print_line("child", call())
             except StoreError as error:
-                say("child", type(error).__name__)
+                print_line("child", type(error).__name__)
         store.close()
         if os.fork() == 0:  # an orphan that outlives parent and child
             for descriptor in (0, 1, 2):
@@ -109,11 +109,11 @@ def fork(folder: str) -> None:
         os._exit(0)
     os.waitpid(child, 0)
     store.commit([("small", 3, Small(3))])
-    say("parent", sorted(store.load()["small"]), store.term)
+    print_line("parent", sorted(store.load()["small"]), store.term)
     os._exit(0)  # exit without closing the store, like a killed process
 
 
-def denied(folder: str) -> None:
+def open_without_permission(folder: str) -> None:
     """Open the store as a user without permission, and print the errors."""
     if os.getuid() == 0:
         os.setgroups([])
@@ -123,19 +123,19 @@ def denied(folder: str) -> None:
         try:
             LmdbStore(folder, KIT_SCHEMA, readonly=readonly)
         except StoreError as error:
-            say(type(error).__name__, error.exit_code)
+            print_line(type(error).__name__, error.exit_code)
 
 
 COMMANDS = {
-    "hold": hold,
-    "look": look,
-    "usurp": usurp,
-    "stream": stream,
-    "fill": fill,
-    "fork": fork,
-    "denied": denied,
+    "hold": hold_writer_lock,
+    "look": hold_read_scan,
+    "usurp": usurp_term,
+    "stream": commit_forever,
+    "fill": fill_to_size_limit,
+    "fork": fork_with_open_store,
+    "denied": open_without_permission,
 }
 
 if __name__ == "__main__":
-    word, where, *numbers = sys.argv[1:]
-    COMMANDS[word](where, *map(int, numbers))
+    command, store_folder, *numbers = sys.argv[1:]
+    COMMANDS[command](store_folder, *map(int, numbers))

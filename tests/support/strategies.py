@@ -11,19 +11,21 @@ from pinfold.core.plain import INT_MAX, serialized_fields
 
 
 def any_value(
-    hint: Any, known: Callable[[Any], Sequence[Any]] = lambda _: ()
+    hint: Any, meaningful: Callable[[Any], Sequence[Any]] = lambda _: ()
 ) -> st.SearchStrategy[Any]:
     """Return a strategy for values of type `hint`, without payloads.
 
     `meaningful` returns the values of a type that matter to the test, which are then drawn more
     often.
     """
-    found = known(hint)
-    value = _any_value(hint, known)
+    found = meaningful(hint)
+    value = _derive_strategy(hint, meaningful)
     return st.one_of(st.sampled_from(found), st.sampled_from(found), value) if found else value
 
 
-def _any_value(hint: Any, known: Callable[[Any], Sequence[Any]]) -> st.SearchStrategy[Any]:
+def _derive_strategy(
+    hint: Any, meaningful: Callable[[Any], Sequence[Any]]
+) -> st.SearchStrategy[Any]:
     while hasattr(hint, "__supertype__"):
         hint = hint.__supertype__
     plain: dict[Any, st.SearchStrategy[Any]] = {
@@ -37,15 +39,19 @@ def _any_value(hint: Any, known: Callable[[Any], Sequence[Any]]) -> st.SearchStr
     if hint in plain:
         return plain[hint]
     if get_origin(hint) in (Union, UnionType):
-        return st.one_of([any_value(member, known) for member in get_args(hint)])
+        return st.one_of([any_value(member, meaningful) for member in get_args(hint)])
     if isinstance(hint, type) and issubclass(hint, IntEnum):
         return st.sampled_from(list(hint))
     if isinstance(hint, type) and issubclass(hint, tuple):
-        return st.builds(hint, *[any_value(part, known) for part in get_type_hints(hint).values()])
+        return st.builds(
+            hint, *[any_value(part, meaningful) for part in get_type_hints(hint).values()]
+        )
     if get_origin(hint) is tuple:
         parts = get_args(hint)
         if parts[1:] == (...,):
-            return st.lists(any_value(parts[0], known), max_size=3).map(tuple)
-        return st.tuples(*[any_value(part, known) for part in parts])
-    fields = {name.lstrip("_"): any_value(part, known) for name, part in serialized_fields(hint)}
+            return st.lists(any_value(parts[0], meaningful), max_size=3).map(tuple)
+        return st.tuples(*[any_value(part, meaningful) for part in parts])
+    fields = {
+        name.lstrip("_"): any_value(part, meaningful) for name, part in serialized_fields(hint)
+    }
     return st.builds(hint, **fields)

@@ -19,14 +19,14 @@ from pinfold.core.effects import GROUPS, Instance, Ready
 from pinfold.core.ids import CopyId, NodeName, Peer, Tier
 from pinfold.core.node.state import TierRoom
 from pinfold.transport.virtual_time import VirtualTime
-from tests.support.node_harness import NodeWorld, config_of
-from tests.support.transcript_format import Names
+from tests.support.node_harness import NodeHarness, make_config
+from tests.support.transcript_format import TranscriptFormatter
 
 DIRECTORY = Peer("directory/0")
 
 
 @define
-class Letter:
+class Packet:
     """A message in flight, with its text in transcript notation."""
 
     source: str
@@ -35,7 +35,7 @@ class Letter:
     text: str
 
 
-class StoryNode(NodeWorld):
+class TranscriptNode(NodeHarness):
     """A node that keeps its blocks in a dictionary common to all nodes, to model a shared store."""
 
     def __init__(
@@ -47,7 +47,7 @@ class StoryNode(NodeWorld):
         objects: dict[CopyId, Any],
         boot: str,
     ) -> None:
-        config = config_of(
+        config = make_config(
             name=NodeName(name),
             address=Peer(f"node/{name}"),
             directories=(DIRECTORY,),
@@ -61,12 +61,12 @@ class StoryNode(NodeWorld):
         self.stalled = False
         self.crashed = False
 
-    def keys(self, instance: Instance, blocks: int) -> list[tuple[Any, ...]]:
-        keys = super().keys(instance, blocks)
+    def storage_keys(self, instance: Instance, blocks: int) -> list[tuple[Any, ...]]:
+        keys = super().storage_keys(instance, blocks)
         return keys if instance.place else [(self.name, self.node.boot, *key) for key in keys]
 
 
-class StoryWorld(VirtualTime):
+class TranscriptCluster(VirtualTime):
     """The state machines and the network of a transcript.
 
     Every step is checked, and is printed to `lines` unless it is idle or `quiet` is set.
@@ -77,26 +77,26 @@ class StoryWorld(VirtualTime):
     ) -> None:
         specs = tuple(StoreSpec(NodeName(name), slots) for name, slots in stores.items())
         self.config = DirectoryConfig(stores=specs, **config)
-        self.names = Names()
+        self.formatter = TranscriptFormatter()
         self.store = MemoryStore(RECORD_TYPES, store_id="story")
-        self.shared: dict[tuple[Any, ...], bytes] = {}
+        self.blocks: dict[tuple[Any, ...], bytes] = {}
         self.objects: dict[CopyId, Any] = {}
-        self.kept_tables: dict[str, dict[Any, Any]] = {}
+        self.backup_tables: dict[str, dict[Any, Any]] = {}
         self.slots = nodes
         self.lines: list[str] = []
         self.quiet = True
-        self.wire: list[Letter] = []
-        self.kept: list[Letter] = []
+        self.wire: list[Packet] = []
+        self.delayed: list[Packet] = []
         self.filters: list[tuple[str, tuple[str, ...]]] = []
-        self.cut: set[str] = set()
+        self.partitioned: set[str] = set()
         self.alarms: dict[str, int | None] = {}
         self.directory: Directory | None = None
         self.inbox: list[Any] = []
-        self.nodes: dict[str, StoryNode] = {}
+        self.nodes: dict[str, TranscriptNode] = {}
         self.boots = dict.fromkeys(nodes, 0)
         self.start_directory()
         for name in nodes:
-            self.boot(name)
+            self.boot_node(name)
         self.settle()
         self.quiet = False
 
@@ -107,16 +107,18 @@ class StoryWorld(VirtualTime):
         self.begin_term(self.directory, self.directory.start(self.now))
 
     def back_up(self) -> None:
-        self.kept_tables = self.store.load()
+        self.backup_tables = self.store.load()
 
     def restore(self) -> None:
         """Replace the metadata with the last backup, or with nothing if there is no backup."""
-        state = Directory.load(self.kept_tables) if self.kept_tables else Directory.blank("story")
+        state = (
+            Directory.load(self.backup_tables) if self.backup_tables else Directory.blank("story")
+        )
         self.store = MemoryStore(RECORD_TYPES, store_id="story")
         self.store.commit(
             [
                 (table, *item)
-                for table, records in self.kept_tables.items()
+                for table, records in self.backup_tables.items()
                 for item in records.items()
             ]
         )
@@ -127,25 +129,25 @@ class StoryWorld(VirtualTime):
         self.store.fence(directory.state.meta.term)
         self.store.commit(ready.persist)
         self.alarms[DIRECTORY] = ready.alarm
-        self.say(f"directory: begins term {directory.state.meta.term}")
-        for text in (self.names.write(*write) for write in ready.persist):
+        self.print_lines(f"directory: begins term {directory.state.meta.term}")
+        for text in (self.formatter.format_write(*write) for write in ready.persist):
             if text:
-                self.say(f"  persist {text}")
+                self.print_lines(f"  persist {text}")
 
     def crash_directory(self) -> None:
         self.directory = None
         self.alarms[DIRECTORY] = None
         self.store.reopen()
 
-    def boot(self, name: str) -> None:
+    def boot_node(self, name: str) -> None:
         self.boots[name] += 1
         stores = tuple(spec.name for spec in self.config.stores)
-        self.nodes[name] = StoryNode(
-            name, self.slots[name], stores, self.shared, self.objects, f"{name}-{self.boots[name]}"
+        self.nodes[name] = TranscriptNode(
+            name, self.slots[name], stores, self.blocks, self.objects, f"{name}-{self.boots[name]}"
         )
         self.step_node(name, events.Tick())
 
-    def crash(self, name: str) -> None:
+    def crash_node(self, name: str) -> None:
         self.nodes[name].crashed = True
         self.alarms[f"node/{name}"] = None
 
@@ -160,121 +162,134 @@ class StoryWorld(VirtualTime):
         check_progress(before, directory.state)
         for table, _, record in ready.persist:
             if table == GROUPS and record is not None:
-                self.names.learn_copies(record)
-        self.learn_sessions(ready)
+                self.formatter.register_copies(record)
+        self.record_session_names(ready)
         self.alarms[DIRECTORY] = ready.alarm
-        self.tell("directory", source, event, ready)
-        self.post(DIRECTORY, ready)
+        self.print_step("directory", source, event, ready)
+        self.route_outputs(DIRECTORY, ready)
 
-    def learn_sessions(self, ready: Ready) -> None:
+    def record_session_names(self, ready: Ready) -> None:
         for reply in ready.reply:
             answer = getattr(reply.message, "answer", None)
             if isinstance(answer, answers.SessionOpened):
-                self.names.sessions.setdefault(answer.session, reply.target.removeprefix("client/"))
+                self.formatter.sessions.setdefault(
+                    answer.session, reply.target.removeprefix("client/")
+                )
 
     def step_node(self, name: str, event: Any, source: str = "") -> None:
-        world = self.nodes[name]
-        if world.crashed:
+        node = self.nodes[name]
+        if node.crashed:
             return
-        world.now = self.now
-        ready = world.step(event)
+        node.now = self.now
+        ready = node.step(event)
         self.alarms[f"node/{name}"] = ready.alarm
-        self.tell(name, source, event, ready)
-        self.post(f"node/{name}", ready)
+        self.print_step(name, source, event, ready)
+        self.route_outputs(f"node/{name}", ready)
 
-    def tell(self, machine: str, source: str, event: Any, ready: Ready) -> None:
+    def print_step(self, machine: str, source: str, event: Any, ready: Ready) -> None:
         """Print a step: the event, then its outputs in execution order."""
         shown: list[str] = []
         for table, key, record in ready.persist:
-            text = self.names.write(table, key, record)
+            text = self.formatter.format_write(table, key, record)
             shown += [f"  persist {text}"] if text else []
         for send in ready.send:
             if not isinstance(
                 send.message, reports.Heartbeat | reports.Inventory | orders.HeartbeatSeen
             ):
-                shown.append(f"  send {short(send.target)}: {self.names.message(send.message)}")
-        shown += [f"  work {self.names.message(work)}" for work in ready.transfer]
+                shown.append(
+                    f"  send {short_peer_name(send.target)}: "
+                    f"{self.formatter.format_message(send.message)}"
+                )
+        shown += [
+            f"  work {self.formatter.format_message(operation)}" for operation in ready.transfer
+        ]
         for reply in ready.reply:
-            shown.append(f"  reply {short(reply.target)}: {self.names.message(reply.message)}")
-        if shown or not isinstance(event, IDLE):
-            self.say(f"{machine}: {self.event_text(source, event)}", *shown)
+            shown.append(
+                f"  reply {short_peer_name(reply.target)}: "
+                f"{self.formatter.format_message(reply.message)}"
+            )
+        if shown or not isinstance(event, IDLE_EVENTS):
+            self.print_lines(f"{machine}: {self.format_event(source, event)}", *shown)
 
-    def event_text(self, source: str, event: Any) -> str:
-        text = self.names.message(event)
+    def format_event(self, source: str, event: Any) -> str:
+        text = self.formatter.format_message(event)
         return (
-            f"{short(source)} {text}"
+            f"{short_peer_name(source)} {text}"
             if source and not isinstance(event, commands.Command)
             else text
         )
 
-    def say(self, *lines: str) -> None:
+    def print_lines(self, *lines: str) -> None:
         if not self.quiet:
             self.lines += lines
 
-    def post(self, source: str, ready: Ready) -> None:
+    def route_outputs(self, source: str, ready: Ready) -> None:
         for sent in (*ready.send, *ready.reply):
-            self.put(source, sent.target, sent.message)
+            self.send_message(source, sent.target, sent.message)
 
-    def put(self, source: str, target: str, message: Any) -> Letter | None:
+    def send_message(self, source: str, target: str, message: Any) -> Packet | None:
         """Put a message in flight, unless a partition or filter intercepts it.
 
         Return its packet, or None if it was intercepted or is addressed to a client.
         """
-        text = f"{short(source)} {short(target)} {self.names.message(message)}"
+        text = (
+            f"{short_peer_name(source)} {short_peer_name(target)} "
+            f"{self.formatter.format_message(message)}"
+        )
         if target.startswith("client/"):
             self.inbox.append(message)
             return None
-        if self.is_cut(source) or self.is_cut(target):
+        if self.is_partitioned(source) or self.is_partitioned(target):
             return None
-        letter = Letter(source, target, message, text)
+        packet = Packet(source, target, message, text)
         verdict = next(
             (verb for verb, words in self.filters if all(word in text.split() for word in words)),
             "",
         )
         if verdict == "keep":
-            self.kept.append(letter)
-            self.say(f"  (kept: {text})")
+            self.delayed.append(packet)
+            self.print_lines(f"  (kept: {text})")
         elif verdict == "lose":
-            self.say(f"  (lost: {text})")
+            self.print_lines(f"  (lost: {text})")
         elif verdict == "twice":
-            self.wire += [letter, letter]
+            self.wire += [packet, packet]
         else:
-            self.wire.append(letter)
-            return letter
+            self.wire.append(packet)
+            return packet
         return None
 
-    def is_cut(self, peer: str) -> bool:
-        return short(peer) in self.cut
+    def is_partitioned(self, peer: str) -> bool:
+        return short_peer_name(peer) in self.partitioned
 
-    def deliver(self, letter: Letter) -> None:
-        self.wire.remove(letter)
-        if self.is_cut(letter.source) or self.is_cut(letter.target):
+    def deliver(self, packet: Packet) -> None:
+        self.wire.remove(packet)
+        if self.is_partitioned(packet.source) or self.is_partitioned(packet.target):
             return
-        if letter.target == DIRECTORY:
-            self.step_directory(letter.message, letter.source)
+        if packet.target == DIRECTORY:
+            self.step_directory(packet.message, packet.source)
         else:
-            name = short(letter.target)
+            name = short_peer_name(packet.target)
             if name in self.nodes:
-                self.step_node(name, letter.message, letter.source)
+                self.step_node(name, packet.message, packet.source)
 
-    def work(self) -> bool:
-        for name, world in self.nodes.items():
-            if world.works and not world.stalled and not world.crashed:
-                self.finish(name, next(iter(world.works.values())))
+    def complete_next_operation(self) -> bool:
+        for name, node in self.nodes.items():
+            if node.operations and not node.stalled and not node.crashed:
+                self.complete_operation(name, next(iter(node.operations.values())))
                 return True
         return False
 
-    def finish(self, name: str, work: Any, event: Any = None) -> None:
-        world = self.nodes[name]
-        del world.works[work.job]
-        self.step_node(name, world.perform(work) if event is None else event)
+    def complete_operation(self, name: str, operation: Any, event: Any = None) -> None:
+        node = self.nodes[name]
+        del node.operations[operation.job]
+        self.step_node(name, node.perform_io(operation) if event is None else event)
 
-    def due(self) -> bool:
+    def fire_due_alarms(self) -> bool:
         for peer, alarm in list(self.alarms.items()):
             if alarm is not None and alarm <= self.now:
                 self.tick(peer)
-                after = self.alarms.get(peer)
-                if self.wire or after is None or after > self.now:
+                next_alarm = self.alarms.get(peer)
+                if self.wire or next_alarm is None or next_alarm > self.now:
                     return True
         return False
 
@@ -282,7 +297,7 @@ class StoryWorld(VirtualTime):
         if peer == DIRECTORY:
             self.step_directory(events.Tick())
         else:
-            self.step_node(short(peer), events.Tick())
+            self.step_node(short_peer_name(peer), events.Tick())
 
     def _run_due_events(self) -> bool:
         """Run one event, preferring a message, then a storage operation, then a due alarm."""
@@ -290,13 +305,13 @@ class StoryWorld(VirtualTime):
         if self.wire:
             self.deliver(self.wire[0])
             return True
-        return self.work() or self.due()
+        return self.complete_next_operation() or self.fire_due_alarms()
 
     def _scheduled_times(self) -> list[int]:
         return [alarm for alarm in self.alarms.values() if alarm is not None]
 
 
-IDLE = (
+IDLE_EVENTS = (
     events.Tick,
     events.BlocksLoaded,
     reports.Heartbeat,
@@ -308,10 +323,10 @@ IDLE = (
 """Events that are printed only if they produce output."""
 
 
-def short(peer: str) -> str:
+def short_peer_name(peer: str) -> str:
     return "directory" if peer == DIRECTORY else peer.partition("/")[2] or peer
 
 
-def named_copy(names: Names, text: str) -> CopyId:
+def find_copy_by_name(formatter: TranscriptFormatter, text: str) -> CopyId:
     """Return the ID of the copy that the transcript calls `text`."""
-    return next(copy for copy, name in names.copies.items() if name == text)
+    return next(copy for copy, name in formatter.copies.items() if name == text)

@@ -18,9 +18,9 @@ from pinfold.core.directory.state import Copy, Group, GroupRecord, Hold, Node, S
 from pinfold.core.effects import Instance
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import NO_COPY, CopyId, GroupId, HoldId
-from tests.support.node_harness import manifest_of, spec_of
+from tests.support.node_harness import make_spec, manifest_of
 
-SILENT = {
+OMITTED_FIELDS = {
     "client",
     "token",
     "shard",
@@ -53,8 +53,8 @@ SILENT = {
 """Fields that transcripts omit, because they are redundant or carry no useful information."""
 
 
-MEANT = ("spec", "manifest")
-SAYS = (
+IMPLIED_FIELDS = ("spec", "manifest")
+SHOWS_IMPLIED_FIELDS = (
     commands.Create,
     reports.Sealed,
     reports.CopyDone,
@@ -64,7 +64,7 @@ SAYS = (
 """The messages that print `IMPLIED_FIELDS`. In orders and storage I/O, the copy implies them."""
 
 
-class Names:
+class TranscriptFormatter:
     """A formatter that remembers the names given to groups, copies, sessions and manifests."""
 
     def __init__(self) -> None:
@@ -74,43 +74,47 @@ class Names:
         self.sessions: dict[int, str] = {}
         self.manifests: dict[bytes, str] = {}
 
-    def learn_group(self, name: str, blocks: int) -> Spec:
-        spec = spec_of(name, blocks)
+    def register_group(self, name: str, blocks: int) -> Spec:
+        spec = make_spec(name, blocks)
         self.groups[spec.group] = name
         self.blocks[name] = blocks
         self.manifests[manifest_of(name, blocks)] = f"m({name})"
         return spec
 
-    def learn_copies(self, record: GroupRecord) -> None:
+    def register_copies(self, record: GroupRecord) -> None:
         name = self.groups[record.group.id]
         for copy in record.copies:
             if copy.id not in self.copies:
                 number = 1 + sum(
-                    1 for known in self.copies.values() if known.rpartition(".")[0] == name
+                    1 for copy_name in self.copies.values() if copy_name.rpartition(".")[0] == name
                 )
                 self.copies[copy.id] = f"{name}.{number}"
 
-    def copy(self, copy: CopyId) -> str:
+    def copy_name(self, copy: CopyId) -> str:
         return "none" if copy == NO_COPY else self.copies.get(copy, str(copy))
 
-    def hold(self, hold: HoldId) -> str:
+    def hold_name(self, hold: HoldId) -> str:
         tail = f".{hold.ordinal}" if hold.ordinal else ""
         return f"{self.sessions.get(hold.session, hold.session)}.{hold.sequence}{tail}"
 
-    def named(self, text: str) -> str:
+    def replace_ids(self, text: str) -> str:
         """Replace the copy IDs and hold IDs in `text` with their names."""
         text = re.sub(
-            r"c(\d+)\.(\d+)\.(\d+)", lambda m: self.copy(CopyId(*map(int, m.groups()))), text
+            r"c(\d+)\.(\d+)\.(\d+)",
+            lambda match: self.copy_name(CopyId(*map(int, match.groups()))),
+            text,
         )
         return re.sub(
-            r"h(\d+)\.(\d+)\.(\d+)", lambda m: self.hold(HoldId(*map(int, m.groups()))), text
+            r"h(\d+)\.(\d+)\.(\d+)",
+            lambda match: self.hold_name(HoldId(*map(int, match.groups()))),
+            text,
         )
 
-    def value(self, value: Any, field: str = "") -> str:
+    def format_value(self, value: Any, field: str = "") -> str:
         if isinstance(value, CopyId):
-            return self.copy(value)
+            return self.copy_name(value)
         if isinstance(value, HoldId):
-            return self.hold(value)
+            return self.hold_name(value)
         if isinstance(value, IntEnum):
             return value.name
         if isinstance(value, bytes):
@@ -122,63 +126,65 @@ class Names:
         if isinstance(value, Spec):
             return self.groups.get(value.group, value.key.prefix)
         if isinstance(value, Instance):
-            return f"{self.copy(value.copy)}@{value.place or value.tier.name}"
+            return f"{self.copy_name(value.copy)}@{value.place or value.tier.name}"
         if isinstance(value, answers.Route):
-            return f"{self.copy(value.copy)}@{value.node}{' moving' if value.moving else ''}"
+            return f"{self.copy_name(value.copy)}@{value.node}{' moving' if value.moving else ''}"
         if isinstance(value, tuple):
-            return "[" + ", ".join(self.value(item) for item in value) + "]"
+            return "[" + ", ".join(self.format_value(item) for item in value) + "]"
         if attrs.has(type(value)):
-            return self.message(value)
+            return self.format_message(value)
         if field == "session" and isinstance(value, int):
             return self.sessions.get(value, str(value))
         text = str(value)
-        return self.named(text.removeprefix("client/").removeprefix("node/"))
+        return self.replace_ids(text.removeprefix("client/").removeprefix("node/"))
 
-    def message(self, value: Any) -> str:
+    def format_message(self, value: Any) -> str:
         """Format a message as `Kind field=value ...`, omitting fields that have their default."""
         if isinstance(value, Refusal):
-            return self.refusal(value)
+            return self.format_refusal(value)
         if isinstance(value, answers.Refused):
-            return self.refusal(value.refusal)
+            return self.format_refusal(value.refusal)
         if isinstance(value, orders.Order):
-            return f"order {value.term}/{value.number} {self.message(value.body)}"
+            return f"order {value.term}/{value.number} {self.format_message(value.body)}"
         if isinstance(value, Command):
             return (
                 f"{self.sessions.get(value.session, value.session)}#{value.sequence} "
-                f"{self.message(value.body)}"
+                f"{self.format_message(value.body)}"
             )
         if isinstance(value, answers.Answered):
             return (
                 f"{self.sessions.get(value.session, value.session)}#{value.sequence} "
-                f"{self.message(value.answer)}"
+                f"{self.format_message(value.answer)}"
             )
         if isinstance(value, answers.Told):
-            return self.message(value.answer)
+            return self.format_message(value.answer)
         if isinstance(value, reports.Report):
-            return f"i{value.incarnation} " + ", ".join(self.message(fact) for fact in value.facts)
+            return f"i{value.incarnation} " + ", ".join(
+                self.format_message(fact) for fact in value.facts
+            )
         parts = [type(value).__name__]
         for field in attrs.fields(type(value)):
             item = getattr(value, field.name)
             if (
-                field.name in SILENT
+                field.name in OMITTED_FIELDS
                 or item == field.default
-                or (field.name in MEANT and not isinstance(value, SAYS))
+                or (field.name in IMPLIED_FIELDS and not isinstance(value, SHOWS_IMPLIED_FIELDS))
             ):
                 continue
-            parts.append(f"{field.name}={self.value(item, field.name)}")
+            parts.append(f"{field.name}={self.format_value(item, field.name)}")
         return " ".join(parts)
 
-    def refusal(self, refusal: Refusal) -> str:
-        beside = [
+    def format_refusal(self, refusal: Refusal) -> str:
+        details = [
             f"{label} {value}"
             for label in ("row", "check", "holder")
             if (value := getattr(refusal, label))
         ]
-        return self.named(
-            f"refused {refusal.reason}" + (f" ({', '.join(beside)})" if beside else "")
+        return self.replace_ids(
+            f"refused {refusal.reason}" + (f" ({', '.join(details)})" if details else "")
         )
 
-    def group(self, group: Group, copies: tuple[Copy, ...], pins: dict[CopyId, int]) -> str:
+    def format_group(self, group: Group, copies: tuple[Copy, ...], pins: dict[CopyId, int]) -> str:
         parts = [self.groups[group.id], group.state.name, f"e{group.epoch}"]
         if group.reason:
             parts.append(f"reason={group.reason.name}")
@@ -187,41 +193,41 @@ class Names:
         if group.source != NO_COPY or (
             group.target != NO_COPY and group.state.name.startswith("MIGRATING")
         ):
-            parts.append(f"move {self.copy(group.source)} -> {self.copy(group.target)}")
-        listed = ", ".join(self._copy(copy, pins.get(copy.id, 0)) for copy in copies)
+            parts.append(f"move {self.copy_name(group.source)} -> {self.copy_name(group.target)}")
+        listed = ", ".join(self._format_copy(copy, pins.get(copy.id, 0)) for copy in copies)
         return " ".join(parts) + f" [{listed}]"
 
-    def _copy(self, copy: Copy, pins: int) -> str:
+    def _format_copy(self, copy: Copy, pins: int) -> str:
         absent = " absent" if copy.absent else ""
         held = f" pins={pins}" if pins else ""
-        return f"{self.copy(copy.id)} {copy.role.name}{absent} at {copy.node}{held}"
+        return f"{self.copy_name(copy.id)} {copy.role.name}{absent} at {copy.node}{held}"
 
-    def write(self, table: str, key: Any, record: Any) -> str:
+    def format_write(self, table: str, key: Any, record: Any) -> str:
         """Format one record write of a commit. Return "" for bookkeeping (answers and meta)."""
         if isinstance(record, GroupRecord):
-            return self.group(record.group, record.copies, {})
+            return self.format_group(record.group, record.copies, {})
         if isinstance(record, Hold):
-            what = (
-                self.copy(record.copy)
+            held = (
+                self.copy_name(record.copy)
                 if record.copy != NO_COPY
                 else self.groups.get(record.group, "?")
             )
             return (
-                f"hold {self.hold(record.id)} {record.kind.name} "
-                f"{what}{' lost' if record.lost else ''}"
+                f"hold {self.hold_name(record.id)} {record.kind.name} "
+                f"{held}{' lost' if record.lost else ''}"
             )
         if isinstance(record, Session):
             return f"session {self.sessions.get(record.id, record.id)}"
         if isinstance(record, Node):
-            gone = "" if record.alive else " lapsed"
+            expired = "" if record.alive else " lapsed"
             return (
                 f"node {record.name} "
-                f"i{record.incarnation}{gone}{' draining' if record.draining else ''}"
+                f"i{record.incarnation}{expired}{' draining' if record.draining else ''}"
             )
         if table in ("session_leases", "node_leases"):
-            whose = self.sessions.get(key, key) if table == "session_leases" else key
-            return f"lease of {whose} " + (
+            holder = self.sessions.get(key, key) if table == "session_leases" else key
+            return f"lease of {holder} " + (
                 "no longer fixed" if record is None else f"fixed to {record.due}"
             )
         kind = {"groups": "group", "holds": "hold", "sessions": "session"}.get(table)
-        return f"{kind} {self.value(key, kind)} deleted" if record is None and kind else ""
+        return f"{kind} {self.format_value(key, kind)} deleted" if record is None and kind else ""

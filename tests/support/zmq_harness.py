@@ -16,7 +16,7 @@ from pinfold.transport.base import Limits
 from pinfold.transport.zmq import ClientWire, ServerWire
 
 COPY = CopyId(0, 1, 0)
-PATIENT = Limits(
+LONG_TIMEOUTS = Limits(
     connect_ms=8_000,
     greet_again_ms=20,
     clash_patience_ms=200,
@@ -25,22 +25,24 @@ PATIENT = Limits(
     linger_ms=200,
 )
 """Limits for most tests, under which a peer that stalls for seconds is not declared dead."""
-FAST = attrs.evolve(PATIENT, connect_ms=500, heartbeat_ms=100, heartbeat_timeout_ms=400)
+SHORT_TIMEOUTS = attrs.evolve(
+    LONG_TIMEOUTS, connect_ms=500, heartbeat_ms=100, heartbeat_timeout_ms=400
+)
 """Short timeouts, for tests of unreachable or stopped peers."""
 Wire = ClientWire | ServerWire
 WAIT_S = 10.0
 """The polling timeout. Only a failing test waits this long."""
 
 
-def stat(number: int = 0) -> requests.NodeStat:
+def make_node_stat(number: int = 0) -> requests.NodeStat:
     return requests.NodeStat(Peer("client/a"), str(number))
 
 
-def let_go(number: int) -> requests.LetGo:
+def make_let_go(number: int) -> requests.LetGo:
     return requests.LetGo(NodeName("n"), str(number), number)
 
 
-def blocks(number: int, *data: Any) -> requests.Blocks:
+def make_blocks(number: int, *data: Any) -> requests.Blocks:
     count = len(data)
     sums = (0,) * count
     return requests.Blocks(
@@ -48,31 +50,31 @@ def blocks(number: int, *data: Any) -> requests.Blocks:
     )
 
 
-def say(wire: Wire, target: str, message: Any) -> None:
+def send_and_flush(wire: Wire, target: str, message: Any) -> None:
     """Send a message and flush it immediately, without receiving anything."""
     wire.send(target, message)
     wire._flush_outboxes()
 
 
-def run(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
+def poll_until(*wires: Wire, until: Callable[[list[Any]], Any]) -> list[Any]:
     """Poll several transports in one thread until the received messages satisfy `until`.
 
     Return them as `(source, message)` pairs.
     """
-    got: list[Any] = []
-    end = time.monotonic() + WAIT_S
-    while not until(got):
-        assert time.monotonic() < end, (
-            f"timed out after {len(got)} messages; "
+    received: list[Any] = []
+    deadline = time.monotonic() + WAIT_S
+    while not until(received):
+        assert time.monotonic() < deadline, (
+            f"timed out after {len(received)} messages; "
             f"{[(w.take_problems(), w.counters) for w in wires]}"
         )
         for wire in wires:
-            got += [pair for pair in wire.poll(2) if not isinstance(pair[1], PeerReturned)]
-    return got
+            received += [pair for pair in wire.poll(2) if not isinstance(pair[1], PeerReturned)]
+    return received
 
 
-def arrived(count: int) -> Callable[[list[Any]], bool]:
-    return lambda got: len(got) >= count
+def at_least_messages(count: int) -> Callable[[list[Any]], bool]:
+    return lambda received: len(received) >= count
 
 
 @pytest.fixture(name="wires", params=["near", "far", "walled"])
@@ -93,7 +95,7 @@ def wires_fixture(
         monkeypatch.setattr("pinfold.transport.dialer.connect_tcp", lambda *_: None)
     with ExitStack() as stack:
         yield lambda kind, *args, **options: stack.enter_context(
-            kind(*args, **{"limits": PATIENT, **options})
+            kind(*args, **{"limits": LONG_TIMEOUTS, **options})
         )
 
 
@@ -107,7 +109,7 @@ def client_fixture(wires: Callable[..., Any]) -> ClientWire:
     return wires(ClientWire, "client/a")
 
 
-def raw_dealer(stack: ExitStack, address: str) -> zmq.Socket[bytes]:
+def connect_raw_dealer(stack: ExitStack, address: str) -> zmq.Socket[bytes]:
     context = stack.enter_context(zmq.Context())
     dealer = stack.enter_context(context.socket(zmq.DEALER))
     dealer.setsockopt(zmq.LINGER, 0)

@@ -9,7 +9,7 @@ from pinfold.transport.buffers import copy_blocks
 
 
 @pytest.mark.parametrize("size", [4096, 16384, 65537, 2**19])
-def test_a_copy_is_exact_at_every_page_offset(size):
+def test_copy_blocks_is_exact_at_any_page_offset(size):
     data = b"\0" + random.Random(size).randbytes(2 * size - 1)
     source = memoryview(mmap.mmap(-1, len(data)))
     source[:] = data

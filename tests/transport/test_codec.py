@@ -41,7 +41,7 @@ from pinfold.transport.codec import (
 from pinfold.transport.envelope import MESSAGE_TYPES, PAYLOAD_FIELDS, PREFIX, TYPES, Hello
 from tests.support.strategies import any_value
 
-SMALL = Limits(
+SMALL_LIMITS = Limits(
     head_bytes_max=4 * KIB,
     frame_bytes_max=16 * KIB,
     message_bytes_max=64 * KIB,
@@ -57,7 +57,7 @@ SMALL = Limits(
 COPY = CopyId(0, 7, 1)
 
 
-def messages(kind: type) -> st.SearchStrategy[Any]:
+def message_strategy(kind: type) -> st.SearchStrategy[Any]:
     fields = {name: any_value(hint) for name, hint in serialized_fields(kind)}
     if PAYLOAD_FIELDS.get(kind):
         blocks = st.lists(st.binary(max_size=1200), max_size=6).map(tuple)
@@ -65,10 +65,10 @@ def messages(kind: type) -> st.SearchStrategy[Any]:
     return st.builds(kind, **{name.lstrip("_"): strategy for name, strategy in fields.items()})
 
 
-any_message = st.one_of([messages(kind) for kind in TYPES.values()])
+any_message = st.one_of([message_strategy(kind) for kind in TYPES.values()])
 
 
-def as_bytes(message: Any) -> Any:
+def with_bytes_payload(message: Any) -> Any:
     """Return the message with its payload as bytes, for comparison."""
     name = PAYLOAD_FIELDS[type(message)]
     return (
@@ -79,42 +79,47 @@ def as_bytes(message: Any) -> Any:
 
 
 @pytest.mark.parametrize("kind", TYPES.values(), ids=TYPES)
-def test_every_message_comes_back_as_it_was_sent(kind: type) -> None:
-    @given(messages(kind), st.text(max_size=20), st.text(max_size=20))
-    def round_trip(message: Any, source: str, store: str) -> None:
+def test_every_message_type_round_trips(kind: type) -> None:
+    @given(message_strategy(kind), st.text(max_size=20), st.text(max_size=20))
+    def check_round_trip(message: Any, source: str, store: str) -> None:
         frames = [
-            bytes(frame) for frame in encode_message(message, source, store=store, limits=SMALL)
+            bytes(frame)
+            for frame in encode_message(message, source, store=store, limits=SMALL_LIMITS)
         ]
-        (data,) = split_batch(frames[0], limits=SMALL)
-        got = decode_envelope(data, limits=SMALL)
-        attach_payload(got, frames[1:])
-        assert (got.source, got.store, as_bytes(got.message)) == (source, store, message)
+        (data,) = split_batch(frames[0], limits=SMALL_LIMITS)
+        decoded = decode_envelope(data, limits=SMALL_LIMITS)
+        attach_payload(decoded, frames[1:])
+        assert (decoded.source, decoded.store, with_bytes_payload(decoded.message)) == (
+            source,
+            store,
+            message,
+        )
 
-    round_trip()
+    check_round_trip()
 
 
-def test_the_registry_is_everything_that_can_travel() -> None:
+def test_codec_registry_covers_all_message_types() -> None:
     assert set(MESSAGE_TYPES.values()) == set(get_args(Message))
     assert [kind.__name__ for kind, name in PAYLOAD_FIELDS.items() if name] == ["Write", "Blocks"]
 
 
-def write(*data: Any) -> requests.Write:
+def make_write(*data: Any) -> requests.Write:
     return requests.Write(
         Peer("client/a"), "t", COPY, tuple(range(len(data))), (0,) * len(data), data
     )
 
 
-def test_small_blocks_share_frames_and_large_ones_travel_alone() -> None:
+def test_small_blocks_share_frames_large_ones_do_not() -> None:
     blocks = [bytes([i]) * (64 * KIB) for i in range(40)]
-    frames = encode_message(write(*blocks, b"x" * (3 * MIB), b"y" * 100), "client/a")
+    frames = encode_message(make_write(*blocks, b"x" * (3 * MIB), b"y" * 100), "client/a")
     assert [len(frame) for frame in frames[1:]] == [MIB, MIB, 512 * KIB, 3 * MIB, 100]
     _, message = decode_message(frames)
-    assert message == write(*blocks, b"x" * (3 * MIB), b"y" * 100)
+    assert message == make_write(*blocks, b"x" * (3 * MIB), b"y" * 100)
 
 
-def test_large_blocks_and_single_ones_are_not_copied_on_either_side() -> None:
+def test_large_and_single_blocks_are_zero_copy() -> None:
     large, single = bytearray(MIB), bytearray(b"abc")
-    frames = encode_message(write(large, single), "client/a")
+    frames = encode_message(make_write(large, single), "client/a")
     assert isinstance(frames[1], memoryview)
     assert isinstance(frames[2], memoryview)
     _, message = decode_message(frames)
@@ -124,36 +129,36 @@ def test_large_blocks_and_single_ones_are_not_copied_on_either_side() -> None:
     assert all(view.readonly for view in message.data)
 
 
-def test_a_payload_may_be_any_contiguous_buffer_and_no_other() -> None:
+def test_payload_must_be_a_contiguous_buffer() -> None:
     numbers = array.array("i", range(10))
     _, message = decode_message(
-        encode_message(write(numbers, memoryview(b"").cast("B"), b""), "client/a")
+        encode_message(make_write(numbers, memoryview(b"").cast("B"), b""), "client/a")
     )
     assert [bytes(view) for view in message.data] == [numbers.tobytes(), b"", b""]
     with pytest.raises(MisuseError, match="contiguous"):
-        encode_message(write(memoryview(b"abcdef")[::2]), "client/a")
+        encode_message(make_write(memoryview(b"abcdef")[::2]), "client/a")
     with pytest.raises(MisuseError, match="contiguous"):
-        encode_message(write("text"), "client/a")
+        encode_message(make_write("text"), "client/a")
 
 
-def test_a_message_without_payload_has_none_on_the_other_side() -> None:
-    frames = encode_message(write(), "client/a")
+def test_empty_payload_round_trips_in_one_frame() -> None:
+    frames = encode_message(make_write(), "client/a")
     assert len(frames) == 1
     assert decode_message(frames)[1].data == ()
 
 
-def test_a_small_payload_travels_in_the_envelope() -> None:
+def test_small_payload_is_inlined_in_envelope() -> None:
     data = (b"a" * 1_000, bytearray(b"b"), b"")
-    (frame,) = encode_message(write(*data), "client/a", limits=SMALL)
-    assert decode_message([frame], limits=SMALL)[1] == write(*map(bytes, data))
-    assert len(encode_message(write(bytes(1_025)), "client/a", limits=SMALL)) == 2
+    (frame,) = encode_message(make_write(*data), "client/a", limits=SMALL_LIMITS)
+    assert decode_message([frame], limits=SMALL_LIMITS)[1] == make_write(*map(bytes, data))
+    assert len(encode_message(make_write(bytes(1_025)), "client/a", limits=SMALL_LIMITS)) == 2
 
 
-def test_a_parcel_has_so_many_messages_and_no_more() -> None:
-    one = bytes(split_batch(encode_message(write(), "client/a")[0])[0])
-    assert split_batch(pack_batch([one] * 3), limits=SMALL) == [one] * 3
+def test_batch_over_message_limit_is_refused() -> None:
+    encoded = bytes(split_batch(encode_message(make_write(), "client/a")[0])[0])
+    assert split_batch(pack_batch([encoded] * 3), limits=SMALL_LIMITS) == [encoded] * 3
     with pytest.raises(Oversize, match=r"parcel_messages_max \(3\)"):
-        split_batch(pack_batch([one] * 4), limits=SMALL)
+        split_batch(pack_batch([encoded] * 4), limits=SMALL_LIMITS)
 
 
 @pytest.mark.parametrize(
@@ -161,30 +166,32 @@ def test_a_parcel_has_so_many_messages_and_no_more() -> None:
     [
         pytest.param(object(), id="no-message"),
         pytest.param(Tier.SSD, id="enum"),
-        pytest.param(attrs.evolve(write(), token="\ud800"), id="lone-surrogate"),
-        pytest.param(attrs.evolve(write(), blocks=(2**70,)), id="huge-integer"),
-        pytest.param(attrs.evolve(write(), copy=None), id="wrong-type"),
+        pytest.param(attrs.evolve(make_write(), token="\ud800"), id="lone-surrogate"),
+        pytest.param(attrs.evolve(make_write(), blocks=(2**70,)), id="huge-integer"),
+        pytest.param(attrs.evolve(make_write(), copy=None), id="wrong-type"),
         pytest.param(Await(Peer("client/a"), "t", "gone", b"g", node=7), id="a-callers-wrong-type"),  # type: ignore[arg-type]
     ],
 )
-def test_a_value_that_cannot_travel_is_the_senders_own_error(value: Any) -> None:
+def test_unencodable_value_raises_misuse_error(value: Any) -> None:
     with pytest.raises(MisuseError):
         encode_message(value, "client/a")
 
 
-def head_of(tag: str, source: str, store: str, groups: Any, plain: Any, *more: Any) -> bytes:
+def encode_raw_head(
+    tag: str, source: str, store: str, groups: Any, plain: Any, *extra_fields: Any
+) -> bytes:
     """Encode a head frame from raw envelope fields, without validating them."""
     return pack_batch(
         [
             msgspec.msgpack.encode(
-                (source, store, [], groups, int(bool(groups)), (tag, plain), *more)
+                (source, store, [], groups, int(bool(groups)), (tag, plain), *extra_fields)
             )
         ]
     )
 
 
-GOOD = encode_message(write(bytes(65 * KIB)), "client/a")
-PLAIN = msgspec.msgpack.decode(split_batch(GOOD[0])[0])[5][1]
+VALID_FRAMES = encode_message(make_write(bytes(65 * KIB)), "client/a")
+VALID_FIELDS = msgspec.msgpack.decode(split_batch(VALID_FRAMES[0])[0])[5][1]
 
 
 @pytest.mark.parametrize(
@@ -194,27 +201,30 @@ PLAIN = msgspec.msgpack.decode(split_batch(GOOD[0])[0])[5][1]
         ([b""], BadBytes),
         ([b"PF"], BadBytes),
         ([b"GET / HTTP/1.1"], BadBytes),
-        ([b"PF\x01\x00" + bytes(GOOD[0][4:])], WrongVersion),
-        ([PREFIX[:3] + b"\x07" + bytes(GOOD[0][4:])], BadBytes),
-        ([GOOD[0]], BadBytes),
-        ([*GOOD, b""], BadBytes),
-        ([GOOD[0], b"abcd"], BadBytes),
-        ([bytes(GOOD[0]) + b"\x00"], BadBytes),
-        ([head_of("Nobody", "a", "", [], [])], UnknownType),
-        ([head_of("Tick", "a", "", [], [])], UnknownType),
-        ([head_of("Write", "a", "", [], [], 1)], BadBytes),
-        ([head_of("Write", "a", "", [], [])], BadBytes),
-        ([head_of("Write", "a", "", [], {"client": "x"})], BadBytes),
-        ([head_of("Write", "a", "", [], [*PLAIN[:2], [0, 7], *PLAIN[3:]])], BadBytes),
-        ([head_of("Let", "a", "", [[1]], ["c", "t", 1]), b"x"], BadBytes),
-        ([head_of("Write", "a", "", [[]], PLAIN), b""], BadBytes),
-        ([head_of("Write", "a", "", [[-1, 2]], PLAIN), b"x"], BadBytes),
-        ([head_of("Write", "a" * 300, "", [], PLAIN)], Oversize),
-        ([head_of("Write", "a", "", [[2**40]], PLAIN)], Oversize),
-        ([head_of("Write", "a", "", [[60 * MIB]] * 5, PLAIN)], Oversize),
-        ([head_of("Write", "a", "", [[0] * 70_000], PLAIN)], Oversize),
+        ([b"PF\x01\x00" + bytes(VALID_FRAMES[0][4:])], WrongVersion),
+        ([PREFIX[:3] + b"\x07" + bytes(VALID_FRAMES[0][4:])], BadBytes),
+        ([VALID_FRAMES[0]], BadBytes),
+        ([*VALID_FRAMES, b""], BadBytes),
+        ([VALID_FRAMES[0], b"abcd"], BadBytes),
+        ([bytes(VALID_FRAMES[0]) + b"\x00"], BadBytes),
+        ([encode_raw_head("Nobody", "a", "", [], [])], UnknownType),
+        ([encode_raw_head("Tick", "a", "", [], [])], UnknownType),
+        ([encode_raw_head("Write", "a", "", [], [], 1)], BadBytes),
+        ([encode_raw_head("Write", "a", "", [], [])], BadBytes),
+        ([encode_raw_head("Write", "a", "", [], {"client": "x"})], BadBytes),
+        (
+            [encode_raw_head("Write", "a", "", [], [*VALID_FIELDS[:2], [0, 7], *VALID_FIELDS[3:]])],
+            BadBytes,
+        ),
+        ([encode_raw_head("Let", "a", "", [[1]], ["c", "t", 1]), b"x"], BadBytes),
+        ([encode_raw_head("Write", "a", "", [[]], VALID_FIELDS), b""], BadBytes),
+        ([encode_raw_head("Write", "a", "", [[-1, 2]], VALID_FIELDS), b"x"], BadBytes),
+        ([encode_raw_head("Write", "a" * 300, "", [], VALID_FIELDS)], Oversize),
+        ([encode_raw_head("Write", "a", "", [[2**40]], VALID_FIELDS)], Oversize),
+        ([encode_raw_head("Write", "a", "", [[60 * MIB]] * 5, VALID_FIELDS)], Oversize),
+        ([encode_raw_head("Write", "a", "", [[0] * 70_000], VALID_FIELDS)], Oversize),
         ([pack_batch([b"\x91" * 200_000])], BadBytes),
-        ([head_of("Write", "a", "", [], msgspec.Raw(b"\x91" * 900 + b"\x90"))], BadBytes),
+        ([encode_raw_head("Write", "a", "", [], msgspec.Raw(b"\x91" * 900 + b"\x90"))], BadBytes),
         ([pack_batch([b"\xdd\xff\xff\xff\xff"])], BadBytes),
         ([pack_batch([b"\x96\xa1a\xa0\x90\x90\x00\x92\xa5Write\xc6\xff\xff\xff\xff"])], BadBytes),
         ([PREFIX + bytes(MIB)], Oversize),
@@ -223,28 +233,35 @@ PLAIN = msgspec.msgpack.decode(split_batch(GOOD[0])[0])[5][1]
         ([pack_batch([])], BadBytes),
     ],
 )
-def test_foreign_frames_are_refused_by_name(frames: list[Any], error: type[PeerError]) -> None:
+def test_malformed_frames_raise_specific_errors(frames: list[Any], error: type[PeerError]) -> None:
     with pytest.raises(error):
         decode_message(frames)
 
 
-def test_announced_sizes_are_refused_before_the_payload_is_there() -> None:
+def test_oversize_payload_is_refused_from_its_envelope() -> None:
     with pytest.raises(Oversize):
-        decode_envelope(split_batch(head_of("Write", "a", "", [[60 * MIB]] * 5, PLAIN))[0])
+        decode_envelope(
+            split_batch(encode_raw_head("Write", "a", "", [[60 * MIB]] * 5, VALID_FIELDS))[0]
+        )
 
 
-def test_what_is_too_large_is_not_sent_either() -> None:
-    block, whole, count = (
-        write(bytes(17 * KIB)),
-        write(*[bytes(15 * KIB)] * 5),
-        write(*[b"x"] * 101),
+def test_encoding_refuses_oversize_messages() -> None:
+    large_block, large_message, too_many_blocks = (
+        make_write(bytes(17 * KIB)),
+        make_write(*[bytes(15 * KIB)] * 5),
+        make_write(*[b"x"] * 101),
     )
-    for message in (block, whole, count, attrs.evolve(write(), token="x" * 5000)):
+    for message in (
+        large_block,
+        large_message,
+        too_many_blocks,
+        attrs.evolve(make_write(), token="x" * 5000),
+    ):
         with pytest.raises(Oversize):
-            encode_message(message, "client/a", limits=SMALL)
+            encode_message(message, "client/a", limits=SMALL_LIMITS)
 
 
-WRONG_LIMITS = (
+INVALID_LIMITS = (
     ("frame_bytes_max", 1),
     ("assembly_bytes_max", MIB),
     ("head_bytes_max", 99 * MIB),
@@ -253,13 +270,13 @@ WRONG_LIMITS = (
 )
 
 
-def test_limits_that_contradict_each_other_are_refused() -> None:
-    for name, value in WRONG_LIMITS:
+def test_inconsistent_transport_limits_are_refused() -> None:
+    for name, value in INVALID_LIMITS:
         with pytest.raises(ValueError, match="must"):
             Limits(**{name: value})
 
 
-def test_a_deep_or_greedy_head_costs_no_more_than_its_bytes() -> None:
+def test_huge_declared_array_allocates_no_memory() -> None:
     before = sys.getallocatedblocks()
     for size in (0xFFFF, 0xFFFFFFFF):
         with pytest.raises(BadBytes):
@@ -274,7 +291,7 @@ def test_a_deep_or_greedy_head_costs_no_more_than_its_bytes() -> None:
 
 
 @given(st.lists(st.binary(max_size=200), max_size=4))
-def test_random_frames_are_a_typed_error(frames: list[bytes]) -> None:
+def test_random_frames_raise_peer_error(frames: list[bytes]) -> None:
     with pytest.raises(PeerError):
         decode_message(frames)
     with pytest.raises(PeerError):
@@ -282,21 +299,19 @@ def test_random_frames_are_a_typed_error(frames: list[bytes]) -> None:
 
 
 @given(any_message, st.data())
-def test_a_mutated_message_is_decoded_or_refused_and_never_crashes(
-    message: Any, data: st.DataObject
-) -> None:
+def test_mutated_message_is_decoded_or_refused(message: Any, data: st.DataObject) -> None:
     frames = [bytearray(frame) for frame in encode_message(message, "client/a")]
     frame = data.draw(st.sampled_from(frames))
     for _ in range(data.draw(st.integers(1, 4))):
-        at = data.draw(st.integers(0, len(frame)))
-        frame[at : at + data.draw(st.integers(0, 3))] = data.draw(st.binary(max_size=3))
+        offset = data.draw(st.integers(0, len(frame)))
+        frame[offset : offset + data.draw(st.integers(0, 3))] = data.draw(st.binary(max_size=3))
     try:
-        source, got = decode_message(frames)
+        source, decoded = decode_message(frames)
     except PeerError:
         return
-    assert type(got) in TYPES.values()
+    assert type(decoded) in TYPES.values()
     assert isinstance(source, str)
-    encode_message(got, source)  # any accepted message must be valid enough to encode
+    encode_message(decoded, source)  # any accepted message must be valid enough to encode
 
 
 leaves = (
@@ -310,15 +325,15 @@ leaves = (
 
 
 @given(st.recursive(leaves, st.lists), st.sampled_from(list(TYPES)))
-def test_well_formed_nonsense_under_a_known_tag_is_a_typed_error(nonsense: Any, tag: str) -> None:
+def test_arbitrary_fields_are_decoded_or_refused(fields: Any, tag: str) -> None:
     try:
-        _, got = decode_message([head_of(tag, "a", "", [], nonsense)])
+        _, decoded = decode_message([encode_raw_head(tag, "a", "", [], fields)])
     except PeerError:
         return
-    assert type(got).__name__ == tag
+    assert type(decoded).__name__ == tag
 
 
-def test_nothing_on_the_receiving_path_can_execute() -> None:
+def test_decoder_cannot_execute_received_code() -> None:
     for module in (codec, envelope, base):
         names = set(vars(module))
         assert not names & {"pickle", "marshal", "eval", "exec", "importlib", "yaml", "cloudpickle"}
@@ -326,19 +341,19 @@ def test_nothing_on_the_receiving_path_can_execute() -> None:
         decode_message([b"cos\nsystem\n(S'touch marker'\ntR."])
 
 
-def test_a_control_word_travels_like_a_message_but_is_none() -> None:
+def test_control_message_round_trips_outside_registry() -> None:
     assert decode_message(encode_message(Hello("client/a", "1"), "client/a"))[1] == Hello(
         "client/a", "1"
     )
     assert "Hello" not in MESSAGE_TYPES
 
 
-def test_an_order_keeps_the_class_of_its_body() -> None:
+def test_order_round_trip_keeps_body_class() -> None:
     order = orders.Order(0, 1, 2, 3, orders.Free(COPY))
     assert decode_message(encode_message(order, "directory/0")) == ("directory/0", order)
 
 
-def test_landing_copies_blocks_one_after_the_other() -> None:
+def test_copy_blocks_writes_blocks_consecutively() -> None:
     target = bytearray(10)
     assert copy_blocks([b"ab", memoryview(b"xcdx")[1:3], b""], target, 3) == 4
     assert target == b"\0\0\0abcd\0\0\0"
@@ -348,24 +363,24 @@ def test_landing_copies_blocks_one_after_the_other() -> None:
     ("target", "offset"),
     [(bytearray(3), 0), (bytearray(9), 6), (bytearray(9), -1), (b"readonly.", 0)],
 )
-def test_landing_out_of_bounds_is_refused_and_writes_nothing(target: Any, offset: int) -> None:
+def test_copy_blocks_out_of_bounds_writes_nothing(target: Any, offset: int) -> None:
     before = bytes(target)
     with pytest.raises(MisuseError):
         copy_blocks([b"abcd"], target, offset)
     assert bytes(target) == before
 
 
-def test_landing_lets_other_threads_run() -> None:
+def test_copy_blocks_releases_the_gil() -> None:
     block, target = bytearray(64 * MIB), bytearray(64 * MIB)
     ticks, stop = [0], threading.Event()
 
-    def tick() -> None:
+    def count_ticks() -> None:
         while not stop.is_set():
             time.sleep(0.0002)
             ticks[0] += 1
 
     interval = sys.getswitchinterval()
-    thread = threading.Thread(target=tick)
+    thread = threading.Thread(target=count_ticks)
     thread.start()
     sys.setswitchinterval(10)  # switch threads only where the GIL is released explicitly
     try:
@@ -380,17 +395,17 @@ def test_landing_lets_other_threads_run() -> None:
     assert ticked > 0
 
 
-def test_memory_of_frames_is_used_again_when_nobody_looks_at_them_any_more() -> None:
-    spots = BufferPool(2 << 20)
-    first = spots.acquire(1 << 20)
+def test_buffer_pool_reuses_only_unreferenced_buffers() -> None:
+    pool = BufferPool(2 << 20)
+    first = pool.acquire(1 << 20)
     first[:] = b"a" * len(first)
     part = first[5:10].toreadonly()
     del first
-    other = spots.acquire(1 << 20)
+    other = pool.acquire(1 << 20)
     other[:] = b"b" * len(other)
     assert bytes(part) == b"aaaaa"
     del part
-    assert spots.acquire(1 << 20)[:1] == b"a"  # the first buffer's memory is reused
-    many = [spots.acquire(1 << 20) for _ in range(8)]
+    assert pool.acquire(1 << 20)[:1] == b"a"  # the first buffer's memory is reused
+    many = [pool.acquire(1 << 20) for _ in range(8)]
     del many, other
-    assert spots._free_bytes == 2 << 20
+    assert pool._free_bytes == 2 << 20

@@ -20,11 +20,11 @@ from pinfold.transport.envelope import CONTROL_TYPES, USER_INPUT_TYPES
 RELEASED = json.loads(Path(__file__).with_name("released_schema.json").read_text())
 
 
-def describe(hint, schema, path):
+def describe_type(hint, schema, path):
     """Return the name of a type, and add the classes, enums and unions that it uses to `schema`."""
     hint = plain.unwrap_newtype(hint)
     if (members := plain.union_members(hint)) is not None:
-        names = sorted(describe(member, schema, path) for member in members)
+        names = sorted(describe_type(member, schema, path) for member in members)
         if len(set(names) - {"NoneType"}) == 1:
             return " | ".join(names)
         schema[f"union {path}"] = names
@@ -36,16 +36,17 @@ def describe(hint, schema, path):
             if field[0] not in plain.added_field_defaults(hint)
         ]
         schema[f"class {hint.__name__}"] = [
-            describe(kind, schema, f"{hint.__name__}.{name}") + f" {name}" for name, kind in fields
+            describe_type(kind, schema, f"{hint.__name__}.{name}") + f" {name}"
+            for name, kind in fields
         ]
     elif isinstance(hint, type) and issubclass(hint, Enum):
         schema[f"enum {hint.__name__}"] = [f"{member.name}={member.value}" for member in hint]
     elif parts := get_type_hints(hint).values() if plain.is_named_tuple(hint) else get_args(hint):
-        return f"({', '.join(describe(part, schema, path) for part in parts)})"
+        return f"({', '.join(describe_type(part, schema, path) for part in parts)})"
     return getattr(hint, "__name__", "...")
 
 
-def current_schema():
+def build_current_schema():
     schema = {}
     for kind in (
         *RECORD_TYPES.values(),
@@ -53,13 +54,13 @@ def current_schema():
         *USER_INPUT_TYPES,
         *get_args(NodeRequest | HaveRead | ClientMessage),
     ):
-        describe(kind, schema, "")
+        describe_type(kind, schema, "")
     return schema
 
 
 @pytest.mark.parametrize("category", ["class", "enum", "union"])
-def test_released_types_only_grow(category):
-    current = current_schema()
+def test_released_schema_is_only_extended(category):
+    current = build_current_schema()
     for name, released in RELEASED.items():
         if name.startswith(category):
             kept = (

@@ -19,197 +19,204 @@ from pinfold.transport.inproc import NO_FAULTS, Faults, InprocWire, Port
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def stat(number: int) -> requests.NodeStat:
+def make_stat(number: int) -> requests.NodeStat:
     return requests.NodeStat(Peer("a"), str(number))
 
 
-def pair(**options: Any) -> tuple[InprocWire, Port]:
+def make_wire_and_port(**options: Any) -> tuple[InprocWire, Port]:
     """Return a transport with peers `a` and `b`, and the port of `a`."""
     wire = InprocWire(**options)
     wire.port("b")
     return wire, wire.port("a")
 
 
-def balanced(wire: InprocWire) -> bool:
+def is_balanced(wire: InprocWire) -> bool:
     """Return whether the counters account for every message that was sent or duplicated."""
-    c = wire.counters
+    counters = wire.counters
     return (
-        c.sent + c.duplicated
-        == c.delivered + c.lost + c.cut + c.unreachable + c.refused_full + wire.in_flight
+        counters.sent + counters.duplicated
+        == counters.delivered
+        + counters.lost
+        + counters.cut
+        + counters.unreachable
+        + counters.refused_full
+        + wire.in_flight
     )
 
 
-def tokens(wire: InprocWire, now_ms: int = 10**9) -> list[int]:
+def deliver_tokens(wire: InprocWire, now_ms: int = 10**9) -> list[int]:
     """Deliver all messages that are due by `now_ms`, and return their tokens."""
     return [int(delivery.message.token) for delivery in wire.deliver_until(now_ms)]
 
 
-def test_a_perfect_wire_delivers_everything_at_once_and_in_order() -> None:
-    wire, a = pair()
+def test_faultless_wire_delivers_at_once_and_in_order() -> None:
+    wire, a = make_wire_and_port()
     for number in range(100):
-        a.send("b", stat(number))
+        a.send("b", make_stat(number))
     assert wire.next_arrival_ms == 0
-    assert tokens(wire, 0) == list(range(100))
+    assert deliver_tokens(wire, 0) == list(range(100))
     assert wire.next_arrival_ms is None
     assert wire.deliver_next() is None
 
 
-def test_nothing_arrives_before_its_time() -> None:
-    wire, a = pair(faults=Faults(delay_ms=(5, 5)), now_ms=100)
-    a.send("b", stat(1))
+def test_message_arrives_only_after_its_delay() -> None:
+    wire, a = make_wire_and_port(faults=Faults(delay_ms=(5, 5)), now_ms=100)
+    a.send("b", make_stat(1))
     assert wire.deliver_until(104) == []
     (delivery,) = wire.deliver_until(105)
     assert (delivery.at_ms, delivery.source, delivery.target) == (105, "a", "b")
-    a.send("b", stat(2))
+    a.send("b", make_stat(2))
     assert wire.deliver_next() is not None
     assert wire.now_ms == 110
 
 
-def test_without_reordering_a_link_keeps_its_order_whatever_the_delays() -> None:
-    wire, a = pair(seed=3, faults=Faults(delay_ms=(0, 50), duplicate=0.0))
+def test_link_keeps_order_despite_random_delays() -> None:
+    wire, a = make_wire_and_port(seed=3, faults=Faults(delay_ms=(0, 50), duplicate=0.0))
     for number in range(200):
-        a.send("b", stat(number))
-    assert tokens(wire) == list(range(200))
+        a.send("b", make_stat(number))
+    assert deliver_tokens(wire) == list(range(200))
 
 
-def test_faults_are_as_frequent_as_they_were_asked_to_be() -> None:
-    wire, a = pair(seed=1, faults=Faults(loss=0.2, duplicate=0.1, reorder=0.25, delay_ms=(1, 20)))
+def test_wire_faults_occur_at_configured_rates() -> None:
+    wire, a = make_wire_and_port(
+        seed=1, faults=Faults(loss=0.2, duplicate=0.1, reorder=0.25, delay_ms=(1, 20))
+    )
     for number in range(5_000):
         wire.now_ms = number
-        a.send("b", stat(number))
-    arrived = tokens(wire)
+        a.send("b", make_stat(number))
+    arrived = deliver_tokens(wire)
     counters = wire.counters
     assert 900 < counters.lost < 1_100
     assert 330 < counters.duplicated < 470
     assert len(arrived) == 5_000 - counters.lost + counters.duplicated
     overtaken = sum(later < earlier for earlier, later in itertools.pairwise(arrived))
     assert overtaken > 500
-    assert balanced(wire)
+    assert is_balanced(wire)
 
 
-def test_each_link_and_direction_has_its_own_faults_and_its_own_luck() -> None:
-    def run(extra: int) -> list[int]:
-        wire, a = pair(seed=5, faults=Faults(loss=0.5))
+def test_each_link_has_own_faults_and_random_stream() -> None:
+    def run_with_extra_traffic(extra: int) -> list[int]:
+        wire, a = make_wire_and_port(seed=5, faults=Faults(loss=0.5))
         wire.port("c")
         wire.set_faults("a", "c", NO_FAULTS)
         for number in range(50):
-            a.send("b", stat(number))
+            a.send("b", make_stat(number))
             for _ in range(extra):
-                a.send("c", stat(number))
-        got = wire.deliver_until(0)
-        assert sum(delivery.target == "c" for delivery in got) == 50 * extra
-        return [int(delivery.message.token) for delivery in got if delivery.target == "b"]
+                a.send("c", make_stat(number))
+        deliveries = wire.deliver_until(0)
+        assert sum(delivery.target == "c" for delivery in deliveries) == 50 * extra
+        return [int(delivery.message.token) for delivery in deliveries if delivery.target == "b"]
 
-    assert run(0) == run(3)
+    assert run_with_extra_traffic(0) == run_with_extra_traffic(3)
 
 
-def test_a_partition_may_be_one_way() -> None:
-    wire, a = pair()
+def test_one_way_partition_blocks_one_direction() -> None:
+    wire, a = make_wire_and_port()
     b = wire.port("c")
     wire.cut("a", "c", one_way=True)
-    a.send("c", stat(1))
-    b.send("a", stat(2))
-    assert tokens(wire) == [2]
+    a.send("c", make_stat(1))
+    b.send("a", make_stat(2))
+    assert deliver_tokens(wire) == [2]
     wire.heal("c", "a")
-    a.send("c", stat(3))
-    assert tokens(wire) == [3]
-    assert (wire.counters.cut, balanced(wire)) == (1, True)
+    a.send("c", make_stat(3))
+    assert deliver_tokens(wire) == [3]
+    assert (wire.counters.cut, is_balanced(wire)) == (1, True)
 
 
-def test_a_partition_loses_what_is_sent_and_what_is_on_its_way_until_it_heals() -> None:
-    wire, a = pair(faults=Faults(delay_ms=(5, 5)))
+def test_partition_drops_new_and_in_flight_messages() -> None:
+    wire, a = make_wire_and_port(faults=Faults(delay_ms=(5, 5)))
     wire.port("c")
-    a.send("b", stat(1))
+    a.send("b", make_stat(1))
     wire.cut("b", "a")
-    a.send("b", stat(2))
-    a.send("c", stat(3))
-    assert tokens(wire, 50) == [3]
+    a.send("b", make_stat(2))
+    a.send("c", make_stat(3))
+    assert deliver_tokens(wire, 50) == [3]
     assert wire.counters.cut == 2
     assert a.unreachable() == []  # a partition is not reported to the sender
     wire.heal("a", "b")
-    a.send("b", stat(4))
-    assert tokens(wire, 100) == [4]
+    a.send("b", make_stat(4))
+    assert deliver_tokens(wire, 100) == [4]
     wire.cut("a", "b")
     wire.heal_all()
-    a.send("b", stat(5))
-    assert tokens(wire, 200) == [5]
-    assert balanced(wire)
+    a.send("b", make_stat(5))
+    assert deliver_tokens(wire, 200) == [5]
+    assert is_balanced(wire)
 
 
-def test_time_does_not_run_ahead_over_messages_that_a_partition_ate() -> None:
-    wire, a = pair(faults=Faults(delay_ms=(5, 5)))
-    a.send("b", stat(1))
+def test_dropped_messages_do_not_advance_the_clock() -> None:
+    wire, a = make_wire_and_port(faults=Faults(delay_ms=(5, 5)))
+    a.send("b", make_stat(1))
     wire.set_faults("a", "b", Faults(delay_ms=(500, 500)))
-    a.send("b", stat(2))
+    a.send("b", make_stat(2))
     wire.cut("a", "b")
     assert wire.deliver_until(10) == []
     assert wire.now_ms == 10
 
 
-def test_a_peer_that_is_not_there_is_told_to_be_unreachable_once() -> None:
-    wire, a = pair()
-    a.send("b", stat(0))
+def test_missing_peer_is_reported_unreachable_once() -> None:
+    wire, a = make_wire_and_port()
+    a.send("b", make_stat(0))
     wire.remove("b")
     for number in range(3):
-        a.send("b", stat(number))
-        a.send("nobody", stat(number))
+        a.send("b", make_stat(number))
+        a.send("nobody", make_stat(number))
     assert [event.peer for event in a.unreachable()] == ["b", "nobody"]
     assert a.unreachable() == []
     assert wire.deliver_until(0) == []
     wire.port("b")
-    a.send("b", stat(9))
-    assert tokens(wire, 0) == [9]
-    assert balanced(wire)
+    a.send("b", make_stat(9))
+    assert deliver_tokens(wire, 0) == [9]
+    assert is_balanced(wire)
 
 
-def test_two_peers_of_one_name_are_refused() -> None:
-    wire, _ = pair()
+def test_duplicate_port_name_is_refused() -> None:
+    wire, _ = make_wire_and_port()
     with pytest.raises(MisuseError, match="already has a port"):
         wire.port("a")
 
 
-def test_the_wire_is_bounded_and_says_so() -> None:
-    wire, a = pair(limits=Limits(in_flight_max=3))
+def test_full_wire_refuses_and_reports_unreachable() -> None:
+    wire, a = make_wire_and_port(limits=Limits(in_flight_max=3))
     for number in range(5):
-        a.send("b", stat(number))
+        a.send("b", make_stat(number))
     assert wire.counters.refused_full == 2
     assert [event.peer for event in a.unreachable()] == ["b"]
-    assert tokens(wire) == [0, 1, 2]
-    assert balanced(wire)
+    assert deliver_tokens(wire) == [0, 1, 2]
+    assert is_balanced(wire)
 
 
-def test_pump_runs_conversations_and_stops_those_without_end() -> None:
+def test_dispatch_runs_handlers_and_stops_livelock() -> None:
     wire = InprocWire(faults=Faults(delay_ms=(2, 2)))
     ports: dict[str, Port] = {}
-    heard: list[tuple[str, int, int]] = []
+    received: list[tuple[str, int, int]] = []
 
-    def handler(name: str, other: str, until: int) -> Any:
-        def handle(source: str, message: Any) -> None:
+    def make_handler(name: str, other: str, until: int) -> Any:
+        def handle_message(source: str, message: Any) -> None:
             number = int(message.token)
-            heard.append((source, number, wire.now_ms))
+            received.append((source, number, wire.now_ms))
             if number < until:
-                ports[name].send(other, stat(number + 1))
+                ports[name].send(other, make_stat(number + 1))
 
-        return handle
+        return handle_message
 
-    ports["a"] = wire.port("a", handler("a", "b", 4))
-    ports["b"] = wire.port("b", handler("b", "a", 4))
-    ports["a"].send("b", stat(1))
+    ports["a"] = wire.port("a", make_handler("a", "b", 4))
+    ports["b"] = wire.port("b", make_handler("b", "a", 4))
+    ports["a"].send("b", make_stat(1))
     assert wire.dispatch_until(5) == 2
     assert wire.dispatch_until(100) == 2
-    assert heard == [("a", 1, 2), ("b", 2, 4), ("a", 3, 6), ("b", 4, 8)]
+    assert received == [("a", 1, 2), ("b", 2, 4), ("a", 3, 6), ("b", 4, 8)]
     wire.set_all_faults(NO_FAULTS)
     wire.remove("b")
-    ports["b"] = wire.port("b", handler("b", "a", 10**9))
+    ports["b"] = wire.port("b", make_handler("b", "a", 10**9))
     wire.remove("a")
-    ports["a"] = wire.port("a", handler("a", "b", 10**9))
-    ports["a"].send("b", stat(1))
+    ports["a"] = wire.port("a", make_handler("a", "b", 10**9))
+    ports["a"].send("b", make_stat(1))
     with pytest.raises(MisuseError, match="no quiescence"):
         wire.dispatch_until(100, deliveries_max=50)
 
 
-def test_through_the_codec_bytes_arrive_as_views_and_what_cannot_travel_is_refused() -> None:
-    wire, a = pair(through_codec=True)
+def test_codec_mode_serializes_and_validates_messages() -> None:
+    wire, a = make_wire_and_port(through_codec=True)
     write = requests.Write(
         Peer("a"), "t", CopyId(0, 1, 0), (0, 1), (7, 8), (b"abc", bytearray(b"de"))
     )
@@ -223,8 +230,8 @@ def test_through_the_codec_bytes_arrive_as_views_and_what_cannot_travel_is_refus
         a.send("b", object())
 
 
-def test_faults_that_make_no_sense_are_refused() -> None:
-    for wrong in (
+def test_invalid_fault_parameters_are_refused() -> None:
+    for invalid in (
         {"loss": 1.1},
         {"duplicate": -0.1},
         {"delay_ms": (5, 1)},
@@ -232,7 +239,7 @@ def test_faults_that_make_no_sense_are_refused() -> None:
         {"reorder_ms": -1},
     ):
         with pytest.raises(ValueError, match=r"probabilities|delays"):
-            Faults(**wrong)  # type: ignore[arg-type]
+            Faults(**invalid)  # type: ignore[arg-type]
 
 
 SCRIPT = """
@@ -254,8 +261,8 @@ print(wire.counters)
 GOLDEN = ["1 directory/0 node/n1 0", "5 node/n1 directory/0 1", "14 client/x node/n2 3"]
 
 
-def test_the_same_seed_gives_the_same_run_under_any_hash_seed() -> None:
-    def run(hash_seed: str) -> str:
+def test_inproc_wire_is_independent_of_hash_seed() -> None:
+    def run_with_hash_seed(hash_seed: str) -> str:
         env = os.environ | {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(ROOT)}
         return subprocess.run(
             [sys.executable, "-c", SCRIPT],
@@ -266,7 +273,7 @@ def test_the_same_seed_gives_the_same_run_under_any_hash_seed() -> None:
             check=True,
         ).stdout
 
-    runs = {run(hash_seed) for hash_seed in ("0", "1", "4242")}
+    runs = {run_with_hash_seed(hash_seed) for hash_seed in ("0", "1", "4242")}
     assert len(runs) == 1
     # Golden output: other Python versions and later versions of this transport must draw the same
     # random numbers.
@@ -286,16 +293,16 @@ def test_the_same_seed_gives_the_same_run_under_any_hash_seed() -> None:
         st.sampled_from(["send", "due", "next", "cut", "heal", "remove", "back"]), max_size=60
     ),
 )
-def test_every_message_is_accounted_for_and_time_never_goes_back(
+def test_wire_counts_every_message_and_time_is_monotonic(
     seed: int, faults: Faults, script: list[str]
 ) -> None:
-    wire, a = pair(seed=seed, faults=faults)
-    gone = False
-    for word in script:
+    wire, a = make_wire_and_port(seed=seed, faults=faults)
+    is_removed = False
+    for action in script:
         before = wire.now_ms
-        match word:
+        match action:
             case "send":
-                a.send("b", stat(1))
+                a.send("b", make_stat(1))
             case "due":
                 assert all(
                     delivery.at_ms <= before + 3 for delivery in wire.deliver_until(before + 3)
@@ -306,11 +313,11 @@ def test_every_message_is_accounted_for_and_time_never_goes_back(
                 wire.cut("a", "b")
             case "heal":
                 wire.heal("a", "b")
-            case "remove" if not gone:
+            case "remove" if not is_removed:
                 wire.remove("b")
-                gone = True
-            case "back" if gone:
+                is_removed = True
+            case "back" if is_removed:
                 wire.port("b")
-                gone = False
+                is_removed = False
         assert wire.now_ms >= before
-        assert balanced(wire)
+        assert is_balanced(wire)

@@ -21,7 +21,7 @@ from tests.support.strategies import any_value
 
 
 @define(frozen=True)
-class Frozen:
+class FrozenSample:
     """A class whose fields cannot be assigned after construction."""
 
     ratio: float | None
@@ -30,20 +30,22 @@ class Frozen:
     data: bytes = b""
 
 
-def _even(_: Any, __: Any, value: int) -> None:
+def _check_even(_: Any, __: Any, value: int) -> None:
     if value % 2:
         raise ValueError(f"{value} is odd")
 
 
 @define
-class Picky:
+class ValidatedSample:
     """A class whose constructor validates its field."""
 
-    even: int = field(validator=_even)
+    even: int = field(validator=_check_even)
 
 
-KINDS = {kind.__name__: kind for kind in (*TYPES.values(), *RECORD_TYPES.values(), Sample, Frozen)}
-WRONG = (
+KINDS = {
+    kind.__name__: kind for kind in (*TYPES.values(), *RECORD_TYPES.values(), Sample, FrozenSample)
+}
+REPLACEMENTS = (
     None,
     True,
     0,
@@ -64,17 +66,20 @@ WRONG = (
 )
 
 
-def spoilt(plain: Any) -> Iterator[Any]:
+def generate_mutations(plain: Any) -> Iterator[Any]:
     """Yield every variant of `plain` with one element replaced, removed or appended."""
-    yield from WRONG
+    yield from REPLACEMENTS
     if isinstance(plain, list | tuple):
         yield [*plain, None]
-        for at, part in enumerate(plain):
-            yield [*plain[:at], *plain[at + 1 :]]
-            yield from ([*plain[:at], wrong, *plain[at + 1 :]] for wrong in spoilt(part))
+        for index, part in enumerate(plain):
+            yield [*plain[:index], *plain[index + 1 :]]
+            yield from (
+                [*plain[:index], mutated, *plain[index + 1 :]]
+                for mutated in generate_mutations(part)
+            )
 
 
-def said(decode: Any, data: Any) -> str:
+def describe_decoded(decode: Any, data: Any) -> str:
     """Return the repr of the decoded value, or "refused".
 
     Unlike equality, a repr distinguishes an enum from its number and a named tuple from a tuple.
@@ -86,32 +91,32 @@ def said(decode: Any, data: Any) -> str:
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=KINDS)
-def test_a_packer_says_what_the_plain_form_says(kind: type) -> None:
+def test_packer_matches_plain_form(kind: type) -> None:
     packer = Packer(kind)
 
     @settings(max_examples=5)
     @given(any_value(kind))
-    def same(value: Any) -> None:
+    def check_agreement(value: Any) -> None:
         data = packer.encode(value)
         assert data == msgspec.msgpack.encode(pack(value))
         assert packer.decode(data) == value
-        for plain in spoilt(pack(value)):
+        for plain in generate_mutations(pack(value)):
             data = msgspec.msgpack.encode(plain)
-            assert said(packer.decode, data) == said(
+            assert describe_decoded(packer.decode, data) == describe_decoded(
                 lambda data: unpack(kind, msgspec.msgpack.decode(data)), data
             ), plain
 
-    same()
+    check_agreement()
 
 
-def test_a_constructor_that_does_more_than_set_fields_is_asked() -> None:
-    packer = Packer(Picky)
-    assert packer.decode(packer.encode(Picky(2))) == Picky(2)
+def test_packer_runs_constructor_validators() -> None:
+    packer = Packer(ValidatedSample)
+    assert packer.decode(packer.encode(ValidatedSample(2))) == ValidatedSample(2)
     with pytest.raises(PlainError, match="1 is odd"):
         packer.decode(msgspec.msgpack.encode([1]))
 
 
-def test_a_refusal_names_the_field() -> None:
+def test_packer_error_names_the_field() -> None:
     small = Sample("n", b"", 1, 1.0, True, CopyId(0, 1, 2))
     plain = list(pack(small))
     plain[5] = (0, "1", 2)
@@ -124,12 +129,12 @@ def test_a_refusal_names_the_field() -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"\xc1", b"\x91" * 100_000, b"\xdd\xff\xff\xff\xff", b"\x91\xa1\xff"]
 )
-def test_what_is_no_messagepack_is_refused(data: bytes) -> None:
+def test_packer_refuses_invalid_messagepack(data: bytes) -> None:
     with pytest.raises(PlainError):
         Packer(Sample).decode(data)
 
 
-def test_what_cannot_be_encoded_is_refused() -> None:
+def test_packer_refuses_unencodable_values() -> None:
     for wrong in (
         None,
         Sample("\ud800", b"", 1, 1.0, True, CopyId(0, 1, 2)),
@@ -142,62 +147,68 @@ def test_what_cannot_be_encoded_is_refused() -> None:
 @pytest.mark.parametrize(
     "wrong",
     [
-        pytest.param(Frozen(1, (), ()), id="integer-for-float"),
-        pytest.param(Frozen(1.0, [(Tier.SSD, 1.0)], ()), id="list-for-tuple"),  # type: ignore[arg-type]
-        pytest.param(Frozen(1.0, ([Tier.SSD, 1.0],), ()), id="list-for-pair"),  # type: ignore[arg-type]
-        pytest.param(Frozen(1.0, (), (Sample,)), id="class-for-copy"),  # type: ignore[arg-type]
-        pytest.param(Picky(2), id="another-class"),
-        pytest.param(Frozen(1.0, (), (), bytearray(b"x")), id="buffer-for-bytes"),  # type: ignore[arg-type]
+        pytest.param(FrozenSample(1, (), ()), id="integer-for-float"),
+        pytest.param(FrozenSample(1.0, [(Tier.SSD, 1.0)], ()), id="list-for-tuple"),  # type: ignore[arg-type]
+        pytest.param(FrozenSample(1.0, ([Tier.SSD, 1.0],), ()), id="list-for-pair"),  # type: ignore[arg-type]
+        pytest.param(FrozenSample(1.0, (), (Sample,)), id="class-for-copy"),  # type: ignore[arg-type]
+        pytest.param(ValidatedSample(2), id="another-class"),
+        pytest.param(FrozenSample(1.0, (), (), bytearray(b"x")), id="buffer-for-bytes"),  # type: ignore[arg-type]
     ],
 )
-def test_what_would_come_back_as_something_else_is_refused(wrong: Any) -> None:
+def test_packer_refuses_values_that_would_not_round_trip(wrong: Any) -> None:
     with pytest.raises(PlainError, match="expected a"):
-        Packer(Frozen).encode(wrong)
+        Packer(FrozenSample).encode(wrong)
 
 
-def test_a_checked_value_is_one_that_will_be_let_in() -> None:
+def test_encode_checked_refuses_undecodable_values() -> None:
     packer = Packer(Sample)
     wrong = Sample("n", b"", "1", 1.0, True, CopyId(0, 1, 2))  # type: ignore[arg-type]
     with pytest.raises(PlainError, match=r"^Sample\.count: expected an integer"):
         packer.encode_checked(wrong)
-    assert said(packer.decode, packer.encode(wrong)) == "refused"
+    assert describe_decoded(packer.decode, packer.encode(wrong)) == "refused"
 
 
 @define
-class Before:
+class OldMessage:
     count: int
 
 
 @define
-class After:
+class ExtendedMessage:
     count: int
     copy: CopyId = added_field(CopyId(0, 0, 0))
-    inner: Before | None = added_field(None)
+    inner: OldMessage | None = added_field(None)
 
 
 @define
-class Novel:
+class NewMessage:
     def for_protocol_8(self):
-        return Before(8)
+        return OldMessage(8)
 
 
-def test_added_fields_cost_nothing_until_they_are_set():
-    assert Packer(After).encode(After(1)) == Packer(Before).encode(Before(1))
-    assert Packer(After).decode(Packer(Before).encode(Before(1))) == After(1) == unpack(After, (1,))
-    test_a_packer_says_what_the_plain_form_says(After)
+def test_added_fields_take_no_bytes_until_set():
+    assert Packer(ExtendedMessage).encode(ExtendedMessage(1)) == Packer(OldMessage).encode(
+        OldMessage(1)
+    )
+    assert (
+        Packer(ExtendedMessage).decode(Packer(OldMessage).encode(OldMessage(1)))
+        == ExtendedMessage(1)
+        == unpack(ExtendedMessage, (1,))
+    )
+    test_packer_matches_plain_form(ExtendedMessage)
 
 
-def test_unknown_trailing_fields_are_ignored_only_in_messages():
-    data = Packer(After).encode(After(1, inner=Before(2)))
-    assert Packer(Before, Dialect.TOLERANT).decode(data) == Before(1)
+def test_only_tolerant_packer_ignores_trailing_fields():
+    data = Packer(ExtendedMessage).encode(ExtendedMessage(1, inner=OldMessage(2)))
+    assert Packer(OldMessage, Dialect.TOLERANT).decode(data) == OldMessage(1)
     with pytest.raises(PlainError):
-        Packer(Before).decode(data)
+        Packer(OldMessage).decode(data)
 
 
-def test_protocol_8_gets_neither_added_fields_nor_new_classes():
-    assert Packer(Before).decode(
-        Packer(After, Dialect.PROTOCOL_8).encode(After(1, inner=Before(2)))
-    ) == Before(1)
-    assert Packer(Before | Picky).decode(
-        Packer(Before | Picky | Novel, Dialect.PROTOCOL_8).encode(Novel())
-    ) == Before(8)
+def test_protocol_8_omits_added_fields_and_new_classes():
+    assert Packer(OldMessage).decode(
+        Packer(ExtendedMessage, Dialect.PROTOCOL_8).encode(ExtendedMessage(1, inner=OldMessage(2)))
+    ) == OldMessage(1)
+    assert Packer(OldMessage | ValidatedSample).decode(
+        Packer(OldMessage | ValidatedSample | NewMessage, Dialect.PROTOCOL_8).encode(NewMessage())
+    ) == OldMessage(8)

@@ -52,62 +52,62 @@ LIMITS = Limits(
     st.lists(st.one_of(st.integers(1, 20_000), st.just("send"), st.just("clear")), max_size=40),
     st.integers(0, 2),
 )
-def test_an_outbox_counts_right_keeps_order_and_stays_within_its_limits(
-    script: list[Any], frames: int
-) -> None:
+def test_outbox_keeps_counts_order_and_limits(script: list[Any], frames: int) -> None:
     total = QueuedTotal()
-    box, waiting, sent, number = Outbox(LIMITS, total), [], [], 0
-    for word in script:
-        if word == "clear":
-            unfinished = len({shot[0] for shot in waiting})
-            assert box.clear() == unfinished
+    outbox, waiting, sent, number = Outbox(LIMITS, total), [], [], 0
+    for action in script:
+        if action == "clear":
+            unfinished = len({frame[0] for frame in waiting})
+            assert outbox.clear() == unfinished
             waiting = []
-        elif word == "send":
-            room = [2]
+        elif action == "send":
+            budget = [2]
 
-            def send(shot: OutgoingFrame, room: list[int] = room) -> bool:
-                room[0] -= 1
-                if room[0] >= 0:
+            def send_frame(frame: OutgoingFrame, budget: list[int] = budget) -> bool:
+                budget[0] -= 1
+                if budget[0] >= 0:
                     sent.extend(
-                        map(bytes, split_batch(shot)) if shot.startswith(PREFIX) else [shot]
+                        map(bytes, split_batch(frame)) if frame.startswith(PREFIX) else [frame]
                     )
-                return room[0] >= 0
+                return budget[0] >= 0
 
             before = len(sent)
-            box.flush(send)
+            outbox.flush(send_frame)
             assert sent[before:] == waiting[: len(sent) - before]
             waiting = waiting[len(sent) - before :]
         else:
             number += 1
             envelope, *parts = [bytes([number, part]) for part in range(frames + 1)]
-            room_left = box.messages < 5 and box.bytes + word <= 64 * KIB
-            assert box.put(envelope, parts, word) == room_left
-            waiting += [envelope, *parts] if room_left else []
-        assert box.messages == len({shot[0] for shot in waiting})
-        assert 0 <= box.bytes <= 64 * KIB
-        assert (box.bytes == 0) == (box.messages == 0)
-        assert total.bytes == box.bytes
+            fits = outbox.messages < 5 and outbox.bytes + action <= 64 * KIB
+            assert outbox.put(envelope, parts, action) == fits
+            waiting += [envelope, *parts] if fits else []
+        assert outbox.messages == len({frame[0] for frame in waiting})
+        assert 0 <= outbox.bytes <= 64 * KIB
+        assert (outbox.bytes == 0) == (outbox.messages == 0)
+        assert total.bytes == outbox.bytes
 
 
-def test_an_outbox_is_bounded_in_bytes() -> None:
-    box = Outbox(LIMITS, QueuedTotal())
-    assert box.put(b"x", [], 40 * KIB)
-    assert not box.put(b"x", [], 24 * KIB + 1)
-    assert box.put(b"x", [], 24 * KIB)
+def test_outbox_is_bounded_in_bytes() -> None:
+    outbox = Outbox(LIMITS, QueuedTotal())
+    assert outbox.put(b"x", [], 40 * KIB)
+    assert not outbox.put(b"x", [], 24 * KIB + 1)
+    assert outbox.put(b"x", [], 24 * KIB)
 
 
-def test_small_messages_leave_together_up_to_a_size_and_a_number() -> None:
-    box, shots = Outbox(attrs.evolve(LIMITS, outbox_messages_max=99), QueuedTotal()), []
+def test_outbox_batches_up_to_size_and_count_limits() -> None:
+    outbox, frames = Outbox(attrs.evolve(LIMITS, outbox_messages_max=99), QueuedTotal()), []
     for size in (40, 40, 40, 1, 1, 1, 200, 1):
-        assert box.put(bytes(size), [], size)
-    assert box.has_frames
-    box.flush(lambda shot: shots.append([len(one) for one in split_batch(shot)]) or True)
-    assert shots == [[40, 40], [40, 1, 1], [1], [200], [1]]
-    assert box.put(b"x", [], 1)
-    assert not box.has_frames  # the batch stays open for more messages
+        assert outbox.put(bytes(size), [], size)
+    assert outbox.has_frames
+    outbox.flush(
+        lambda frame: frames.append([len(message) for message in split_batch(frame)]) or True
+    )
+    assert frames == [[40, 40], [40, 1, 1], [1], [200], [1]]
+    assert outbox.put(b"x", [], 1)
+    assert not outbox.has_frames  # the batch stays open for more messages
 
 
-def test_a_part_label_is_recognised_and_nothing_else_is() -> None:
+def test_only_valid_payload_frames_are_parsed() -> None:
     assert parse_payload_frame(memoryview(pack_part_header(3, 2**40) + b"frame")) == (
         3,
         2**40,
@@ -115,90 +115,93 @@ def test_a_part_label_is_recognised_and_nothing_else_is() -> None:
     )
     for head in (b"", b"PF and so on", b"XX" + pack_part_header(1, 1)[2:]):
         assert parse_payload_frame(memoryview(head)) is None
-    for foreign in (pack_part_header(1, 1)[:-1], b"PP\x63" + pack_part_header(1, 1)[3:]):
+    for malformed in (pack_part_header(1, 1)[:-1], b"PP\x63" + pack_part_header(1, 1)[3:]):
         with pytest.raises(BadBytes):
-            parse_payload_frame(memoryview(foreign))
+            parse_payload_frame(memoryview(malformed))
 
 
-def test_an_identity_has_one_connection_and_a_connection_one_identity() -> None:
-    seats, alive = InboundTable(LIMITS, QueuedTotal()), {b"1", b"2", b"3"}
-    admit = lambda identity, route: seats.admit_peer(identity, route, alive.__contains__)[0]  # noqa: E731
+def test_identities_and_connections_map_one_to_one() -> None:
+    table, alive = InboundTable(LIMITS, QueuedTotal()), {b"1", b"2", b"3"}
+
+    def admit(identity, routing_id):
+        return table.admit_peer(identity, routing_id, alive.__contains__)[0]
+
     assert admit("a", b"1") == ""
     assert admit("a", b"1") == ""
     assert admit("a", b"2") == "IdentityTaken"
     assert admit("b", b"1") == "WrongSource"
     alive.discard(b"1")
     assert admit("a", b"2") == ""
-    seat = seats.find_by_identity("a")
-    assert seat is not None
-    assert seat.routing_id == b"2"
-    assert seats.find_by_routing_id(b"1") is None
-    seat.outbox.put(b"x", [], 1)
-    assert seats.remove_link(seat) == 1
-    assert seats.remove_link(seat) == 0
-    assert len(seats) == 0
+    inbound = table.find_by_identity("a")
+    assert inbound is not None
+    assert inbound.routing_id == b"2"
+    assert table.find_by_routing_id(b"1") is None
+    inbound.outbox.put(b"x", [], 1)
+    assert table.remove_link(inbound) == 1
+    assert table.remove_link(inbound) == 0
+    assert len(table) == 0
 
 
-def test_seats_are_given_away_only_when_their_connection_is_gone() -> None:
-    seats, alive = InboundTable(LIMITS, QueuedTotal()), {b"1", b"2", b"3", b"4"}
-    for route in (b"1", b"2", b"3"):
-        assert seats.admit_peer(route.decode(), route, alive.__contains__)[0] == ""
-    assert seats.admit_peer("4", b"4", alive.__contains__)[0] == "WireBusy"
+def test_full_inbound_table_evicts_only_dead_connections() -> None:
+    table, alive = InboundTable(LIMITS, QueuedTotal()), {b"1", b"2", b"3", b"4"}
+    for routing_id in (b"1", b"2", b"3"):
+        assert table.admit_peer(routing_id.decode(), routing_id, alive.__contains__)[0] == ""
+    assert table.admit_peer("4", b"4", alive.__contains__)[0] == "WireBusy"
     alive.discard(b"2")
-    assert seats.admit_peer("4", b"4", alive.__contains__)[0] == ""
-    assert seats.find_by_identity("2") is None
-    assert len(seats) == 3
+    assert table.admit_peer("4", b"4", alive.__contains__)[0] == ""
+    assert table.find_by_identity("2") is None
+    assert len(table) == 3
 
 
-def framed(*data: bytes) -> tuple[Envelope, list[bytes]]:
+def make_frames(*data: bytes) -> tuple[Envelope, list[bytes]]:
     """Return the envelope and the payload frames of a write of `data`."""
     message = requests.Write(Peer("a"), "t", CopyId(0, 1, 0), (), (), data)
     envelope, payload = encode_envelope(message, "a", store="", limits=LIMITS, number=9)
     return decode_envelope(envelope, limits=LIMITS), [
-        bytes(copy_if_borrowed(shot)) for shot in build_payload_frames(payload, 9)
+        bytes(copy_if_borrowed(frame)) for frame in build_payload_frames(payload, 9)
     ]
 
 
-def add(assembler: Assembler, shot: bytes, connection: str = "c") -> Any:
-    part = parse_payload_frame(memoryview(shot))
+def add_payload_frame(assembler: Assembler, frame: bytes, connection: str = "c") -> Any:
+    part = parse_payload_frame(memoryview(frame))
     assert part is not None
     return assembler.add_frame(connection, *part)
 
 
-def test_a_message_is_assembled_from_its_frames_in_order() -> None:
+def test_message_is_assembled_from_frames_in_order() -> None:
     assembler = Assembler(LIMITS, Counters())
-    envelope, shots = framed(b"a" * 2_000, b"b" * 600, b"c" * 10)
+    envelope, frames = make_frames(b"a" * 2_000, b"b" * 600, b"c" * 10)
     assembler.begin_message("c", "a", envelope, 0)
-    assert [add(assembler, shot) for shot in shots[:-1]] == [None, None]
-    done = add(assembler, shots[-1])
+    assert [add_payload_frame(assembler, frame) for frame in frames[:-1]] == [None, None]
+    done = add_payload_frame(assembler, frames[-1])
     assert done is not None
     assert done[0] == "a"
     assert [bytes(view) for view in done[1].data] == [b"a" * 2_000, b"b" * 600, b"c" * 10]
 
 
-def test_gaps_repetitions_wrong_sizes_and_strays_drop_the_message_and_are_counted() -> None:
-    envelope, shots = framed(b"a" * 2_000, b"b" * 600)
-    for shot in (shots[1], pack_part_header(1, 8) + shots[0][PART_HEADER_BYTES:]):
+def test_assembler_drops_and_counts_broken_sequences() -> None:
+    envelope, frames = make_frames(b"a" * 2_000, b"b" * 600)
+    for frame in (frames[1], pack_part_header(1, 8) + frames[0][PART_HEADER_BYTES:]):
         counters = Counters()
         assembler = Assembler(LIMITS, counters)
         assembler.begin_message("c", "a", envelope, 0)
-        assert add(assembler, shot) is None
+        assert add_payload_frame(assembler, frame) is None
         assert (counters.stray_parts, counters.incomplete) == (1, 1)
     counters = Counters()
     assembler = Assembler(LIMITS, counters)
     assembler.begin_message("c", "a", envelope, 0)
     with pytest.raises(BadBytes):
-        add(assembler, shots[0] + b"another size")
-    assert add(assembler, shots[0], "other") is None
+        add_payload_frame(assembler, frames[0] + b"another size")
+    assert add_payload_frame(assembler, frames[0], "other") is None
     assembler.begin_message("c", "a", envelope, 0)
     assembler.begin_message("c", "a", envelope, 0)
     assert (counters.stray_parts, counters.incomplete) == (1, 2)
 
 
-def test_incomplete_messages_are_bounded_in_bytes_and_in_time() -> None:
+def test_partial_messages_are_bounded_in_bytes_and_time() -> None:
     counters = Counters()
     assembler = Assembler(LIMITS, counters)
-    large, _ = framed(*[b"x" * 15_000] * 4)
+    large, _ = make_frames(*[b"x" * 15_000] * 4)
     assembler.begin_message("c", "a", large, 0)
     with pytest.raises(Oversize, match="assembly_bytes_max"):
         assembler.begin_message("d", "a", large, 0)
@@ -206,86 +209,84 @@ def test_incomplete_messages_are_bounded_in_bytes_and_in_time() -> None:
     assert counters.incomplete == 0
     assembler.drop_expired(100)
     assert counters.incomplete == 1
-    half, _ = framed(*[b"x" * 8 * KIB] * 4)
+    half, _ = make_frames(*[b"x" * 8 * KIB] * 4)
     assembler.begin_message("d", "a", half, 0)
     assembler.begin_message("e", "a", half, 0)
     with pytest.raises(Oversize, match="assembly_bytes_max"):
-        assembler.begin_message("f", "a", framed(b"x" * KIB)[0], 0)
+        assembler.begin_message("f", "a", make_frames(b"x" * KIB)[0], 0)
 
 
-def link() -> Link:
+def make_link() -> Link:
     return Link(Peer("tcp://x"), LIMITS, QueuedTotal(), 0)
 
 
-def test_a_link_greets_until_it_is_welcomed_and_believes_only_the_answer_to_its_last_greeting() -> (
-    None
-):
-    it = link()
-    assert it.is_usable
-    assert it.take_due_hello("me", 0) is None
-    it.on_connected("1", 5)
-    assert it.take_due_hello("me", 5) == Hello("me", "1")
-    assert it.take_due_hello("me", 14) is None
-    assert it.take_due_hello("me", 15) == Hello("me", "1")
-    it.on_connected("2", 20)
-    assert not it.on_welcome("1", 25)
-    assert not it.on_welcome("", 25)
-    assert it.on_welcome("2", 25)
-    assert it.state is LinkState.UP
-    assert it.take_due_hello("me", 1_000) is None
-    assert it.detect_timeout(1_000) is None
+def test_link_repeats_hello_until_matching_welcome() -> None:
+    link = make_link()
+    assert link.is_usable
+    assert link.take_due_hello("me", 0) is None
+    link.on_connected("1", 5)
+    assert link.take_due_hello("me", 5) == Hello("me", "1")
+    assert link.take_due_hello("me", 14) is None
+    assert link.take_due_hello("me", 15) == Hello("me", "1")
+    link.on_connected("2", 20)
+    assert not link.on_welcome("1", 25)
+    assert not link.on_welcome("", 25)
+    assert link.on_welcome("2", 25)
+    assert link.state is LinkState.UP
+    assert link.take_due_hello("me", 1_000) is None
+    assert link.detect_timeout(1_000) is None
 
 
-def test_a_server_that_falls_silent_is_greeted_and_given_up_only_if_it_does_not_answer() -> None:
-    it = link()
-    it.on_connected("1", 0)
-    assert it.on_welcome("1", 0)
-    it.on_activity(50)
-    assert it.take_due_hello("me", 50 + LIMITS.heartbeat_ms - 1) is None
+def test_silent_server_fails_only_after_unanswered_hello() -> None:
+    link = make_link()
+    link.on_connected("1", 0)
+    assert link.on_welcome("1", 0)
+    link.on_activity(50)
+    assert link.take_due_hello("me", 50 + LIMITS.heartbeat_ms - 1) is None
     # This process stalled for a long time. It sent no Hello, so the server has not failed to
     # respond.
     late = 50 + 10 * LIMITS.heartbeat_timeout_ms
-    assert it.detect_timeout(late) is None
-    assert it.take_due_hello("me", late) == Hello("me", "1")
-    assert it.detect_timeout(late + LIMITS.heartbeat_timeout_ms - 1) is None
-    it.on_activity(late + LIMITS.heartbeat_timeout_ms - 1)
-    assert it.detect_timeout(late + LIMITS.heartbeat_timeout_ms) is None
+    assert link.detect_timeout(late) is None
+    assert link.take_due_hello("me", late) == Hello("me", "1")
+    assert link.detect_timeout(late + LIMITS.heartbeat_timeout_ms - 1) is None
+    link.on_activity(late + LIMITS.heartbeat_timeout_ms - 1)
+    assert link.detect_timeout(late + LIMITS.heartbeat_timeout_ms) is None
     again = late + 2 * LIMITS.heartbeat_timeout_ms
-    assert it.take_due_hello("me", again) == Hello("me", "1")
+    assert link.take_due_hello("me", again) == Hello("me", "1")
     # The Hello is repeated, because a full queue may have dropped the first.
-    assert it.take_due_hello("me", again + LIMITS.heartbeat_ms) == Hello("me", "1")
-    assert it.detect_timeout(again + LIMITS.heartbeat_timeout_ms) is LinkState.SILENT
+    assert link.take_due_hello("me", again + LIMITS.heartbeat_ms) == Hello("me", "1")
+    assert link.detect_timeout(again + LIMITS.heartbeat_timeout_ms) is LinkState.SILENT
 
 
-@pytest.mark.parametrize(("greeted", "state"), [(False, LinkState.DOWN), (True, LinkState.SILENT)])
-def test_a_link_that_hears_nothing_is_given_up_and_may_come_back(
-    greeted: bool, state: LinkState
-) -> None:
-    it = link()
-    if greeted:
-        it.on_connected("1", 0)
-    it.outbox.put(b"x", [], 1)
-    assert it.detect_timeout(99) is None
-    assert it.detect_timeout(100) is state
-    assert it.mark_failed(state) == (1, True)
-    assert not it.is_usable
-    assert it.mark_failed(state) == (0, False)
-    assert (it.take_due_hello("me", 100) is not None) == greeted
-    it.on_connected("2", 200)
-    assert it.on_welcome("2", 200)
+@pytest.mark.parametrize(
+    ("connected", "state"), [(False, LinkState.DOWN), (True, LinkState.SILENT)]
+)
+def test_unresponsive_link_times_out_and_can_recover(connected: bool, state: LinkState) -> None:
+    link = make_link()
+    if connected:
+        link.on_connected("1", 0)
+    link.outbox.put(b"x", [], 1)
+    assert link.detect_timeout(99) is None
+    assert link.detect_timeout(100) is state
+    assert link.mark_failed(state) == (1, True)
+    assert not link.is_usable
+    assert link.mark_failed(state) == (0, False)
+    assert (link.take_due_hello("me", 100) is not None) == connected
+    link.on_connected("2", 200)
+    assert link.on_welcome("2", 200)
 
 
-def test_a_taken_identity_is_borne_for_a_while_and_other_rejections_are_not() -> None:
-    it = link()
-    it.on_connected("1", 0)
+def test_link_tolerates_only_identity_clash_briefly() -> None:
+    link = make_link()
+    link.on_connected("1", 0)
     taken = Reject("1", "IdentityTaken", "")
     # A rejection of an older handshake is ignored.
-    assert it.on_reject(attrs.evolve(taken, nonce="0"), 1_000) is None
-    assert it.on_reject(taken, 10) is None
-    assert it.is_usable
-    assert it.detect_timeout(150) is None
-    assert it.on_reject(taken, 59) is None
-    assert it.on_reject(taken, 60) is LinkState.REJECTED
-    assert it.on_welcome("1", 70)
-    assert it.on_reject(taken, 1_000) is None  # the grace period starts again
-    assert it.on_reject(Reject("", "WrongStore", ""), 1_001) is LinkState.REJECTED
+    assert link.on_reject(attrs.evolve(taken, nonce="0"), 1_000) is None
+    assert link.on_reject(taken, 10) is None
+    assert link.is_usable
+    assert link.detect_timeout(150) is None
+    assert link.on_reject(taken, 59) is None
+    assert link.on_reject(taken, 60) is LinkState.REJECTED
+    assert link.on_welcome("1", 70)
+    assert link.on_reject(taken, 1_000) is None  # the grace period starts again
+    assert link.on_reject(Reject("", "WrongStore", ""), 1_001) is LinkState.REJECTED

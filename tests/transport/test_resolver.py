@@ -11,9 +11,9 @@ from pinfold.core.requests import NodeStat
 from pinfold.transport.zmq import ClientWire, ServerWire
 
 
-def delivers(client, endpoint, server):
-    until = time.monotonic() + 10
-    while time.monotonic() < until:
+def can_deliver(client, endpoint, server):
+    deadline = time.monotonic() + 10
+    while time.monotonic() < deadline:
         client.send(endpoint, NodeStat(client.name, "token"))
         client.poll(10)
         if server.poll(10):
@@ -21,7 +21,7 @@ def delivers(client, endpoint, server):
     return False
 
 
-def test_slow_lookup_stalls_no_other_peer_and_a_moved_name_is_followed(monkeypatch):
+def test_dns_lookup_is_nonblocking_and_repeated(monkeypatch):
     """A slow lookup stalls no other peer, and the client follows a name that moves."""
     answered, hosts = threading.Event(), ["127.0.0.2"]
 
@@ -34,10 +34,10 @@ def test_slow_lookup_stalls_no_other_peer_and_a_moved_name_is_followed(monkeypat
         named = first.address.replace("127.0.0.2", "localhost")
         with ServerWire() as other:
             client.send(named, NodeStat(client.name, "token"))
-            assert delivers(client, other.address, other)
+            assert can_deliver(client, other.address, other)
         answered.set()
-        assert delivers(client, named, first)
+        assert can_deliver(client, named, first)
         with ServerWire(named.replace("localhost", "127.0.0.3")) as second:
             hosts.append("127.0.0.3")
             first.close()
-            assert delivers(client, named, second)
+            assert can_deliver(client, named, second)

@@ -26,174 +26,181 @@ from pinfold.transport.codec import encode_message
 from pinfold.transport.envelope import Hello
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import (
-    PATIENT,
+    LONG_TIMEOUTS,
     WAIT_S,
-    arrived,
-    blocks,
+    at_least_messages,
     client_fixture,  # noqa: F401
-    let_go,
-    raw_dealer,
-    run,
+    connect_raw_dealer,
+    make_blocks,
+    make_let_go,
+    make_node_stat,
+    poll_until,
     server_fixture,  # noqa: F401
-    stat,
     wires_fixture,  # noqa: F401
 )
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_who_has_not_greeted_says_little_and_a_long_message_is_not_even_decoded(
+def test_large_message_before_handshake_is_not_decoded(
     server: ServerWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    question = Locate(Peer("client/x"), "t", (GroupId(bytes(16)),) * 1_000)
+    query = Locate(Peer("client/x"), "t", (GroupId(bytes(16)),) * 1_000)
     decoded: list[int] = []
-    whole = wire_module.split_batch
+    split_batch = wire_module.split_batch
     monkeypatch.setattr(
         wire_module,
         "split_batch",
-        lambda frame, **how: decoded.append(len(frame)) or whole(frame, **how),
+        lambda frame, **options: decoded.append(len(frame)) or split_batch(frame, **options),
     )
     with ExitStack() as stack:
-        dealer = raw_dealer(stack, server.address)
-        dealer.send(encode_message(question, "client/x")[0])
-        run(server, until=lambda _: server.counters.problems.get("Oversize"))
+        dealer = connect_raw_dealer(stack, server.address)
+        dealer.send(encode_message(query, "client/x")[0])
+        poll_until(server, until=lambda _: server.counters.problems.get("Oversize"))
         assert decoded == []
         dealer.send(encode_message(Hello("client/x", "1"), "client/x")[0])
-        dealer.send(encode_message(question, "client/x")[0])
-        assert run(server, until=arrived(1)) == [("client/x", question)]
+        dealer.send(encode_message(query, "client/x")[0])
+        assert poll_until(server, until=at_least_messages(1)) == [("client/x", query)]
 
 
 @pytest.mark.parametrize("wires", ["near"], indirect=True)
-@pytest.mark.parametrize("is_plain", [False, True])
-def test_who_says_nothing_at_length_is_cut_off_and_others_are_served(
-    server: ServerWire, client: ClientWire, is_plain: bool
+@pytest.mark.parametrize("is_tcp", [False, True])
+def test_flood_of_empty_frames_closes_only_that_socket(
+    server: ServerWire, client: ClientWire, is_tcp: bool
 ) -> None:
-    door = server._tcp_listener if is_plain else server._unix_listener
-    assert door is not None
-    with socket.socket(door.family, socket.SOCK_STREAM) as stranger:
-        stranger.connect(door.getsockname())
-        stranger.sendall(bytes(2**16))  # thousands of empty frames
-        client.send(server.address, stat())
-        assert run(client, server, until=arrived(1)) == [("client/a", stat())]
-        stranger.settimeout(WAIT_S)
+    listener = server._tcp_listener if is_tcp else server._unix_listener
+    assert listener is not None
+    with socket.socket(listener.family, socket.SOCK_STREAM) as unknown_peer:
+        unknown_peer.connect(listener.getsockname())
+        unknown_peer.sendall(bytes(2**16))  # thousands of empty frames
+        client.send(server.address, make_node_stat())
+        assert poll_until(client, server, until=at_least_messages(1)) == [
+            ("client/a", make_node_stat())
+        ]
+        unknown_peer.settimeout(WAIT_S)
         with suppress(ConnectionResetError):
-            assert stranger.recv(1) == b""
+            assert unknown_peer.recv(1) == b""
 
 
-def test_a_turn_ends_by_time_however_much_waits(
+def test_poll_is_time_bounded_despite_backlog(
     server: ServerWire, client: ClientWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client.send(server.address, stat())
-    run(client, server, until=arrived(1))
-    whole = wire_module.split_batch
+    client.send(server.address, make_node_stat())
+    poll_until(client, server, until=at_least_messages(1))
+    split_batch = wire_module.split_batch
     monkeypatch.setattr(
-        wire_module, "split_batch", lambda frame, **how: time.sleep(0.01) or whole(frame, **how)
+        wire_module,
+        "split_batch",
+        lambda frame, **options: time.sleep(0.01) or split_batch(frame, **options),
     )
     for number in range(50):
-        client.send(server.address, stat(number))
+        client.send(server.address, make_node_stat(number))
         client.poll(0)  # without this flush, all messages would be sent in one batch
-    assert 1 <= len(server.poll(1_000)) <= 1 + PATIENT.turn_ms // 10
+    assert 1 <= len(server.poll(1_000)) <= 1 + LONG_TIMEOUTS.turn_ms // 10
 
 
-def test_clients_that_take_no_answers_share_one_bound_and_whoever_takes_them_is_served(
-    wires: Callable[..., Any],
-) -> None:
+def test_non_reading_clients_share_one_memory_limit(wires: Callable[..., Any]) -> None:
     limits = attrs.evolve(
-        PATIENT, outbox_bytes_max=256 * MIB, outboxes_bytes_max=256 * MIB, untaken_bytes_max=4 * MIB
+        LONG_TIMEOUTS,
+        outbox_bytes_max=256 * MIB,
+        outboxes_bytes_max=256 * MIB,
+        untaken_bytes_max=4 * MIB,
     )
     server, good = wires(ServerWire, limits=limits), wires(ClientWire, "client/good")
-    good.send(server.address, stat())
-    run(good, server, until=arrived(1))
-    before = resident_bytes()
+    good.send(server.address, make_node_stat())
+    poll_until(good, server, until=at_least_messages(1))
+    before = read_resident_bytes()
     with ExitStack() as stack:
         for number in range(4):
-            stopped = raw_dealer(stack, server.address)
+            stopped = connect_raw_dealer(stack, server.address)
             stopped.setsockopt(zmq.RCVHWM, 1)
             stopped.send(encode_message(Hello(f"client/{number}", "1"), f"client/{number}")[0])
-        run(server, until=lambda _: server.counters.greetings == 5)
+        poll_until(server, until=lambda _: server.counters.greetings == 5)
         for number in range(100):
             for client in range(4):
-                server.send(f"client/{client}", blocks(number, bytes(2 * MIB)))
+                server.send(f"client/{client}", make_blocks(number, bytes(2 * MIB)))
         assert server.counters.abandoned > 0
         assert server._queued_total.bytes <= 256 * MIB
-        assert resident_bytes() - before < 400 * MIB  # the responses total 800 MiB
+        assert read_resident_bytes() - before < 400 * MIB  # the responses total 800 MiB
         assert {event.peer for event in server.unreachable()} <= {
             f"client/{number}" for number in range(4)
         }
-        server.send("client/good", let_go(1))
-        assert run(server, good, until=arrived(1)) == [(server.address, let_go(1))]
+        server.send("client/good", make_let_go(1))
+        assert poll_until(server, good, until=at_least_messages(1)) == [
+            (server.address, make_let_go(1))
+        ]
 
 
-def test_what_waits_for_all_peers_together_is_bounded_and_the_largest_pile_goes(
-    wires: Callable[..., Any],
-) -> None:
+def test_total_outbox_limit_drops_the_largest_outbox(wires: Callable[..., Any]) -> None:
     bounds = dict.fromkeys(
         ("frame_bytes_max", "message_bytes_max", "outbox_bytes_max", "outboxes_bytes_max"), 4 * MIB
     )
-    client = wires(ClientWire, "client/a", limits=attrs.evolve(PATIENT, **bounds))
+    client = wires(ClientWire, "client/a", limits=attrs.evolve(LONG_TIMEOUTS, **bounds))
     with ExitStack() as stack:
-        mute = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2)]
-        large, small = [f"tcp://127.0.0.1:{each.getsockname()[1]}" for each in mute]
+        silent_servers = [
+            stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2)
+        ]
+        large, small = [f"tcp://127.0.0.1:{each.getsockname()[1]}" for each in silent_servers]
         for target in (large, small, large, large):
-            client.send(target, blocks(0, bytes(MIB)))
+            client.send(target, make_blocks(0, bytes(MIB)))
         assert client._queued_total.bytes < 2 * MIB
         assert [event.peer for event in client.unreachable()] == [large]
 
 
-def resident_bytes() -> int:
+def read_resident_bytes() -> int:
     return int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1]) * os.sysconf(
         "SC_PAGE_SIZE"
     )
 
 
-def test_a_connection_on_which_nobody_greets_is_closed_and_others_stay(
-    wires: Callable[..., Any],
-) -> None:
+def test_connection_without_handshake_is_closed(wires: Callable[..., Any]) -> None:
     server, client = (
-        wires(ServerWire, limits=attrs.evolve(PATIENT, stranger_ms=200)),
+        wires(ServerWire, limits=attrs.evolve(LONG_TIMEOUTS, stranger_ms=200)),
         wires(ClientWire, "client/a"),
     )
-    client.send(server.address, stat(1))
-    run(client, server, until=arrived(1))
+    client.send(server.address, make_node_stat(1))
+    poll_until(client, server, until=at_least_messages(1))
     with ExitStack() as stack:
-        raw_dealer(stack, server.address)
-        run(client, server, until=lambda _: server.counters.hung_up)
-    client.send(server.address, stat(2))
-    assert run(client, server, until=arrived(1)) == [("client/a", stat(2))]
+        connect_raw_dealer(stack, server.address)
+        poll_until(client, server, until=lambda _: server.counters.hung_up)
+    client.send(server.address, make_node_stat(2))
+    assert poll_until(client, server, until=at_least_messages(1)) == [
+        ("client/a", make_node_stat(2))
+    ]
     assert client.unreachable() == []
 
 
-def test_who_greeted_before_we_looked_is_no_stranger(wires: Callable[..., Any]) -> None:
+def test_hello_before_first_poll_identifies_connection(wires: Callable[..., Any]) -> None:
     server, client = (
-        wires(ServerWire, limits=attrs.evolve(PATIENT, stranger_ms=200)),
+        wires(ServerWire, limits=attrs.evolve(LONG_TIMEOUTS, stranger_ms=200)),
         wires(ClientWire, "client/a"),
     )
-    client.send(server.address, stat(0))
+    client.send(server.address, make_node_stat(0))
     for _ in range(20):
         client.poll(5)  # the server will see the Hello and the connection event in the same poll
-    run(client, server, until=arrived(1))
-    end = time.monotonic() + 0.5
-    while time.monotonic() < end:  # a client that receives responses sends no further Hello
-        client.send(server.address, stat(1))
-        run(client, server, until=arrived(1))
-        server.send("client/a", let_go(1))
-        run(client, server, until=arrived(1))
+    poll_until(client, server, until=at_least_messages(1))
+    deadline = time.monotonic() + 0.5
+    while time.monotonic() < deadline:  # a client that receives responses sends no further Hello
+        client.send(server.address, make_node_stat(1))
+        poll_until(client, server, until=at_least_messages(1))
+        server.send("client/a", make_let_go(1))
+        poll_until(client, server, until=at_least_messages(1))
     assert server.counters.hung_up == 0
 
 
-def test_what_is_left_of_a_connection_that_was_made_anew_is_nobody_else(
+def test_replaced_connection_causes_no_identity_clash(
     server: ServerWire, wires: Callable[..., Any]
 ) -> None:
     client = wires(ClientWire, "client/a")
-    client.send(server.address, stat(0))
-    run(client, server, until=arrived(1))
+    client.send(server.address, make_node_stat(0))
+    poll_until(client, server, until=at_least_messages(1))
     before = server.counters.greetings
     with ExitStack() as stack:
         # ZeroMQ generates this socket's routing ID, as it does for a replaced connection.
-        rest = raw_dealer(stack, server.address)
+        leftover = connect_raw_dealer(stack, server.address)
         for name in ("client/a", "client/b"):
-            rest.send(encode_message(Hello(name, "1"), name)[0])
-        run(client, server, until=lambda _: server.counters.greetings > before)
+            leftover.send(encode_message(Hello(name, "1"), name)[0])
+        poll_until(client, server, until=lambda _: server.counters.greetings > before)
     assert server.counters.problems == {}
 
 
@@ -231,7 +238,7 @@ def run_script(script: str) -> str:
 
 
 @pytest.mark.processes
-def test_a_server_without_a_descriptor_for_the_next_connection_says_so() -> None:
+def test_server_reports_descriptor_exhaustion() -> None:
     assert (
         run_script(NO_DESCRIPTORS)
         == "CannotConnect this server cannot accept more connections: Too many open files\n"
@@ -252,7 +259,7 @@ print([wire.counters.problems for wire in wires])
 
 
 @pytest.mark.processes
-def test_a_process_may_have_many_connections_to_many_servers() -> None:
+def test_process_supports_hundreds_of_connections() -> None:
     assert run_script(MANY_LINKS) == "[{}, {}]\n"
     context = sockets._default_context.acquire()
     try:
@@ -289,15 +296,14 @@ print("survived")
 
 
 @pytest.mark.processes
-def test_a_peer_that_dies_while_our_queue_is_full_does_not_take_us_along() -> None:
+def test_server_survives_peer_death_with_full_queue() -> None:
     assert run_script(DIES_WITH_FULL_QUEUES) == "survived\n"
 
 
-def test_no_socket_has_heartbeats_of_zeromq(server: ServerWire, client: ClientWire) -> None:
+def test_zmq_heartbeats_are_disabled(server: ServerWire, client: ClientWire) -> None:
     """ZeroMQ's heartbeats can abort the process when a peer dies while the queue is full."""
-    client.send(server.address, stat())
+    client.send(server.address, make_node_stat())
     ((_, dealer),) = client._links.values()
-    assert [ends.socket.getsockopt(zmq.HEARTBEAT_IVL) for ends in (server._router, dealer)] == [
-        0,
-        0,
-    ]
+    assert [
+        zmq_socket.socket.getsockopt(zmq.HEARTBEAT_IVL) for zmq_socket in (server._router, dealer)
+    ] == [0, 0]

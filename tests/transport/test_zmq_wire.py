@@ -24,126 +24,134 @@ from pinfold.transport.base import KIB, MIB, CannotBind, MisuseError, is_endpoin
 from pinfold.transport.zmq import ClientWire, ServerWire
 from tests.support.zmq_harness import (
     COPY,
-    FAST,
-    PATIENT,
+    LONG_TIMEOUTS,
+    SHORT_TIMEOUTS,
     WAIT_S,
-    arrived,
-    blocks,
+    at_least_messages,
     client_fixture,  # noqa: F401
-    let_go,
-    run,
-    say,
+    make_blocks,
+    make_let_go,
+    make_node_stat,
+    poll_until,
+    send_and_flush,
     server_fixture,  # noqa: F401
-    stat,
     wires_fixture,  # noqa: F401
 )
 
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_a_question_and_its_answer(server: ServerWire, client: ClientWire) -> None:
-    client.send(server.address, stat(7))
-    assert run(client, server, until=arrived(1)) == [("client/a", stat(7))]
-    server.send("client/a", let_go(7))
-    assert run(server, client, until=arrived(1)) == [(server.address, let_go(7))]
+def test_request_and_response_are_delivered(server: ServerWire, client: ClientWire) -> None:
+    client.send(server.address, make_node_stat(7))
+    assert poll_until(client, server, until=at_least_messages(1)) == [
+        ("client/a", make_node_stat(7))
+    ]
+    server.send("client/a", make_let_go(7))
+    assert poll_until(server, client, until=at_least_messages(1)) == [
+        (server.address, make_let_go(7))
+    ]
     assert client.take_problems() == server.take_problems() == []
     assert client.unreachable() == server.unreachable() == []
 
 
-def test_servers_talk_to_each_other_and_to_themselves_by_address(wires: Callable[..., Any]) -> None:
+def test_servers_reach_each_other_and_self_by_address(wires: Callable[..., Any]) -> None:
     one, other = wires(ServerWire), wires(ServerWire)
     assert is_endpoint(one.address)
-    one.send(other.address, stat(1))
-    assert run(one, other, until=arrived(1)) == [(one.address, stat(1))]
-    other.send(one.address, stat(2))
-    one.send(one.address, stat(3))
-    assert sorted(str(got) for got in run(one, other, until=arrived(2))) == sorted(
-        [str((other.address, stat(2))), str((one.address, stat(3)))]
-    )
+    one.send(other.address, make_node_stat(1))
+    assert poll_until(one, other, until=at_least_messages(1)) == [(one.address, make_node_stat(1))]
+    other.send(one.address, make_node_stat(2))
+    one.send(one.address, make_node_stat(3))
+    assert sorted(
+        str(received) for received in poll_until(one, other, until=at_least_messages(2))
+    ) == sorted([str((other.address, make_node_stat(2))), str((one.address, make_node_stat(3)))])
 
 
-def test_a_server_is_known_by_the_endpoint_that_was_given_for_it(wires: Callable[..., Any]) -> None:
+def test_server_is_identified_by_configured_endpoint(wires: Callable[..., Any]) -> None:
     node, directory = wires(ServerWire), wires(ServerWire)
     endpoint = directory.address.replace("127.0.0.1", "localhost")
-    node.send(endpoint, stat(1))
-    assert run(node, directory, until=arrived(1)) == [(node.address, stat(1))]
+    node.send(endpoint, make_node_stat(1))
+    assert poll_until(node, directory, until=at_least_messages(1)) == [
+        (node.address, make_node_stat(1))
+    ]
     # The directory replies on its own connection, where it identifies itself by its address.
-    directory.send(node.address, stat(2))
-    assert run(directory, node, until=arrived(1)) == [(endpoint, stat(2))]
+    directory.send(node.address, make_node_stat(2))
+    assert poll_until(directory, node, until=at_least_messages(1)) == [
+        (endpoint, make_node_stat(2))
+    ]
 
 
-def test_unix_sockets_serve_as_well(wires: Callable[..., Any], tmp_path: Path) -> None:
+def test_server_works_on_unix_socket(wires: Callable[..., Any], tmp_path: Path) -> None:
     server = wires(ServerWire, f"ipc://{tmp_path}/s")
     client = wires(ClientWire, "client/a")
-    client.send(server.address, stat(1))
-    run(client, server, until=arrived(1))
+    client.send(server.address, make_node_stat(1))
+    poll_until(client, server, until=at_least_messages(1))
     with pytest.raises(CannotBind, match="in use by another server"):
         ServerWire(f"ipc://{tmp_path}/s")
     server.close()
     wires(ServerWire, f"ipc://{tmp_path}/s")
 
 
-def test_payloads_arrive_whole_as_views_and_messages_keep_their_order(
+def test_payloads_arrive_intact_as_views_and_in_order(
     server: ServerWire, client: ClientWire
 ) -> None:
     large = [os.urandom(MIB) for _ in range(4)]
     small = [os.urandom(3 * KIB) for _ in range(500)]
     write = requests.Write(Peer("client/a"), "t", COPY, (), (), (*large, *small, b""))
-    client.send(server.address, stat(1))
+    client.send(server.address, make_node_stat(1))
     client.send(server.address, write)
-    client.send(server.address, stat(2))
-    (_, first), (_, second), (source, third) = run(client, server, until=arrived(3))
-    assert (first, third, source) == (stat(1), stat(2), "client/a")
+    client.send(server.address, make_node_stat(2))
+    (_, first), (_, second), (source, third) = poll_until(
+        client, server, until=at_least_messages(3)
+    )
+    assert (first, third, source) == (make_node_stat(1), make_node_stat(2), "client/a")
     assert list(second.data) == [*large, *small, b""]
     assert all(isinstance(view, memoryview) and view.readonly for view in second.data)
     assert client.counters.bytes_sent >= 4 * MIB
 
 
-def test_a_large_message_arrives_though_nothing_follows_it(
+def test_large_message_arrives_without_later_traffic(
     server: ServerWire, client: ClientWire, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Use a small buffer, so that the kernel accepts the last frame in several parts.
     monkeypatch.setattr(direct, "_BUFFER_BYTES", 64 * KIB)
-    client.send(server.address, stat(1))
-    run(client, server, until=arrived(1))
+    client.send(server.address, make_node_stat(1))
+    poll_until(client, server, until=at_least_messages(1))
     client.send(
         server.address, requests.Write(Peer("client/a"), "t", COPY, (), (), (bytes(4 * MIB),))
     )
-    run(client, server, until=arrived(1))
-    server.send("client/a", blocks(1, bytes(4 * MIB)))
-    run(server, client, until=arrived(1))
+    poll_until(client, server, until=at_least_messages(1))
+    server.send("client/a", make_blocks(1, bytes(4 * MIB)))
+    poll_until(server, client, until=at_least_messages(1))
 
 
-def test_what_one_turn_leaves_the_next_one_takes_though_nothing_new_comes(
-    wires: Callable[..., Any],
-) -> None:
-    few = attrs.evolve(PATIENT, poll_batch=2, heartbeat_ms=60_000, heartbeat_timeout_ms=120_000)
-    server, client = wires(ServerWire, limits=few), wires(ClientWire, "client/a", limits=few)
-    client.send(server.address, stat(0))
-    run(client, server, until=arrived(1))
-    for one, other, target, message in (
-        (client, server, server.address, stat),
-        (server, client, "client/a", let_go),
+def test_next_poll_reads_backlog_without_new_traffic(wires: Callable[..., Any]) -> None:
+    limits = attrs.evolve(
+        LONG_TIMEOUTS, poll_batch=2, heartbeat_ms=60_000, heartbeat_timeout_ms=120_000
+    )
+    server, client = wires(ServerWire, limits=limits), wires(ClientWire, "client/a", limits=limits)
+    client.send(server.address, make_node_stat(0))
+    poll_until(client, server, until=at_least_messages(1))
+    for sender, receiver, target, make_message in (
+        (client, server, server.address, make_node_stat),
+        (server, client, "client/a", make_let_go),
     ):
         for number in range(8):
-            say(one, target, message(number))
-        assert [told for _, told in run(other, until=arrived(8))] == [
-            message(number) for number in range(8)
+            send_and_flush(sender, target, make_message(number))
+        assert [delivered for _, delivered in poll_until(receiver, until=at_least_messages(8))] == [
+            make_message(number) for number in range(8)
         ]
 
 
-def test_a_poll_comes_back_for_fds_and_for_a_wake_and_when_its_time_is_over(
-    server: ServerWire,
-) -> None:
-    reading, writing = os.pipe()
+def test_poll_returns_on_descriptor_wakeup_or_timeout(server: ServerWire) -> None:
+    read_fd, write_fd = os.pipe()
     try:
         started = time.monotonic()
-        assert server.poll(60, fds=[reading]) == []
+        assert server.poll(60, fds=[read_fd]) == []
         assert 0.05 < time.monotonic() - started < 1
         assert server.ready_fds == ()
-        os.write(writing, b"x")
-        assert server.poll(60_000, fds=[reading]) == []
-        assert server.ready_fds == (reading,)
+        os.write(write_fd, b"x")
+        assert server.poll(60_000, fds=[read_fd]) == []
+        assert server.ready_fds == (read_fd,)
         assert server.poll(0) == []
         assert server.ready_fds == ()
         for _ in range(20):  # a wakeup just before or during the poll must not be lost
@@ -153,120 +161,119 @@ def test_a_poll_comes_back_for_fds_and_for_a_wake_and_when_its_time_is_over(
             thread.join()
         assert time.monotonic() - started < 5
     finally:
-        os.close(reading)
-        os.close(writing)
+        os.close(read_fd)
+        os.close(write_fd)
 
 
-def test_what_arrives_while_we_send_is_read_without_another_word(
+def test_messages_received_while_sending_are_not_missed(
     server: ServerWire, client: ClientWire
 ) -> None:
-    client.send(server.address, stat(0))
-    run(client, server, until=arrived(1))
+    client.send(server.address, make_node_stat(0))
+    poll_until(client, server, until=at_least_messages(1))
     for number in range(100):
-        say(client, server.address, stat(number))
+        send_and_flush(client, server.address, make_node_stat(number))
         # Sending must not consume the socket's readiness notification.
-        say(server, "client/a", let_go(number))
+        send_and_flush(server, "client/a", make_let_go(number))
     time.sleep(0.1)
-    assert len(run(server, until=arrived(100))) == 100
-    assert len(run(client, until=arrived(100))) == 100
+    assert len(poll_until(server, until=at_least_messages(100))) == 100
+    assert len(poll_until(client, until=at_least_messages(100))) == 100
 
 
-def free_port() -> int:
+def find_free_port() -> int:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         return int(probe.getsockname()[1])
 
 
-def test_a_server_that_is_not_there_is_unreachable_until_it_comes(
+def test_absent_server_is_unreachable_until_it_starts(
     wires: Callable[..., Any], client: ClientWire
 ) -> None:
-    address = f"tcp://127.0.0.1:{free_port()}"
-    client.send(address, stat(1))
+    address = f"tcp://127.0.0.1:{find_free_port()}"
+    client.send(address, make_node_stat(1))
     started = time.monotonic()
     assert client.poll(5_000) == []
     assert time.monotonic() - started < 2
     assert [event.peer for event in client.unreachable()] == [address]
     assert client.counters.abandoned == 1
-    client.send(address, stat(2))  # refused at once: nothing is queued for an unreachable peer
+    # Refused at once: nothing is queued for an unreachable peer.
+    client.send(address, make_node_stat(2))
     assert [event.peer for event in client.unreachable()] == [address]
     assert client.counters.refused_unreachable == 1
     server = wires(ServerWire, address)
-    got: list[Any] = []
-    while not (told := client.poll(10)):
+    received: list[Any] = []
+    while not (events := client.poll(10)):
         server.poll(10)
-    assert told == [(address, PeerReturned(Peer(address)))]
-    while not got:
-        client.send(address, stat(3))
+    assert events == [(address, PeerReturned(Peer(address)))]
+    while not received:
+        client.send(address, make_node_stat(3))
         client.poll(10)
-        got += server.poll(10)
-    assert got[0] == ("client/a", stat(3))
+        received += server.poll(10)
+    assert received[0] == ("client/a", make_node_stat(3))
 
 
-def test_clients_that_are_unknown_or_have_left_are_unreachable(
+def test_unknown_or_closed_client_is_unreachable(
     server: ServerWire, wires: Callable[..., Any]
 ) -> None:
-    server.send("client/never", let_go(1))
+    server.send("client/never", make_let_go(1))
     assert [event.peer for event in server.unreachable()] == ["client/never"]
     client = wires(ClientWire, "client/a")
-    client.send("client/b", stat(1))  # a client cannot reach another client
+    client.send("client/b", make_node_stat(1))  # a client cannot reach another client
     assert [event.peer for event in client.unreachable()] == ["client/b"]
-    client.send(server.address, stat(1))
-    run(client, server, until=arrived(1))
+    client.send(server.address, make_node_stat(1))
+    poll_until(client, server, until=at_least_messages(1))
     client.close()
-    end = time.monotonic() + WAIT_S
+    deadline = time.monotonic() + WAIT_S
     while not (events := server.unreachable()):
-        assert time.monotonic() < end
-        server.send("client/a", let_go(1))
+        assert time.monotonic() < deadline
+        server.send("client/a", make_let_go(1))
         server.poll(5)
     assert [event.peer for event in events] == ["client/a"]
 
 
-def test_a_server_that_comes_back_at_its_address_is_found_again(
+def test_client_reconnects_to_restarted_server(
     wires: Callable[..., Any], client: ClientWire
 ) -> None:
     first = wires(ServerWire)
-    client.send(first.address, stat(1))
-    run(client, first, until=arrived(1))
+    client.send(first.address, make_node_stat(1))
+    poll_until(client, first, until=at_least_messages(1))
     first.close()
     client.poll(2_000)
     assert [event.peer for event in client.unreachable()] == [first.address]
-    end = time.monotonic() + WAIT_S
+    deadline = time.monotonic() + WAIT_S
     second = None
     while second is None:  # ZeroMQ releases an address asynchronously, in its own thread
         with suppress(CannotBind):
             second = wires(ServerWire, first.address)
-        assert time.monotonic() < end
-    got: list[Any] = []
-    while not got:
-        assert time.monotonic() < end
-        client.send(second.address, stat(2))
+        assert time.monotonic() < deadline
+    received: list[Any] = []
+    while not received:
+        assert time.monotonic() < deadline
+        client.send(second.address, make_node_stat(2))
         client.poll(5)
-        got += second.poll(5)
-    second.send("client/a", let_go(2))
-    assert (second.address, let_go(2)) in run(
-        client, second, until=lambda got: (second.address, let_go(2)) in got
+        received += second.poll(5)
+    second.send("client/a", make_let_go(2))
+    assert (second.address, make_let_go(2)) in poll_until(
+        client, second, until=lambda received: (second.address, make_let_go(2)) in received
     )
 
 
-def test_a_slow_client_costs_others_nothing_and_nothing_accepted_is_lost(
-    wires: Callable[..., Any],
-) -> None:
+def test_slow_client_blocks_no_other_and_loses_nothing(wires: Callable[..., Any]) -> None:
     """Messages beyond the outbox limit are refused. Every accepted message is delivered."""
-    limits = attrs.evolve(PATIENT, socket_frames=4, outbox_messages_max=20)
+    limits = attrs.evolve(LONG_TIMEOUTS, socket_frames=4, outbox_messages_max=20)
     server = wires(ServerWire, limits=limits)
     slow, quick = (
         wires(ClientWire, "client/slow", limits=limits),
         wires(ClientWire, "client/quick", limits=limits),
     )
     for wire in (slow, quick):
-        wire.send(server.address, stat())
-    run(slow, quick, server, until=arrived(2))
+        wire.send(server.address, make_node_stat())
+    poll_until(slow, quick, server, until=at_least_messages(2))
     data = bytes(MIB)
     accepted: list[str] = []
     started = time.monotonic()
     for number in range(100):  # the slow client reads nothing meanwhile
         before = server.counters.accepted
-        server.send("client/slow", blocks(number, data))
+        server.send("client/slow", make_blocks(number, data))
         if server.counters.accepted > before:
             accepted.append(str(number))
         server.poll(0)
@@ -274,31 +281,35 @@ def test_a_slow_client_costs_others_nothing_and_nothing_accepted_is_lost(
     assert 20 <= len(accepted) < 100
     assert server.counters.refused_full == 100 - len(accepted)
     assert [event.peer for event in server.unreachable()] == ["client/slow"]
-    server.send("client/quick", let_go(5))
-    assert run(server, quick, until=arrived(1)) == [(server.address, let_go(5))]
-    got = run(server, slow, until=arrived(len(accepted)))
-    assert [message.token for _, message in got] == accepted
-    assert all(message.data[0] == data for _, message in got)
+    server.send("client/quick", make_let_go(5))
+    assert poll_until(server, quick, until=at_least_messages(1)) == [
+        (server.address, make_let_go(5))
+    ]
+    received = poll_until(server, slow, until=at_least_messages(len(accepted)))
+    assert [message.token for _, message in received] == accepted
+    assert all(message.data[0] == data for _, message in received)
 
 
-def test_a_congested_server_delays_its_own_messages_only(wires: Callable[..., Any]) -> None:
-    limits = attrs.evolve(PATIENT, socket_frames=4, outbox_messages_max=20)
+def test_congested_server_delays_only_its_own_messages(wires: Callable[..., Any]) -> None:
+    limits = attrs.evolve(LONG_TIMEOUTS, socket_frames=4, outbox_messages_max=20)
     slow, quick, client = (
         wires(ServerWire, limits=limits),
         wires(ServerWire),
         wires(ClientWire, "client/a", limits=limits),
     )
-    client.send(slow.address, stat())
-    run(client, slow, until=arrived(1))
+    client.send(slow.address, make_node_stat())
+    poll_until(client, slow, until=at_least_messages(1))
     for number in range(60):
-        client.send(slow.address, blocks(number, bytes(MIB)))
+        client.send(slow.address, make_blocks(number, bytes(MIB)))
     accepted = client.counters.accepted - 1
     assert accepted + client.counters.refused_full == 60
     assert client.counters.refused_full > 0
-    client.send(quick.address, stat(1))
-    assert run(client, quick, until=arrived(1)) == [("client/a", stat(1))]
-    got = run(client, slow, until=arrived(accepted))
-    assert [int(message.token) for _, message in got] == list(range(accepted))
+    client.send(quick.address, make_node_stat(1))
+    assert poll_until(client, quick, until=at_least_messages(1)) == [
+        ("client/a", make_node_stat(1))
+    ]
+    received = poll_until(client, slow, until=at_least_messages(accepted))
+    assert [int(message.token) for _, message in received] == list(range(accepted))
 
 
 SERVER_PROCESS = """
@@ -314,43 +325,43 @@ with ServerWire(sys.argv[1]) as wire:
 
 
 @pytest.mark.processes
-def test_a_paused_or_killed_server_process_is_noticed_and_its_return_too(
-    wires: Callable[..., Any],
-) -> None:
-    client = wires(ClientWire, "client/a", limits=FAST)
+def test_server_pause_kill_and_return_are_detected(wires: Callable[..., Any]) -> None:
+    client = wires(ClientWire, "client/a", limits=SHORT_TIMEOUTS)
 
-    def start(bind: str) -> subprocess.Popen[str]:
+    def start_server(bind: str) -> subprocess.Popen[str]:
         command = [sys.executable, "-c", SERVER_PROCESS, bind]
         env = os.environ | {"PYTHONPATH": str(ROOT)}
         return subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True)
 
-    def ask_until_answered() -> None:
-        end = time.monotonic() + WAIT_S
+    def send_until_answered() -> None:
+        deadline = time.monotonic() + WAIT_S
         while not client.poll(20):
-            assert time.monotonic() < end
-            client.send(address, stat(1))
+            assert time.monotonic() < deadline
+            client.send(address, make_node_stat(1))
 
     def wait_until_unreachable() -> None:
-        run(client, until=lambda _: any(event.peer == address for event in client.unreachable()))
+        poll_until(
+            client, until=lambda _: any(event.peer == address for event in client.unreachable())
+        )
 
-    process = start("tcp://127.0.0.1:0")
+    process = start_server("tcp://127.0.0.1:0")
     try:
         assert process.stdout is not None
         address = process.stdout.readline().strip()
-        ask_until_answered()
+        send_until_answered()
         # The kernel still accepts data for a stopped process, so only heartbeats detect the pause.
         process.send_signal(signal.SIGSTOP)
         client.unreachable()
         wait_until_unreachable()
         process.send_signal(signal.SIGCONT)
-        ask_until_answered()
+        send_until_answered()
         client.unreachable()
         process.kill()
         process.wait()
         wait_until_unreachable()
         process.stdout.close()
-        process = start(address)
-        ask_until_answered()
+        process = start_server(address)
+        send_until_answered()
     finally:
         process.kill()
         process.wait()
@@ -358,7 +369,7 @@ def test_a_paused_or_killed_server_process_is_noticed_and_its_return_too(
         process.stdout.close()
 
 
-def test_addresses_that_cannot_be_served_are_refused_with_a_sentence(server: ServerWire) -> None:
+def test_invalid_bind_address_gives_clear_error(server: ServerWire) -> None:
     with pytest.raises(CannotBind, match=os.strerror(errno.EADDRINUSE)):
         ServerWire(server.address)
     for bind in (
@@ -377,30 +388,30 @@ def test_addresses_that_cannot_be_served_are_refused_with_a_sentence(server: Ser
             ClientWire(identity)
 
 
-def test_an_address_that_is_none_is_unreachable(client: ClientWire) -> None:
+def test_malformed_address_is_unreachable(client: ClientWire) -> None:
     for address in ("tcp://", "tcp://host", "ipc://" + "x" * 200):
-        client.send(address, stat())
+        client.send(address, make_node_stat())
         assert [event.peer for event in client.unreachable()] == [address]
     assert client.counters.problems == {"CannotConnect": 3}
 
 
-def test_connections_are_bounded_and_the_longest_idle_one_makes_room(
-    wires: Callable[..., Any],
-) -> None:
+def test_connection_limit_evicts_longest_idle_link(wires: Callable[..., Any]) -> None:
     servers = [wires(ServerWire) for _ in range(3)]
-    client = wires(ClientWire, "client/a", limits=attrs.evolve(PATIENT, links_max=2))
+    client = wires(ClientWire, "client/a", limits=attrs.evolve(LONG_TIMEOUTS, links_max=2))
     for number in (0, 1, 2, 0):
-        client.send(servers[number].address, stat(number))
-        assert run(client, servers[number], until=arrived(1)) == [("client/a", stat(number))]
+        client.send(servers[number].address, make_node_stat(number))
+        assert poll_until(client, servers[number], until=at_least_messages(1)) == [
+            ("client/a", make_node_stat(number))
+        ]
         assert len(client._links) <= 2
 
 
-def test_idle_connections_are_closed_and_made_again_when_needed(
+def test_idle_connection_is_closed_and_reopened(
     server: ServerWire, wires: Callable[..., Any]
 ) -> None:
-    client = wires(ClientWire, "client/a", limits=attrs.evolve(PATIENT, link_idle_ms=50))
+    client = wires(ClientWire, "client/a", limits=attrs.evolve(LONG_TIMEOUTS, link_idle_ms=50))
     for number in range(2):
-        client.send(server.address, stat(number))
-        run(client, server, until=arrived(1))
-        run(client, server, until=lambda _: not client._links)
+        client.send(server.address, make_node_stat(number))
+        poll_until(client, server, until=at_least_messages(1))
+        poll_until(client, server, until=lambda _: not client._links)
     assert client.unreachable() == []

@@ -42,10 +42,10 @@ class Graph:
     """
 
     def __init__(
-        self, steps: dict[int, list[tuple[int, bool]]], *, rest: tuple[int, ...], bad: int = -1
+        self, steps: dict[int, list[tuple[int, bool]]], *, quiescent: tuple[int, ...], bad: int = -1
     ) -> None:
         self.steps = steps
-        self.rest = rest
+        self.quiescent = quiescent
         self.bad = bad
         self.trying: Label = NOTHING
 
@@ -63,7 +63,7 @@ class Graph:
             raise InvariantViolation("OWN-1", "two owners")
 
     def why_not_quiescent(self, state: State) -> str:
-        return "" if state[0] in self.rest else "not at rest"
+        return "" if state[0] in self.quiescent else "not at rest"
 
     def shown(self, state: State) -> State:
         """Return the state as the checker should display it."""
@@ -74,107 +74,113 @@ class Graph:
         return str(label[0][0])
 
 
-def test_everything_is_seen_once() -> None:
-    found = explore(
-        Graph({0: [(1, False), (2, False)], 1: [(3, False)], 2: [(3, False)], 3: []}, rest=(3,))
+def test_search_visits_each_state_once() -> None:
+    result = explore(
+        Graph(
+            {0: [(1, False), (2, False)], 1: [(3, False)], 2: [(3, False)], 3: []}, quiescent=(3,)
+        )
     )
-    assert (found.outcome, found.states, found.transitions, found.quiescent) == (
+    assert (result.outcome, result.states, result.transitions, result.quiescent) == (
         CheckOutcome.FINE,
         4,
         4,
         1,
     )
-    assert found.complete
+    assert result.complete
 
 
-def test_the_shortest_way_to_a_broken_invariant_is_told() -> None:
+def test_search_reports_shortest_path_to_violation() -> None:
     steps = {0: [(1, False), (2, False)], 1: [(4, False)], 2: [(9, False)], 4: [(9, False)]}
-    found = explore(Graph(steps, rest=(9,), bad=9))
-    assert found.outcome is CheckOutcome.SAFETY
-    assert found.invariant == "OWN-1"
-    assert [label[0] for _, label in found.path] == [("to 2",), ("to 9",)]
+    result = explore(Graph(steps, quiescent=(9,), bad=9))
+    assert result.outcome is CheckOutcome.SAFETY
+    assert result.invariant == "OWN-1"
+    assert [label[0] for _, label in result.path] == [("to 2",), ("to 9",)]
 
 
-def test_a_state_from_which_nothing_goes_on_is_a_deadlock() -> None:
-    found = explore(Graph({0: [(1, False)], 1: [(2, True)], 2: []}, rest=(2,)))
-    assert found.outcome is CheckOutcome.DEADLOCK, "a fault does not count as progress"
-    assert len(found.path) == 1
+def test_state_with_only_fault_steps_is_a_deadlock() -> None:
+    result = explore(Graph({0: [(1, False)], 1: [(2, True)], 2: []}, quiescent=(2,)))
+    assert result.outcome is CheckOutcome.DEADLOCK, "a fault does not count as progress"
+    assert len(result.path) == 1
 
 
-def test_a_circle_without_a_way_to_rest_is_a_trap_and_the_circle_is_told() -> None:
+def test_cycle_without_exit_is_a_liveness_violation() -> None:
     steps = {0: [(1, False), (5, False)], 1: [(2, False)], 2: [(3, False)], 3: [(2, False)], 5: []}
-    found = explore(Graph(steps, rest=(5,)))
-    assert found.outcome is CheckOutcome.LIVENESS
-    assert [label[0] for _, label in found.path] == [("to 1",)]
-    assert [label[0] for label in found.loop] == [("to 3",), ("to 2",)]
+    result = explore(Graph(steps, quiescent=(5,)))
+    assert result.outcome is CheckOutcome.LIVENESS
+    assert [label[0] for _, label in result.path] == [("to 1",)]
+    assert [label[0] for label in result.loop] == [("to 3",), ("to 2",)]
 
 
-def test_a_circle_with_a_way_to_rest_is_fine() -> None:
+def test_cycle_that_can_reach_quiescence_passes() -> None:
     assert (
-        explore(Graph({0: [(1, False)], 1: [(0, False), (2, False)], 2: []}, rest=(2,))).outcome
+        explore(
+            Graph({0: [(1, False)], 1: [(0, False), (2, False)], 2: []}, quiescent=(2,))
+        ).outcome
         is CheckOutcome.FINE
     )
 
 
-def test_a_limit_is_no_verdict() -> None:
-    found = explore(Graph({at: [(at + 1, False)] for at in range(100)}, rest=(100,)), states_max=10)
-    assert found.outcome is CheckOutcome.INCOMPLETE
-    assert not found.complete
-    assert found.limit == "10 states"
+def test_search_at_state_limit_is_incomplete() -> None:
+    result = explore(
+        Graph({i: [(i + 1, False)] for i in range(100)}, quiescent=(100,)), states_max=10
+    )
+    assert result.outcome is CheckOutcome.INCOMPLETE
+    assert not result.complete
+    assert result.limit == "10 states"
 
 
-def test_a_livelock_that_grows_is_named() -> None:
-    ways = {3 * at + turn: [(3 * at + turn + 1, False)] for at in range(100) for turn in range(3)}
+def test_livelock_with_growing_counters_is_reported() -> None:
+    edges = {3 * i + phase: [(3 * i + phase + 1, False)] for i in range(100) for phase in range(3)}
 
     class Growing(Graph):
         def told(self, label: Label) -> str:
-            to = int(str(label[0][0]).split()[1])
-            return f"{('ask', 'answer', 'timer')[to % 3]} {to}"
+            target = int(str(label[0][0]).split()[1])
+            return f"{('ask', 'answer', 'timer')[target % 3]} {target}"
 
-    found = explore(Growing(ways, rest=()), states_max=50)
-    assert found.outcome is CheckOutcome.INCOMPLETE
-    assert found.what == "a livelock in which only counters grow: ask N; answer N; timer N"
-    assert len(found.loop) == 3
-    faults = {at: [(after, after % 3 == 0) for after, _ in steps] for at, steps in ways.items()}
-    paid = explore(
-        Growing({at: [*steps, (900, False)] for at, steps in faults.items()}, rest=(900,)),
+    result = explore(Growing(edges, quiescent=()), states_max=50)
+    assert result.outcome is CheckOutcome.INCOMPLETE
+    assert result.what == "a livelock in which only counters grow: ask N; answer N; timer N"
+    assert len(result.loop) == 3
+    faults = {i: [(after, after % 3 == 0) for after, _ in steps] for i, steps in edges.items()}
+    with_faults = explore(
+        Growing({i: [*steps, (900, False)] for i, steps in faults.items()}, quiescent=(900,)),
         states_max=50,
     )
-    assert (paid.outcome, paid.what) == (CheckOutcome.INCOMPLETE, ""), (
+    assert (with_faults.outcome, with_faults.what) == (CheckOutcome.INCOMPLETE, ""), (
         "a cycle that needs faults is bounded by their budget"
     )
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_what_is_kept_in_arrays_says_what_plain_sets_say(seed: int) -> None:
+def test_search_agrees_with_set_based_reference(seed: int) -> None:
     rng = random.Random(seed)
     count = 60
     steps = {
-        at: [(rng.randrange(count), rng.random() < 0.3) for _ in range(rng.randrange(1, 4))]
-        for at in range(count)
+        i: [(rng.randrange(count), rng.random() < 0.3) for _ in range(rng.randrange(1, 4))]
+        for i in range(count)
     }
-    rest = tuple(rng.sample(range(count), 3))
-    found = explore(Graph(steps, rest=rest))
-    seen, work = {0}, [0]
-    while work:
-        new = {after for after, _ in steps[work.pop()]} - seen
+    quiescent = tuple(rng.sample(range(count), 3))
+    result = explore(Graph(steps, quiescent=quiescent))
+    seen, pending = {0}, [0]
+    while pending:
+        new = {after for after, _ in steps[pending.pop()]} - seen
         seen |= new
-        work += new
-    calm = {at: {after for after, fault in steps[at] if not fault} for at in seen}
-    stuck = any(calm[at] <= {at} and at not in rest for at in seen)
-    reach = seen & set(rest)
-    while more := {at for at in seen - reach if calm[at] & reach}:
-        reach |= more
-    assert found.outcome is (
+        pending += new
+    fault_free = {i: {after for after, fault in steps[i] if not fault} for i in seen}
+    stuck = any(fault_free[i] <= {i} and i not in quiescent for i in seen)
+    can_quiesce = seen & set(quiescent)
+    while more := {i for i in seen - can_quiesce if fault_free[i] & can_quiesce}:
+        can_quiesce |= more
+    assert result.outcome is (
         CheckOutcome.DEADLOCK
         if stuck
         else CheckOutcome.FINE
-        if reach == seen
+        if can_quiesce == seen
         else CheckOutcome.LIVENESS
     )
     if not stuck:
-        assert (found.states, found.transitions) == (len(seen), sum(len(steps[at]) for at in seen))
-        assert found.quiescent == len(seen & set(rest))
+        assert (result.states, result.transitions) == (len(seen), sum(len(steps[i]) for i in seen))
+        assert result.quiescent == len(seen & set(quiescent))
 
 
 TINY = """
@@ -204,12 +210,12 @@ drop = 1
 
 
 @pytest.mark.parametrize("text", [TINY, MOVE], ids=["write", "move"])
-def test_a_small_world_is_complete_and_fine(text: str) -> None:
-    checked = check_world(parse_world("small", text))
-    assert (checked.outcome, checked.complete) == ("FINE", True), checked.transcript
-    assert checked.states > 300
-    assert checked.quiescent > 0
-    assert checked.collision_odds < 1e-25
+def test_small_world_is_fully_explored_and_passes(text: str) -> None:
+    result = check_world(parse_world("small", text))
+    assert (result.outcome, result.complete) == ("FINE", True), result.transcript
+    assert result.states > 300
+    assert result.quiescent > 0
+    assert result.collision_odds < 1e-25
 
 
 DEPOSED = MOVE.replace("drop = 1", "depose = 1")
@@ -223,16 +229,16 @@ STORE = (
 @pytest.mark.parametrize(
     "text", [TINY, MOVE, DEPOSED, STORE], ids=["write", "move", "deposed", "store"]
 )
-def test_what_is_remembered_by_parts_is_what_is_worked_out_anew(text: str) -> None:
+def test_cached_successors_match_recomputed_ones(text: str) -> None:
     world = World(parse_world("small", text))
     explore(world.packed, states_max=3_000)
     seen, state = set(), world.packed.initial()
     rng = random.Random(5)
     for _ in range(1_200):
-        cold = SuccessorGenerator(world.file, world.step_cache)
-        cold.message_sets = world.generator.message_sets
+        uncached = SuccessorGenerator(world.file, world.step_cache)
+        uncached.message_sets = world.generator.message_sets
         steps = world.generator.successors(state)
-        assert cold.successors(state) == steps
+        assert uncached.successors(state) == steps
         assert world.successors(world.unpack(state)) == [
             (world.unpack(after), fault, label) for after, fault, label in steps
         ]
@@ -241,14 +247,14 @@ def test_what_is_remembered_by_parts_is_what_is_worked_out_anew(text: str) -> No
     assert len(seen) > 100
 
 
-def test_a_state_is_its_parts_side_by_side() -> None:
+def test_state_packing_round_trips_and_pool_is_bounded() -> None:
     fields = BitLayout([5, 0, 3, 7])
     assert fields.unpack(fields.pack([31, 0, 5, 100]) | 9 << fields.top) == (31, 0, 5, 100)
     with pytest.raises(PoolFull):
-        [pool.intern(digest_key(at), at) for pool in [Pool[int](3)] for at in range(9)]
+        [pool.intern(digest_key(i), i) for pool in [Pool[int](3)] for i in range(9)]
 
 
-def test_two_runs_under_two_hash_seeds_see_the_same() -> None:
+def test_checker_result_is_independent_of_hash_seed() -> None:
     code = (
         "import sys; from pinfold.verify.checker.check import check_world;from "
         "pinfold.verify.checker.world_file import parse_world;c = "
@@ -270,21 +276,21 @@ def test_two_runs_under_two_hash_seeds_see_the_same() -> None:
     assert runs[0]
 
 
-def test_without_repair_a_lost_order_is_a_deadlock() -> None:
-    checked = check_world(
+def test_lost_order_without_repair_is_a_deadlock() -> None:
+    result = check_world(
         parse_world("stuck", MOVE.replace("[nodes.n1]", "repair = false\n[nodes.n1]", 1))
     )
-    assert checked.outcome == "DEADLOCK"
-    assert checked.code == 11
-    assert checked.steps > 0
-    assert any("lost" in line for line in checked.transcript)
+    assert result.outcome == "DEADLOCK"
+    assert result.code == 11
+    assert result.steps > 0
+    assert any("lost" in line for line in result.transcript)
 
 
-def test_a_planted_livelock_is_a_trap_with_a_circle() -> None:
-    checked = check_world(parse_world("small", MOVE), mutant="orders_are_not_repeated")
-    assert checked.outcome == "LIVENESS"
-    assert checked.code == 13
-    assert any("forever" in line for line in checked.transcript)
+def test_livelock_mutant_is_reported_with_its_cycle() -> None:
+    result = check_world(parse_world("small", MOVE), mutant="orders_are_not_repeated")
+    assert result.outcome == "LIVENESS"
+    assert result.code == 13
+    assert any("forever" in line for line in result.transcript)
 
 
 @pytest.mark.parametrize(
@@ -296,23 +302,23 @@ def test_a_planted_livelock_is_a_trap_with_a_circle() -> None:
         ("aborts_keep_the_epoch", MOVE, "SAFETY", 4),
     ],
 )
-def test_a_seeded_fault_is_found_by_the_shortest_way(
+def test_mutant_is_found_by_shortest_counterexample(
     mutant: str, text: str, outcome: str, steps: int
 ) -> None:
-    checked = check_world(parse_world("small", text), mutant=mutant)
-    assert (checked.outcome, checked.steps) == (outcome, steps), checked.transcript
+    result = check_world(parse_world("small", text), mutant=mutant)
+    assert (result.outcome, result.steps) == (outcome, steps), result.transcript
     again = check_world(parse_world("small", text), mutant=mutant)
-    assert again.transcript == checked.transcript
+    assert again.transcript == result.transcript
 
 
 @pytest.mark.parametrize(
     ("world", "mutant"),
     [(world, mutant) for world in world_names() for mutant in load_world(world).kills],
 )
-def test_each_world_finds_the_mutants_that_it_names(world: str, mutant: str) -> None:
-    checked = check_world(load_world(world), mutant=mutant, states_max=20_000)
-    assert checked.outcome in ("SAFETY", "DEADLOCK", "LIVENESS"), f"{mutant} survived"
-    assert checked.transcript[-1].startswith(checked.outcome)
+def test_world_detects_each_mutant_it_lists(world: str, mutant: str) -> None:
+    result = check_world(load_world(world), mutant=mutant, states_max=20_000)
+    assert result.outcome in ("SAFETY", "DEADLOCK", "LIVENESS"), f"{mutant} survived"
+    assert result.transcript[-1].startswith(result.outcome)
 
 
 SMALL = [
@@ -326,19 +332,19 @@ SMALL = [
 
 
 @pytest.mark.parametrize("world", SMALL)
-def test_a_world_is_complete_to_its_budgets_and_fine(world: str) -> None:
-    checked = check_world(load_world(world))
-    assert (checked.outcome, checked.complete) == ("FINE", True), "\n".join(checked.transcript)
+def test_shipped_world_is_fully_explored_and_passes(world: str) -> None:
+    result = check_world(load_world(world))
+    assert (result.outcome, result.complete) == ("FINE", True), "\n".join(result.transcript)
 
 
-def test_a_seeded_fault_is_put_back() -> None:
+def test_injected_mutants_are_removed_afterwards() -> None:
     for name in MUTANTS:
         with planted(name):
             pass
     assert check_world(parse_world("small", TINY), states_max=2_000).outcome == "INCOMPLETE"
 
 
-def test_each_mutant_is_named_by_a_world_and_each_world_says_what_it_is_for() -> None:
+def test_worlds_cover_all_mutants_and_have_descriptions() -> None:
     named = {mutant for name in world_names() for mutant in load_world(name).kills}
     assert named == {name for name, mutant in MUTANTS.items() if mutant.family != "loop"}, (
         "only event-loop mutants need no world: the model checker runs no event loops"
@@ -347,7 +353,7 @@ def test_each_mutant_is_named_by_a_world_and_each_world_says_what_it_is_for() ->
         assert len(load_world(name).about) > 20
 
 
-def test_the_page_that_says_why_names_worlds_that_find_the_fault() -> None:
+def test_why_page_cites_worlds_that_detect_its_mutants() -> None:
     named = re.findall(
         r"`(\w+)` `(\w+)` \|\n", (ROOT / "specs" / "why.md").read_text(encoding="utf-8")
     )
@@ -357,7 +363,7 @@ def test_the_page_that_says_why_names_worlds_that_find_the_fault() -> None:
     }
 
 
-def test_who_plants_a_fault_where_it_does_no_harm_hears_where_it_does(
+def test_undetected_mutant_names_a_world_that_detects_it(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert main(["check", "--world", "reader_dies", "--mutant", "two_owners"]) == 0
@@ -367,22 +373,20 @@ def test_who_plants_a_fault_where_it_does_no_harm_hears_where_it_does(
     )
 
 
-def test_a_story_has_the_steps_the_verdict_and_how_to_see_it_again(
-    capsys: pytest.CaptureFixture[str],
-) -> None:
-    checked = check_world(parse_world("small", MOVE), mutant="two_owners")
-    assert len(checked.json_lines) == checked.steps + 1
-    assert [json.loads(line)["step"] for line in checked.json_lines[:-1]] == list(
-        range(1, checked.steps + 1)
+def test_counterexample_has_steps_and_repro_command(capsys: pytest.CaptureFixture[str]) -> None:
+    result = check_world(parse_world("small", MOVE), mutant="two_owners")
+    assert len(result.json_lines) == result.steps + 1
+    assert [json.loads(line)["step"] for line in result.json_lines[:-1]] == list(
+        range(1, result.steps + 1)
     )
-    assert checked.mermaid[0] == "sequenceDiagram"
-    assert "--mutant two_owners" in checked.reproduce
-    assert worst_exit_code([checked]) == 12
+    assert result.mermaid[0] == "sequenceDiagram"
+    assert "--mutant two_owners" in result.reproduce
+    assert worst_exit_code([result]) == 12
     assert main(["check", "--world", "no such world"]) == 2
     assert "no such world" in capsys.readouterr().err
 
 
-def test_rows_and_guards_that_were_gone_through_are_noted() -> None:
+def test_coverage_records_transitions_taken() -> None:
     with record_coverage() as coverage:
         explore(World(parse_world("small", MOVE)), states_max=3_000)
     assert "LOCAL/MOVE/INCOMING" in coverage.taken
@@ -390,46 +394,53 @@ def test_rows_and_guards_that_were_gone_through_are_noted() -> None:
     assert "LOCAL/MOVE/INCOMING" not in coverage.untaken_transitions()
 
 
-def symmetries(file: WorldFile) -> int:
+def count_symmetries(file: WorldFile) -> int:
     """Count the renamings of nodes and groups, and swaps of clients, that leave a world
     unchanged.
     """
     shapes = {node.name: evolve(node, name="") for node in file.nodes} | {
-        g.name: evolve(g, name="") for g in file.groups
+        group.name: evolve(group, name="") for group in file.groups
     }
     nodes, groups = [node.name for node in file.nodes], [group.name for group in file.groups]
 
-    def renamed(names: dict[str, str]) -> object:
-        def line(text: str) -> str:
+    def rename_world(names: dict[str, str]) -> object:
+        def rename_line(text: str) -> str:
             return " ".join(names.get(word, word) for word in text.split())
 
-        scripts = [tuple(line(one) for one in script) for _, script in file.clients]
+        scripts = [tuple(rename_line(step) for step in script) for _, script in file.clients]
         return (
-            [line(one) for one in file.setup],
+            [rename_line(step) for step in file.setup],
             sorted(scripts),
             [shapes[names[name]] for name in (*nodes, *groups)],
         )
 
     orders = product(permutations(nodes), permutations(groups))
-    ways = [dict(zip((*nodes, *groups), (*some, *others), strict=True)) for some, others in orders]
-    itself = renamed({name: name for name in (*nodes, *groups)})
+    renamings = [
+        dict(zip((*nodes, *groups), (*node_order, *group_order), strict=True))
+        for node_order, group_order in orders
+    ]
+    original = rename_world({name: name for name in (*nodes, *groups)})
     scripts = [script for _, script in file.clients]
-    return sum(renamed(names) == itself for names in ways) * (1 + len(scripts) - len(set(scripts)))
+    return sum(rename_world(names) == original for names in renamings) * (
+        1 + len(scripts) - len(set(scripts))
+    )
 
 
-def test_no_world_has_a_symmetry_that_would_pay() -> None:
+def test_shipped_worlds_have_no_symmetry() -> None:
     """Symmetry reduction would therefore save nothing."""
     twins = TINY.replace("a = [", 'z = ["create g at n1"]\nb = ["create g at n1"]\na = [')
-    assert symmetries(parse_world("twins", twins)) > 1
-    two_rooms = TINY.replace("[groups.g]", "[nodes.n2]\ndram = 1\n[nodes.n3]\ndram = 1\n[groups.g]")
-    assert symmetries(parse_world("rooms", two_rooms)) > 1
+    assert count_symmetries(parse_world("twins", twins)) > 1
+    twin_nodes = TINY.replace(
+        "[groups.g]", "[nodes.n2]\ndram = 1\n[nodes.n3]\ndram = 1\n[groups.g]"
+    )
+    assert count_symmetries(parse_world("rooms", twin_nodes)) > 1
     assert {
-        name: ways for name in world_names() if (ways := symmetries(load_world(name))) != 1
+        name: count for name in world_names() if (count := count_symmetries(load_world(name))) != 1
     } == {}
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "text",
     [
         "[nodes.n1]",
         "about = 1 +",
@@ -438,6 +449,6 @@ def test_no_world_has_a_symmetry_that_would_pay() -> None:
         TINY.replace("drop = 1", "rain = 1"),
     ],
 )
-def test_a_world_that_says_what_no_world_has_is_refused(wrong: str) -> None:
+def test_invalid_world_file_is_rejected(text: str) -> None:
     with pytest.raises(WorldFileError):
-        World(parse_world("wrong", wrong))
+        World(parse_world("wrong", text))

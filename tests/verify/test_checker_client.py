@@ -5,16 +5,16 @@ import pytest
 from pinfold.core.client import call_lifecycle, get, holds, put, sequencing, session
 from pinfold.core.client.rpc import Completion
 from pinfold.verify.checker.check import check_worlds, format_counterexample
-from pinfold.verify.mutants.patching import Planting
+from pinfold.verify.mutants.patching import Patcher
 
-WILL_HAPPEN = sequencing.may_take_effect
+ORIGINAL_MAY_TAKE_EFFECT = sequencing.may_take_effect
 MUTANTS = {
     # Only the model checker is known to kill this one (specs/explorer.md).
     "a sealed put surely failed": (
         "client_put_cancelled",
         "failed definitely",
-        WILL_HAPPEN,
-        lambda ctx, record: record.step != "await" and WILL_HAPPEN(ctx, record),
+        ORIGINAL_MAY_TAKE_EFFECT,
+        lambda ctx, record: record.step != "await" and ORIGINAL_MAY_TAKE_EFFECT(ctx, record),
     ),
     "a late response keeps its pin": (
         "client_put_cancelled",
@@ -52,12 +52,12 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("name", MUTANTS)
-def test_a_client_mutant_is_detected(name):
-    world, message, right, wrong = MUTANTS[name]
-    planting = Planting()
-    planting.function(right, wrong)
+def test_checker_detects_client_mutant(name):
+    world, message, original, mutated = MUTANTS[name]
+    patcher = Patcher()
+    patcher.replace_function(original, mutated)
     try:
-        [checked] = check_worlds([world])
+        [result] = check_worlds([world])
     finally:
-        planting.undo()
-    assert message in "\n".join(format_counterexample(checked))
+        patcher.undo()
+    assert message in "\n".join(format_counterexample(result))

@@ -19,13 +19,13 @@ from pinfold.verify.checker.search import CheckOutcome, explore
 from pinfold.verify.checker.world import PackedWorld, World
 from pinfold.verify.checker.world_file import WorldFileError, load_world, parse_world
 from pinfold.verify.mutants import planted
-from tests.support.transcript import parse, replay
+from tests.support.transcript import parse_transcript, replay_transcript
 from tests.verify.test_checker import TINY
 
 INTEGER = re.compile(r"-?(0|[1-9]\d*)")
 
 
-def check_value(value: Any) -> None:
+def check_itf_value(value: Any) -> None:
     """Assert that `value` is an expression of the Informal Trace Format (ITF, ADR-015).
 
     The format has no plain numbers, and no record key may begin with `#`.
@@ -33,8 +33,8 @@ def check_value(value: Any) -> None:
     if isinstance(value, bool | str):
         return
     if isinstance(value, list):
-        for one in value:
-            check_value(one)
+        for item in value:
+            check_itf_value(item)
         return
     assert isinstance(value, dict), f"{value!r} is not a valid ITF value"
     if "#bigint" in value:
@@ -44,33 +44,33 @@ def check_value(value: Any) -> None:
     elif "#map" in value:
         keys = [json.dumps(key) for key, _ in value["#map"]]
         assert len(keys) == len(set(keys)), "map keys must be unique"
-        for key, one in value["#map"]:
-            check_value(key)
-            check_value(one)
+        for key, item in value["#map"]:
+            check_itf_value(key)
+            check_itf_value(item)
     elif "#set" in value or "#tup" in value:
-        check_value(value.get("#set", value.get("#tup")))
+        check_itf_value(value.get("#set", value.get("#tup")))
     else:
         assert not [key for key in value if key.startswith("#")]
-        for one in value.values():
-            check_value(one)
+        for item in value.values():
+            check_itf_value(item)
 
 
-def check_trace(document: dict[str, Any]) -> None:
+def check_itf_trace(document: dict[str, Any]) -> None:
     assert set(document) <= {"#meta", "params", "vars", "states", "loop"}
     assert document["#meta"]["format"] == "ITF"
     assert document["params"] == []
-    for at, state in enumerate(document["states"]):
-        assert state["#meta"] == {"index": at}
+    for index, state in enumerate(document["states"]):
+        assert state["#meta"] == {"index": index}
         assert set(state) - {"#meta"} == set(document["vars"])
         for name in document["vars"]:
-            check_value(state[name])
+            check_itf_value(state[name])
     if "loop" in document:
         assert 0 <= document["loop"] < len(document["states"])
     assert json.loads(json.dumps(document)) == document
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "value",
     [
         1,
         1.5,
@@ -81,57 +81,57 @@ def check_trace(document: dict[str, Any]) -> None:
         {"#x": ""},
     ],
 )
-def test_a_value_that_the_format_does_not_have_is_seen(wrong: Any) -> None:
+def test_itf_validator_rejects_invalid_value(value: Any) -> None:
     with pytest.raises(AssertionError):
-        check_value(wrong)
+        check_itf_value(value)
 
 
-def found(world: str, mutant: str) -> WorldResult:
-    checked = check_world(load_world(world), mutant=mutant)
-    assert checked.outcome != "FINE"
-    return checked
+def find_counterexample(world: str, mutant: str) -> WorldResult:
+    result = check_world(load_world(world), mutant=mutant)
+    assert result.outcome != "FINE"
+    return result
 
 
-def actions(document: dict[str, Any]) -> list[str]:
+def trace_actions(document: dict[str, Any]) -> list[str]:
     return [state["action"] for state in document["states"]]
 
 
-def test_a_broken_invariant_is_a_trace_up_to_the_step_that_breaks() -> None:
-    checked = found("deposed_directory", "two_owners")
-    check_trace(checked.itf)
-    assert [*actions(checked.itf)[1:], checked.itf["#meta"]["breaks"]] == script(checked)
-    assert checked.itf["#meta"]["invariant"] == "COPY-2"
+def test_safety_trace_ends_before_violating_step() -> None:
+    result = find_counterexample("deposed_directory", "two_owners")
+    check_itf_trace(result.itf)
+    assert [*trace_actions(result.itf)[1:], result.itf["#meta"]["breaks"]] == scenario_steps(result)
+    assert result.itf["#meta"]["invariant"] == "COPY-2"
     first, last = (
         dict(state["directory"]["groups"]["#map"])["g"]
-        for state in (checked.itf["states"][0], checked.itf["states"][-1])
+        for state in (result.itf["states"][0], result.itf["states"][-1])
     )
     assert (first["state"], last["state"]) == ("LOCAL", "MIGRATING_OUT")
 
 
-def test_a_deadlock_is_a_trace_to_the_state_in_which_nothing_can_happen() -> None:
-    checked = found("reader_dies", "exits_are_not_noticed")
-    check_trace(checked.itf)
-    assert actions(checked.itf)[1:] == script(checked)
-    assert "breaks" not in checked.itf["#meta"]
+def test_deadlock_trace_ends_in_stuck_state() -> None:
+    result = find_counterexample("reader_dies", "exits_are_not_noticed")
+    check_itf_trace(result.itf)
+    assert trace_actions(result.itf)[1:] == scenario_steps(result)
+    assert "breaks" not in result.itf["#meta"]
 
 
-def test_a_circle_is_a_trace_with_the_state_that_comes_again() -> None:
-    checked = found("lost_messages", "orders_are_not_repeated")
-    check_trace(checked.itf)
-    assert actions(checked.itf)[1 : checked.steps + 1] == script(checked)
-    assert checked.itf["loop"] >= checked.steps
+def test_liveness_trace_marks_start_of_cycle() -> None:
+    result = find_counterexample("lost_messages", "orders_are_not_repeated")
+    check_itf_trace(result.itf)
+    assert trace_actions(result.itf)[1 : result.steps + 1] == scenario_steps(result)
+    assert result.itf["loop"] >= result.steps
     with planted("orders_are_not_repeated"):
         world = World(load_world("lost_messages"))
         search = explore(PackedWorld(world))
-        assert counterexample.build_itf_trace(world, search) == checked.itf, (
+        assert counterexample.build_itf_trace(world, search) == result.itf, (
             "two runs must give the same trace"
         )
 
 
-def script(checked: WorldResult) -> list[str]:
+def scenario_steps(result: WorldResult) -> list[str]:
     """Return the steps of the counterexample's scenario, without header, output or final `rest`."""
     lines, is_script = [], True
-    for line in checked.scenario.splitlines():
+    for line in result.scenario.splitlines():
         is_script = line != "----" and (is_script or not line)
         if is_script and line and not line.startswith(("#", "explore ")):
             lines.append(line)
@@ -139,66 +139,64 @@ def script(checked: WorldResult) -> list[str]:
     return lines
 
 
-def test_a_fault_of_the_machines_themselves_is_told_up_to_its_last_step_whose_outcome_is_open() -> (
-    None
-):
+def test_counterexample_scenario_fails_until_bug_is_fixed() -> None:
     """A counterexample of a real bug records no output for its last step.
 
     The correct output is not known yet. The scenario fails until the bug is fixed, and can then be
     recorded.
     """
     with planted("two_owners"):
-        checked = check_world(load_world("deposed_directory"))
-    assert "--mutant" not in checked.scenario
-    last = parse(checked.scenario)[-1]
+        result = check_world(load_world("deposed_directory"))
+    assert "--mutant" not in result.scenario
+    last = parse_transcript(result.scenario)[-1]
     assert (len(last.script), last.script[-1], last.output) == (2, "rest", ["at rest"])
     with planted("two_owners"), pytest.raises(InvariantViolation, match="COPY-2"):
-        replay(checked.scenario)
-    cured = replay(checked.scenario)
-    assert cured[:-1] == parse(checked.scenario)[:-1]
-    assert cured[-1].output[0].startswith("  record g LOCAL")
-    assert cured[-1].output[-1] == "at rest"
+        replay_transcript(result.scenario)
+    fixed = replay_transcript(result.scenario)
+    assert fixed[:-1] == parse_transcript(result.scenario)[:-1]
+    assert fixed[-1].output[0].startswith("  record g LOCAL")
+    assert fixed[-1].output[-1] == "at rest"
 
 
-def test_each_step_of_a_world_has_a_line_of_its_own() -> None:
+def test_distinct_steps_have_distinct_scenario_lines() -> None:
     """Two steps that lead to different states never have the same scenario line."""
     for name in ("move_crash_directory", "ssd_survives", "deposed_directory", "store_garbage"):
         world = World(load_world(name))
-        seen, work = {world.initial()}, [world.initial()]
-        while work and len(seen) < 1_500:
-            state = work.pop(0)
-            named: dict[str, Any] = {}
+        seen, pending = {world.initial()}, [world.initial()]
+        while pending and len(seen) < 1_500:
+            state = pending.pop(0)
+            state_by_line: dict[str, Any] = {}
             for after, _, label in world.successors(state):
                 line = play.format_scenario_line(world.participants, label[0], state[world.fixed :])
-                assert named.setdefault(line, after) == after, f"{name}: {line}"
+                assert state_by_line.setdefault(line, after) == after, f"{name}: {line}"
                 if after not in seen:
                     seen.add(after)
-                    work.append(after)
+                    pending.append(after)
 
 
-def test_counterexamples_are_written_to_files_and_are_in_the_json(
+def test_counterexample_files_match_json_output(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    told, trace = tmp_path / "told.txt", tmp_path / "trace.itf.json"
+    scenario, trace = tmp_path / "told.txt", tmp_path / "trace.itf.json"
     command = ["check", "--world", "deposed_directory", "--mutant", "two_owners", "--json"]
-    assert main([*command, "--scenario", str(told), "--itf", str(trace)]) == 12
-    said = json.loads(capsys.readouterr().out)["worlds"][0]
-    assert told.read_text() == said["scenario"]
-    assert said["scenario"].splitlines()[3] == "explore deposed_directory"
-    assert json.loads(trace.read_text()) == said["itf"]
+    assert main([*command, "--scenario", str(scenario), "--itf", str(trace)]) == 12
+    result = json.loads(capsys.readouterr().out)["worlds"][0]
+    assert scenario.read_text() == result["scenario"]
+    assert result["scenario"].splitlines()[3] == "explore deposed_directory"
+    assert json.loads(trace.read_text()) == result["itf"]
 
 
-def test_nothing_is_written_where_nothing_was_found(
+def test_passing_check_writes_no_scenario_file(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    told = tmp_path / "told.txt"
-    assert main(["check", "--world", "held_group", "--scenario", str(told)]) == 0
-    assert f"no counterexample, so {told} was not written" in capsys.readouterr().err
-    assert not told.exists()
+    scenario = tmp_path / "told.txt"
+    assert main(["check", "--world", "held_group", "--scenario", str(scenario)]) == 0
+    assert f"no counterexample, so {scenario} was not written" in capsys.readouterr().err
+    assert not scenario.exists()
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         (["--world", "moev"], "unknown world 'moev'; did you mean 'move'?"),
         (["--world", "zzzz"], "unknown world 'zzzz'; "),
@@ -218,18 +216,18 @@ def test_nothing_is_written_where_nothing_was_found(
         ),
     ],
 )
-def test_bad_input_is_one_sentence_and_exit_code_2(
-    arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]
+def test_bad_check_arguments_exit_2_with_one_line(
+    arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["check", *arguments]) == 2
     error = capsys.readouterr().err
-    assert said in error
+    assert message in error
     assert error.count("\n") == 1
     assert "Traceback" not in error
 
 
 @pytest.mark.parametrize(
-    ("before", "after", "said"),
+    ("before", "after", "message"),
     [
         ("drop = 1", "drop = -1", "drop must be a whole number, 0 or more, not -1"),
         ("drop = 1", "drop = 'x'", "drop must be a whole number"),
@@ -244,18 +242,16 @@ def test_bad_input_is_one_sentence_and_exit_code_2(
         ("about =", "about", "world wrong: "),
     ],
 )
-def test_a_world_with_a_wrong_value_is_refused_in_one_sentence(
-    before: str, after: str, said: str
-) -> None:
+def test_invalid_world_value_gives_one_line_error(before: str, after: str, message: str) -> None:
     assert before in TINY
     with pytest.raises(WorldFileError) as refused:
         World(parse_world("wrong", TINY.replace(before, after, 1)))
-    assert said in str(refused.value)
+    assert message in str(refused.value)
     assert "\n" not in str(refused.value)
     assert refused.value.exit_code == 2
 
 
-def test_a_world_that_cannot_be_read_is_refused(tmp_path: Path) -> None:
+def test_unreadable_world_file_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "latin.toml").write_bytes(b"about = '\xe9'")
     (tmp_path / "folder.toml").mkdir()
     with pytest.raises(
@@ -266,5 +262,5 @@ def test_a_world_that_cannot_be_read_is_refused(tmp_path: Path) -> None:
         load_world("folder", tmp_path)
 
 
-def test_the_page_of_exit_codes_has_those_of_the_checks() -> None:
+def test_exit_code_page_lists_checker_exit_codes() -> None:
     assert {int(outcome) for outcome in CheckOutcome} | set(EXIT_CODES.values()) <= set(MEANINGS)

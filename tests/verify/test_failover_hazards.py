@@ -12,7 +12,7 @@ GROUP = SPECS[0].group
 LONG = len(actions.FAULT_DURATIONS_MS) - 1
 
 
-def with_a_group(**shape):
+def start_run_with_group(**shape):
     run = Run(ClusterShape(**shape))
     run.start()
     actions.put(run, client=0, group=0, place=1, flag=0, timeout=3)
@@ -20,8 +20,8 @@ def with_a_group(**shape):
     return run, run.world
 
 
-def test_a_leader_deposed_after_a_failed_commit_claims_no_term():
-    run, world = with_a_group()
+def test_leader_deposed_after_failed_commit_claims_no_term():
+    run, world = start_run_with_group()
     old = world.members[DIRECTORY]
     fault_actions.store_is_full(run, 3)
     actions.put(run, client=0, group=1, place=1, flag=0, timeout=3)
@@ -37,8 +37,8 @@ def test_a_leader_deposed_after_a_failed_commit_claims_no_term():
     quiesce_and_check(run)
 
 
-def test_a_deposed_leader_answers_no_query():
-    run, world = with_a_group()
+def test_deposed_leader_answers_no_query():
+    run, world = start_run_with_group()
     fault_actions.depose(run, LONG)
     responses = []
     world.wire.port("reader")
@@ -50,9 +50,9 @@ def test_a_deposed_leader_answers_no_query():
     quiesce_and_check(run)
 
 
-def test_a_deposed_leader_that_trusts_its_lease_ends_no_newer_session():
+def test_deposed_leader_cannot_end_newer_session():
     """The deposed leader still believes that its lease is valid."""
-    run, world = with_a_group()
+    run, world = start_run_with_group()
     world.store.leased_term = world.store.term
     fault_actions.depose(run, LONG)
     old, world.deposed = world.deposed, None  # unreachable while the session opens
@@ -71,8 +71,8 @@ def test_a_deposed_leader_that_trusts_its_lease_ends_no_newer_session():
 
 
 @pytest.mark.parametrize("kind", [1, 2], ids=["from nodes", "from a backup"])
-def test_restored_metadata_repeats_no_term(kind):
-    run, world = with_a_group()
+def test_restored_metadata_never_reuses_a_term(kind):
+    run, world = start_run_with_group()
     fault_actions.metadata_lost(run, 0, 0)
     for _ in range(2):
         fault_actions.depose(run, 0)
@@ -84,8 +84,8 @@ def test_restored_metadata_repeats_no_term(kind):
     quiesce_and_check(run)
 
 
-def test_a_deletion_ordered_before_a_rebuild_spares_the_adopted_object():
-    run, world = with_a_group(memory=True)
+def test_deletion_from_before_rebuild_spares_adopted_object():
+    run, world = start_run_with_group(memory=True)
     actions.move(run, client=0, group=0, goal=2, flag=0)
     actions.wait(run, 500)
     [copy] = world.directory.state.copies[GROUP]

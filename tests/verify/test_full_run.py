@@ -29,81 +29,83 @@ from pinfold.verify.checker.full_run import (
     result_key,
 )
 from pinfold.verify.checker.world_file import WorldFile, load_world, parse_world
-from tests.support.processes import until
+from tests.support.processes import wait_until
 
 SMALL = ("reader_dies", "lapse_forgotten")
 
 
 @pytest.fixture(scope="module")
-def small() -> list[WorldResult]:
+def small_results() -> list[WorldResult]:
     return [check_world(load_world(name)) for name in SMALL]
 
 
-def kept_of(folder: Path, small: list[WorldResult]) -> SavedResults:
-    kept = SavedResults(folder)
-    kept.prepare_folder(False)
-    for checked in small:
-        file = load_world(checked.world)
-        kept.put(result_key(file, file.states_max, code_digest()), checked)
-    return kept
+def save_results(folder: Path, results: list[WorldResult]) -> SavedResults:
+    saved = SavedResults(folder)
+    saved.prepare_folder(False)
+    for result in results:
+        file = load_world(result.world)
+        saved.put(result_key(file, file.states_max, code_digest()), result)
+    return saved
 
 
-def worlds(*names: str) -> list[WorldFile]:
+def load_worlds(*names: str) -> list[WorldFile]:
     return [load_world(name) for name in names]
 
 
-def test_what_was_said_is_kept_and_only_the_rest_is_explored(
-    tmp_path: Path, small: list[WorldResult]
+def test_resumed_check_explores_only_unsaved_worlds(
+    tmp_path: Path, small_results: list[WorldResult]
 ) -> None:
-    kept = kept_of(tmp_path / "kept", small[:1])
-    told: list[tuple[str, bool]] = []
+    saved = save_results(tmp_path / "kept", small_results[:1])
+    reported: list[tuple[str, bool]] = []
 
-    def again(fresh: bool = False) -> list[WorldResult]:
-        told.clear()
-        files = worlds(*SMALL)
+    def run_check(fresh: bool = False) -> list[WorldResult]:
+        reported.clear()
+        files = load_worlds(*SMALL)
         return check_with_resume(
             files,
             states_max=None,
             jobs=1,
-            saved=kept,
+            saved=saved,
             fresh=fresh,
-            on_result=lambda one, old: told.append((one.world, old)),
+            on_result=lambda result, was_saved: reported.append((result.world, was_saved)),
         )
 
-    results = again()
-    assert told == [("reader_dies", True), ("lapse_forgotten", False)]
-    assert [(one.world, one.states, one.complete) for one in results] == [
-        (one.world, one.states, one.complete) for one in small
+    results = run_check()
+    assert reported == [("reader_dies", True), ("lapse_forgotten", False)]
+    assert [(result.world, result.states, result.complete) for result in results] == [
+        (result.world, result.states, result.complete) for result in small_results
     ]
-    assert again() == results
-    assert [old for _, old in told] == [True, True]
-    again(fresh=True)
-    assert [old for _, old in told] == [False, False]
+    assert run_check() == results
+    assert [was_saved for _, was_saved in reported] == [True, True]
+    run_check(fresh=True)
+    assert [was_saved for _, was_saved in reported] == [False, False]
 
 
-def test_another_world_bound_or_code_is_another_question(
-    tmp_path: Path, small: list[WorldResult]
+def test_saved_result_is_keyed_by_world_limit_and_code(
+    tmp_path: Path, small_results: list[WorldResult]
 ) -> None:
-    kept = kept_of(tmp_path, small)
+    saved = save_results(tmp_path, small_results)
     text = (
         'about = "A world that differs from the shipped one."\n[nodes.n1]\ndram = 1\n[groups.g]\n'
         "[clients]\n"
         'a = ["create g at n1"]\n'
     )
     file = parse_world("reader_dies", text)
-    known = load_world("reader_dies")
+    shipped = load_world("reader_dies")
     code = code_digest()
-    assert kept.get("reader_dies", result_key(known, known.states_max, code)) == small[0]
+    assert (
+        saved.get("reader_dies", result_key(shipped, shipped.states_max, code)) == small_results[0]
+    )
     for key in (
-        result_key(file, known.states_max, code),
-        result_key(known, 5, code),
-        result_key(known, known.states_max, "other"),
+        result_key(file, shipped.states_max, code),
+        result_key(shipped, 5, code),
+        result_key(shipped, shipped.states_max, "other"),
     ):
-        assert kept.get("reader_dies", key) is None
+        assert saved.get("reader_dies", key) is None
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "message"),
     [
         ("{", "is damaged: delete it, or pass --fresh"),
         ("[1, 2]", "is not a saved result"),
@@ -111,21 +113,21 @@ def test_another_world_bound_or_code_is_another_question(
         (None, "is damaged: delete it, or pass --fresh"),
     ],
 )
-def test_a_damaged_or_foreign_verdict_is_one_sentence(
-    tmp_path: Path, small: list[WorldResult], text: str | None, said: str
+def test_damaged_or_foreign_saved_result_is_rejected(
+    tmp_path: Path, small_results: list[WorldResult], text: str | None, message: str
 ) -> None:
-    kept = kept_of(tmp_path, small)
+    saved = save_results(tmp_path, small_results)
     path = tmp_path / "reader_dies.json"
     if text is None:
         data = json.loads(path.read_text())
         del data["checked"]["states"]
         text = json.dumps(data)
     path.write_text(text)
-    with pytest.raises(SavedResultError, match=said):
-        check_with_resume(worlds(*SMALL), states_max=None, jobs=1, saved=kept)
+    with pytest.raises(SavedResultError, match=message):
+        check_with_resume(load_worlds(*SMALL), states_max=None, jobs=1, saved=saved)
 
 
-def test_a_folder_that_can_t_be_made_is_one_sentence(
+def test_unusable_results_folder_gives_one_line_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "file").write_text("")
@@ -133,36 +135,38 @@ def test_a_folder_that_can_t_be_made_is_one_sentence(
     assert len(capsys.readouterr().err.strip().splitlines()) == 1
 
 
-def test_the_section_is_written_in_the_place_of_the_old_one(
-    tmp_path: Path, small: list[WorldResult]
+def test_results_section_replaces_the_old_one(
+    tmp_path: Path, small_results: list[WorldResult]
 ) -> None:
     page = tmp_path / "results.md"
     page.write_text(
         f"# Results\n\n## Before\n\nfirst\n\n{full_run.TITLE}\n\nold\n\n## After\n\nlast\n"
     )
     for _ in range(2):
-        full_run.update_results_page(page, small, 2)
+        full_run.update_results_page(page, small_results, 2)
     text = page.read_text()
     assert text.startswith("# Results\n\n## Before\n\nfirst\n\n")
     assert text.endswith("\n\n## After\n\nlast\n")
     assert "old" not in text
     assert text.count(full_run.TITLE) == 1
-    assert f"2 worlds, {small[0].states + small[1].states:,} distinct states" in text
+    assert (
+        f"2 worlds, {small_results[0].states + small_results[1].states:,} distinct states" in text
+    )
     assert "| reader_dies | no faults | 369 |" in text
     assert "| deferred frees | reader_dies |" in text
     assert "| replicas | **none** |" in text
     with pytest.raises(full_run.PageError):
-        full_run.update_results_page(tmp_path / "no such page.md", small, 2)
+        full_run.update_results_page(tmp_path / "no such page.md", small_results, 2)
 
 
-def test_a_stopped_world_is_no_complete_one_in_the_section() -> None:
-    tried = check_world(load_world("evict_recreate_one_slot"), states_max=50)
-    lines = full_run.format_results_section([tried], 1)
+def test_results_section_marks_stopped_world_incomplete() -> None:
+    result = check_world(load_world("evict_recreate_one_slot"), states_max=50)
+    lines = full_run.format_results_section([result], 1)
     assert any("| 1 lapse, 1 early (**stopped**: 50 states) |" in line for line in lines)
     assert "Not complete: evict_recreate_one_slot." in lines
 
 
-def test_each_named_mutant_is_looked_for_and_one_that_lives_is_told(tmp_path: Path) -> None:
+def test_mutant_check_reports_killed_and_surviving_mutants(tmp_path: Path) -> None:
     text = (
         'about = "One group is written and is there."\n'
         'kills = ["writes_outlive_sessions", "two_owners"]\n'
@@ -172,13 +176,13 @@ def test_each_named_mutant_is_looked_for_and_one_that_lives_is_told(tmp_path: Pa
         'a = ["create g at n1", "write g", "unpin g"]\n[faults]\nexpire = 1\n'
     )
     (tmp_path / "small.toml").write_text(text)
-    found = check_mutants(["small"], folder=tmp_path)
-    assert [(one.mutant, mutant_survived(one)) for one in found] == [
+    results = check_mutants(["small"], folder=tmp_path)
+    assert [(result.mutant, mutant_survived(result)) for result in results] == [
         ("writes_outlive_sessions", False),
         ("two_owners", True),
     ]
-    assert "killed by" in format_mutant_result(found[0])
-    assert "SURVIVED" in format_mutant_result(found[1])
+    assert "killed by" in format_mutant_result(results[0])
+    assert "SURVIVED" in format_mutant_result(results[1])
 
 
 @pytest.mark.parametrize(
@@ -203,23 +207,21 @@ def test_each_named_mutant_is_looked_for_and_one_that_lives_is_told(tmp_path: Pa
         ),
     ],
 )
-def test_what_a_world_has_gone_through_is_said_and_nothing_else(
-    world: str, topics: set[str]
-) -> None:
+def test_checker_reports_only_topics_that_world_covers(world: str, topics: set[str]) -> None:
     file = load_world(world)
-    gone = set(check_world(file, states_max=5_000).topics)
+    covered = set(check_world(file, states_max=5_000).topics)
     for fault, topic in (
         ("lapse", "lapse"),
         ("expire", "session expiry"),
         ("drop", "loss"),
         ("early", "early timers"),
     ):
-        assert topic not in gone or file.budget(fault), (
+        assert topic not in covered or file.budget(fault), (
             "a fault without a budget was reported as covered"
         )
-    assert topics <= gone
-    assert gone <= set(TOPICS)
-    assert not gone & {
+    assert topics <= covered
+    assert covered <= set(TOPICS)
+    assert not covered & {
         "replicas",
         "a deposed directory still sending",
         "node-local instances",
@@ -227,9 +229,9 @@ def test_what_a_world_has_gone_through_is_said_and_nothing_else(
     }
 
 
-def test_whatever_a_whole_run_went_through_no_topic_is_left_out() -> None:
+def test_shipped_worlds_cover_every_topic() -> None:
     """`make explore` lists uncovered topics. Partial searches of these worlds cover them all."""
-    shown = (
+    names = (
         "client_dies",
         "deposed_directory",
         "evict_recreate_one_slot",
@@ -245,10 +247,10 @@ def test_whatever_a_whole_run_went_through_no_topic_is_left_out() -> None:
         "upload_dies",
         "writing",
     )
-    seen = [check_world(load_world(name), states_max=6_000) for name in shown]
-    assert build_json_report(seen)["topics_never_seen"] == []
-    assert "topics not covered (0): none" in format_summary(seen)
-    assert "crash of a client" in build_json_report(seen[1:])["topics_never_seen"]
+    results = [check_world(load_world(name), states_max=6_000) for name in names]
+    assert build_json_report(results)["topics_never_seen"] == []
+    assert "topics not covered (0): none" in format_summary(results)
+    assert "crash of a client" in build_json_report(results[1:])["topics_never_seen"]
 
 
 @pytest.mark.parametrize(
@@ -258,13 +260,13 @@ def test_whatever_a_whole_run_went_through_no_topic_is_left_out() -> None:
         pytest.param("replica_promotion_deep", 80_000, marks=pytest.mark.nightly),
     ],
 )
-def test_a_failed_write_or_lost_owner_beside_a_pinned_copy_is_no_eviction(world, states):
+def test_deep_worlds_report_no_false_eviction(world, states):
     """A failed write or a lost owner next to a pinned copy must not count as an eviction."""
-    checked = check_world(load_world(world), states_max=states)
-    assert checked.states > states, checked.what
+    result = check_world(load_world(world), states_max=states)
+    assert result.states > states, result.what
 
 
-def test_workers_end_with_whoever_started_them() -> None:
+def test_checker_workers_exit_with_their_parent() -> None:
     """Workers exit even if the parent is killed; otherwise an abandoned run continues for hours."""
     script = (
         "import os, time\nfrom pinfold.verify.workers import make_worker_pool\n"
@@ -274,8 +276,10 @@ def test_workers_end_with_whoever_started_them() -> None:
     )
     with subprocess.Popen(
         [sys.executable, "-c", script], stdout=subprocess.PIPE, text=True
-    ) as starter:
-        assert starter.stdout is not None
-        worker = Path("/proc", starter.stdout.readline().strip(), "stat")
-        starter.kill()
-        until(lambda: not worker.exists() or ") Z " in worker.read_text(), "the worker has exited")
+    ) as parent:
+        assert parent.stdout is not None
+        worker = Path("/proc", parent.stdout.readline().strip(), "stat")
+        parent.kill()
+        wait_until(
+            lambda: not worker.exists() or ") Z " in worker.read_text(), "the worker has exited"
+        )

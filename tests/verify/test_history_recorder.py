@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
+from pinfold.core import answers as answers
+from pinfold.core import commands as commands
 from pinfold.core.client.calls import Call, Do, GetGroup, PutGroup
 from pinfold.core.client.state import ClientConfig
 from pinfold.core.directory.state import DirectoryConfig
 from pinfold.core.errors import Refusal
-from pinfold.core.evolve import evolve as changed
+from pinfold.core.evolve import evolve as evolve_record
 from pinfold.core.ids import HoldId, Key, Layout, NodeName, Peer, Role, group_id
 from pinfold.embedded import DIRECTORY, EmbeddedCluster, EmbeddedConfig
 from pinfold.transport.inproc import Faults
@@ -27,25 +27,25 @@ from pinfold.verify.history.record import Recorder
 from pinfold.verify.history.search import is_checkable_by_sorting, search_orderings
 
 LAYOUT = Layout()
-ROUGH = Faults(loss=0.08, duplicate=0.1, reorder=0.2, reorder_ms=40, delay_ms=(0, 8))
+NETWORK_FAULTS = Faults(loss=0.08, duplicate=0.1, reorder=0.2, reorder_ms=40, delay_ms=(0, 8))
 CLIENTS = ("client/a", "client/b", "client/c")
 
 
-def spec(name: str) -> c.Spec:
+def make_spec(name: str) -> commands.Spec:
     key = Key("t", "m", "1", LAYOUT, name, 2)
-    return c.Spec(group_id(key), key, (16, 16))
+    return commands.Spec(group_id(key), key, (16, 16))
 
 
-SPECS = [spec(f"g{at}") for at in range(4)]
+SPECS = [make_spec(f"g{index}") for index in range(4)]
 
 
-class Run:
+class RecordedRun:
     """An embedded cluster with a recorder and three clients that make seeded random calls.
 
     Nodes and the directory crash and restart.
     """
 
-    def __init__(self, seed: int, faults: Faults = ROUGH) -> None:
+    def __init__(self, seed: int, faults: Faults = NETWORK_FAULTS) -> None:
         self.random = Random(seed)
         directory = DirectoryConfig(
             node_lease_ms=1_000,
@@ -65,15 +65,15 @@ class Run:
         self.calls: dict[int, str] = {}
         self.count = 0
         self.cluster.advance(1_000)
-        for at, client in enumerate(CLIENTS):
-            self.add(client, at)
+        for index, client in enumerate(CLIENTS):
+            self.add_recorded_client(client, index)
 
-    def add(self, client: str, life: int) -> None:
+    def add_recorded_client(self, client: str, incarnation: int) -> None:
         config = ClientConfig(
             Peer(client),
             (DIRECTORY,),
-            f"{client}-{life}",
-            seed=life,
+            f"{client}-{incarnation}",
+            seed=incarnation,
             attempt_ms=50,
             lease_ms=3_000,
             await_slice_ms=200,
@@ -81,37 +81,42 @@ class Run:
         self.cluster.add_client(config)
         self.recorder.watch(client, self.cluster.members[client].driver)
 
-    def ask(self, client: str, op: Any) -> None:
+    def submit_call(self, client: str, op: Any) -> None:
         self.count += 1
         self.calls[self.count] = client
         self.cluster.tell(client, Call(self.count, op, 1_500))
 
-    def go(self, steps: int) -> None:
+    def run_steps(self, steps: int) -> None:
         for _ in range(steps):
-            self.one()
+            self.take_random_action()
             self.cluster.advance(self.random.choice((1, 5, 20, 60)))
-            self.collect()
+            self.collect_holds()
 
-    def one(self) -> None:
+    def take_random_action(self) -> None:
         """Make one random call from a random client, or crash a process."""
         random, group = self.random, self.random.choice(SPECS)
         client = random.choice([client for client in CLIENTS if client in self.cluster.members])
         kind = random.randrange(20)
         if kind < 4:
-            self.ask(client, PutGroup(group, (7, 9), keep_pin=random.random() < 0.3))
+            self.submit_call(client, PutGroup(group, (7, 9), keep_pin=random.random() < 0.3))
         elif kind < 9:
-            self.ask(client, random.choice((Do(c.Pin(group.group)), Do(c.Ref(group.group)))))
+            self.submit_call(
+                client,
+                random.choice((Do(commands.Pin(group.group)), Do(commands.Ref(group.group)))),
+            )
         elif kind < 12 and self.holds:
-            owner, hold, word = self.holds.pop(random.randrange(len(self.holds)))
+            owner, hold, hold_kind = self.holds.pop(random.randrange(len(self.holds)))
             if owner in self.cluster.members:
-                self.ask(owner, Do(c.Unref(hold) if word == "ref" else c.Unpin(hold)))
+                self.submit_call(
+                    owner, Do(commands.Unref(hold) if hold_kind == "ref" else commands.Unpin(hold))
+                )
         elif kind < 14:
-            self.ask(client, Do(c.Evict(group.group, wait=random.random() < 0.3)))
+            self.submit_call(client, Do(commands.Evict(group.group, wait=random.random() < 0.3)))
         elif kind < 16:
-            self.ask(
+            self.submit_call(
                 client,
                 Do(
-                    c.Move(
+                    commands.Move(
                         group.group,
                         NodeName(random.choice(("n1", "n2"))),
                         allow_pinned=random.random() < 0.2,
@@ -119,17 +124,26 @@ class Run:
                 ),
             )
         elif kind < 17:
-            self.ask(client, Do(c.PinPrefix(tuple(one.group for one in SPECS))))
+            self.submit_call(client, Do(commands.PinPrefix(tuple(spec.group for spec in SPECS))))
         elif kind < 18:
-            self.ask(
-                client, Do(c.Batch((c.Pin(group.group), c.Ref(group.group), c.Evict(group.group))))
+            self.submit_call(
+                client,
+                Do(
+                    commands.Batch(
+                        (
+                            commands.Pin(group.group),
+                            commands.Ref(group.group),
+                            commands.Evict(group.group),
+                        )
+                    )
+                ),
             )
         elif kind < 19:
-            self.ask(client, GetGroup(group.group))
+            self.submit_call(client, GetGroup(group.group))
         else:
-            self.crash()
+            self.crash_random_process()
 
-    def crash(self) -> None:
+    def crash_random_process(self) -> None:
         kind = self.random.randrange(3)
         if kind == 0:
             self.cluster.restart_node(self.random.choice(("n1", "n2")))
@@ -143,9 +157,9 @@ class Run:
             self.cluster.remove_client(client)
             self.holds = [hold for hold in self.holds if hold[0] != client]
             self.count += 1
-            self.add(client, 100 + self.count)
+            self.add_recorded_client(client, 100 + self.count)
 
-    def collect(self) -> None:
+    def collect_holds(self) -> None:
         """Collect the holds from the responses received so far."""
         for client in CLIENTS:
             member = self.cluster.members.get(client)
@@ -153,89 +167,89 @@ class Run:
                 continue
             for _, message in member.replies:
                 value = getattr(message, "value", None)
-                answers = value.items if isinstance(value, a.BatchAnswer) else (value,)
-                for answer in answers:
-                    if isinstance(answer, a.Pinned | a.Referred | a.Exists):
+                items = value.items if isinstance(value, answers.BatchAnswer) else (value,)
+                for answer in items:
+                    if isinstance(answer, answers.Pinned | answers.Referred | answers.Exists):
                         self.holds.append(
                             (
                                 client,
                                 answer.hold,
-                                "ref" if isinstance(answer, a.Referred) else "pin",
+                                "ref" if isinstance(answer, answers.Referred) else "pin",
                             )
                         )
             member.replies.clear()
 
-    def history(self) -> History:
+    def finish_history(self) -> History:
         self.cluster.advance(5_000)
-        self.collect()
+        self.collect_holds()
         return self.recorder.history(complete=True)
 
 
 @pytest.fixture(scope="module")
-def real() -> History:
+def real_history() -> History:
     """A history long enough to contain every operation often, in any message order."""
-    run = Run(11)
-    run.go(2_400)
-    return run.history()
+    run = RecordedRun(11)
+    run.run_steps(2_400)
+    return run.finish_history()
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_a_run_under_faults_is_a_history_that_checks(seed: int, tmp_path: Path) -> None:
-    run = Run(seed)
-    run.go(150)
-    history = run.history()
+def test_history_recorded_under_faults_is_valid(seed: int, tmp_path: Path) -> None:
+    run = RecordedRun(seed)
+    run.run_steps(150)
+    history = run.finish_history()
     history.save(tmp_path / "h.jsonl")
     verdict = check_history(load_history(tmp_path / "h.jsonl"))
     assert verdict.status == "ok", list(verdict.format_lines())
     assert verdict.ops > 150
-    words = {op.outcome for op in history.ops}
-    assert {"ok", "refused"} <= words
+    outcomes = {op.outcome for op in history.ops}
+    assert {"ok", "refused"} <= outcomes
 
 
-def test_the_same_seed_gives_the_same_history() -> None:
-    def lines(seed: int) -> list[str]:
-        run = Run(seed)
-        run.go(60)
-        return list(run.history().format_lines())
+def test_same_seed_records_same_history() -> None:
+    def history_lines(seed: int) -> list[str]:
+        run = RecordedRun(seed)
+        run.run_steps(60)
+        return list(run.finish_history().format_lines())
 
-    assert lines(5) == lines(5)
-    assert lines(5) != lines(6)
+    assert history_lines(5) == history_lines(5)
+    assert history_lines(5) != history_lines(6)
 
 
-def test_a_history_may_be_taken_piece_by_piece() -> None:
+def test_history_can_be_taken_incrementally() -> None:
     """Runs that are too long to keep in memory need this."""
-    pieces, whole = Run(5), Run(5)
+    pieces, whole = RecordedRun(5), RecordedRun(5)
     taken = []
     for _ in range(3):
         for run in (pieces, whole):
-            run.go(50)
+            run.run_steps(50)
         taken.append(pieces.recorder.take_completed())
     assert all(taken)
     assert pieces.recorder.take_completed() == []
-    ended = [evolve(op, line=0) for op in whole.history().ops if op.returned is not None]
+    ended = [evolve(op, line=0) for op in whole.finish_history().ops if op.returned is not None]
     assert all(op in ended for piece in taken for op in piece)
     assert sum(map(len, taken)) + len(
-        [op for op in pieces.history().ops if op.returned is not None]
+        [op for op in pieces.finish_history().ops if op.returned is not None]
     ) == len(ended)
 
 
-def test_recording_changes_nothing() -> None:
-    def digest(watched: bool) -> list[tuple[Any, ...]]:
-        cluster = EmbeddedCluster(EmbeddedConfig(nodes=("n1",), seed=3, faults=ROUGH))
+def test_recorder_does_not_change_the_run() -> None:
+    def summarize_run(is_recorded: bool) -> list[tuple[Any, ...]]:
+        cluster = EmbeddedCluster(EmbeddedConfig(nodes=("n1",), seed=3, faults=NETWORK_FAULTS))
         cluster.advance(500)
         cluster.add_client(ClientConfig(Peer("client/a"), (DIRECTORY,), "boot"))
-        if watched:
+        if is_recorded:
             Recorder().watch("client/a", cluster.members["client/a"].driver)
-        told = [
+        results = [
             cluster.call("client/a", PutGroup(SPECS[0], (7, 9))),
             cluster.call("client/a", GetGroup(SPECS[0].group)),
         ]
-        return [(cluster.now, cluster.steps, str(told))]
+        return [(cluster.now, cluster.steps, str(results))]
 
-    assert digest(True) == digest(False)
+    assert summarize_run(True) == summarize_run(False)
 
 
-def test_a_late_command_of_an_earlier_life_is_not_applied() -> None:
+def test_late_command_of_previous_process_is_not_applied() -> None:
     """The command gets no response, and arrives after the next process has resumed the session
     name.
     """
@@ -244,24 +258,28 @@ def test_a_late_command_of_an_earlier_life_is_not_applied() -> None:
     recorder = Recorder()
     group = SPECS[0].group
 
-    def live(boot: str) -> None:
+    def start_client(boot: str) -> None:
         cluster.add_client(ClientConfig(Peer("client/a"), (DIRECTORY,), boot, session_name="job"))
         recorder.watch("client/a", cluster.members["client/a"].driver)
 
-    live("one")
+    start_client("one")
     cluster.call("client/a", PutGroup(SPECS[0], (7, 9)))
     first = cluster.members["client/a"].driver.machine.state
-    late = c.Command(
-        Peer("client/a"), first.session.id, first.next_sequence, first.next_sequence, c.Evict(group)
+    late = commands.Command(
+        Peer("client/a"),
+        first.session.id,
+        first.next_sequence,
+        first.next_sequence,
+        commands.Evict(group),
     )
     cluster.wire.cut("client/a", DIRECTORY)
-    cluster.tell("client/a", Call(1, Do(c.Evict(group)), 100))
+    cluster.tell("client/a", Call(1, Do(commands.Evict(group)), 100))
     cluster.remove_client("client/a")
     cluster.wire.heal_all()
-    live("two")
-    cluster.call("client/a", Do(c.Ref(group)))
+    start_client("two")
+    cluster.call("client/a", Do(commands.Ref(group)))
     history = recorder.history(complete=True)
-    evict, ref = (next(op for op in history.ops if op.op == word) for word in ("evict", "ref"))
+    evict, ref = (next(op for op in history.ops if op.op == name) for name in ("evict", "ref"))
     assert (evict.session, evict.number) == (late.session, late.sequence)
     ready = cluster.directory.step(late, cluster.now)
     assert ready.reply[0].message.answer.refusal.reason == "SessionEnded"
@@ -273,8 +291,8 @@ def test_a_late_command_of_an_earlier_life_is_not_applied() -> None:
     assert check_history(history).status == "ok"
 
 
-def test_the_history_has_everything_that_happened(real: History) -> None:
-    ok = {op.op for op in real.ops if op.outcome == "ok"}
+def test_recorded_history_has_every_operation_type(real_history: History) -> None:
+    ok = {op.op for op in real_history.ops if op.outcome == "ok"}
     assert {
         "create",
         "pin",
@@ -289,212 +307,239 @@ def test_the_history_has_everything_that_happened(real: History) -> None:
         "await",
         "open",
     } <= ok
-    assert {op.term for op in real.ops} > {1, 2}, "the directory must have restarted several times"
-    assert all(is_checkable_by_sorting(op) for op in real.ops)
-    assert check_history(real).status == "ok"
-    searched = {op.group for op in real.ops if op.group}
+    assert {op.term for op in real_history.ops} > {1, 2}, (
+        "the directory must have restarted several times"
+    )
+    assert all(is_checkable_by_sorting(op) for op in real_history.ops)
+    assert check_history(real_history).status == "ok"
+    searched = {op.group for op in real_history.ops if op.group}
     for group in sorted(searched):
-        few = [op for op in real.ops if op.group == group][:40]
-        assert search_orderings(few, changed_to(real, complete=False)).status in ("ok", "unknown")
+        few = [op for op in real_history.ops if op.group == group][:40]
+        assert search_orderings(few, evolve_history(real_history, complete=False)).status in (
+            "ok",
+            "unknown",
+        )
 
 
-def changed_to(history: History, **fields: Any) -> History:
+def evolve_history(history: History, **fields: Any) -> History:
     return evolve(history, **fields)
 
 
-def pick(history: History, wanted: Callable[[Op], bool]) -> tuple[int, Op]:
-    found = [(at, op) for at, op in enumerate(history.ops) if wanted(op)]
+def pick_op(history: History, wanted: Callable[[Op], bool]) -> tuple[int, Op]:
+    found = [(index, op) for index, op in enumerate(history.ops) if wanted(op)]
     assert found, "the run is too short for this fault"
     return found[len(found) // 2]
 
 
-def stale_read(history: History) -> History:
+def inject_stale_read(history: History) -> History:
     """Answer a query from a state that a client had seen superseded before the query began."""
 
-    def passed(op: Op) -> bool:
-        known = (
-            one for one in history.ops if one.returned is not None and one.returned < op.invoke
+    def is_superseded(op: Op) -> bool:
+        earlier = (
+            other
+            for other in history.ops
+            if other.returned is not None and other.returned < op.invoke
         )
-        return any(one.revision > op.epoch and (one.number or one.term == op.term) for one in known)
+        return any(
+            other.revision > op.epoch and (other.number or other.term == op.term)
+            for other in earlier
+        )
 
-    at, op = pick(history, lambda op: not op.number and op.epoch > 0 and passed(op))
-    return replaced(history, at, evolve(op, revision=op.epoch))
+    index, op = pick_op(history, lambda op: not op.number and op.epoch > 0 and is_superseded(op))
+    return replace_op(history, index, evolve(op, revision=op.epoch))
 
 
-def old_epoch(history: History) -> History:
+def inject_old_epoch(history: History) -> History:
     """Answer a pin with an epoch that other clients had seen superseded."""
 
-    def seen(op: Op) -> bool:
+    def has_shared_epoch(op: Op) -> bool:
         return any(
-            one.group == op.group and one.epoch == op.epoch and one is not op for one in history.ops
+            other.group == op.group and other.epoch == op.epoch and other is not op
+            for other in history.ops
         )
 
-    at, op = pick(history, lambda op: op.op == "pin" and op.epoch > 0 and seen(op))
-    return replaced(history, at, evolve(op, epoch=op.epoch - 1))
-
-
-def lost_hold(history: History) -> History:
-    """Answer a successful release with `UnknownHold`."""
-    at, op = pick(
-        history,
-        lambda op: op.op in ("unpin", "unref") and op.outcome == "ok" and takers(history, op) != [],
+    index, op = pick_op(
+        history, lambda op: op.op == "pin" and op.epoch > 0 and has_shared_epoch(op)
     )
-    return replaced(history, at, evolve(op, outcome="refused", reason="UnknownHold", effect=False))
+    return replace_op(history, index, evolve(op, epoch=op.epoch - 1))
 
 
-def double_release(history: History) -> History:
-    """Release a hold again under another sequence number, successfully."""
-    at, op = pick(history, lambda op: op.op in ("unpin", "unref") and op.outcome == "ok")
-    last = max(one.revision for one in history.ops) + 1
-    end = max(one.returned or 0 for one in history.ops)
-    return replaced(
+def inject_lost_hold(history: History) -> History:
+    """Answer a successful release with `UnknownHold`."""
+    index, op = pick_op(
         history,
-        at,
+        lambda op: (
+            op.op in ("unpin", "unref")
+            and op.outcome == "ok"
+            and find_acquisitions(history, op) != []
+        ),
+    )
+    return replace_op(
+        history, index, evolve(op, outcome="refused", reason="UnknownHold", effect=False)
+    )
+
+
+def inject_double_release(history: History) -> History:
+    """Release a hold again under another sequence number, successfully."""
+    index, op = pick_op(history, lambda op: op.op in ("unpin", "unref") and op.outcome == "ok")
+    last = max(other.revision for other in history.ops) + 1
+    end = max(other.returned or 0 for other in history.ops)
+    return replace_op(
+        history,
+        index,
         op,
         evolve(op, number=op.number + 1_000, revision=last, invoke=end + 1, returned=end + 2),
     )
 
 
-def double_effect(history: History) -> History:
+def inject_double_effect(history: History) -> History:
     """Apply a repeated command a second time."""
-    at, op = pick(history, lambda op: op.op == "ref" and op.outcome == "ok")
-    return replaced(history, at, op, evolve(op, revision=op.revision + 1))
+    index, op = pick_op(history, lambda op: op.op == "ref" and op.outcome == "ok")
+    return replace_op(history, index, op, evolve(op, revision=op.revision + 1))
 
 
-def forked_directory(history: History) -> History:
+def inject_split_brain(history: History) -> History:
     """Give two commands the same revision, as two active directories would."""
-    at, op = pick(history, lambda op: op.op == "pin" and op.outcome == "ok")
+    index, op = pick_op(history, lambda op: op.op == "pin" and op.outcome == "ok")
     other = next(
-        one
-        for one in history.ops
-        if one.effect and one.session != op.session and one.revision > op.revision
+        each
+        for each in history.ops
+        if each.effect and each.session != op.session and each.revision > op.revision
     )
     fork = evolve(
         op, revision=other.revision, epoch=0, returned=max(op.returned or 0, other.returned or 0)
     )
-    return replaced(history, at, fork)
+    return replace_op(history, index, fork)
 
 
-def evict_under_a_ref(history: History) -> History:
+def inject_evict_under_ref(history: History) -> History:
     """Evict a group while a client holds a ref on it."""
     ends = {
-        one.hold: one.revision for one in history.ops if one.op == "unref" and one.outcome == "ok"
+        other.hold: other.revision
+        for other in history.ops
+        if other.op == "unref" and other.outcome == "ok"
     }
-    used = {one.revision for one in history.ops if one.effect}
+    used = {other.revision for other in history.ops if other.effect}
 
-    def free(op: Op) -> list[int]:
+    def unused_revisions(op: Op) -> list[int]:
         return [
             revision
             for revision in range(op.revision + 1, ends.get(op.hold, 0))
             if revision not in used
         ]
 
-    at, op = pick(history, lambda op: op.op == "ref" and op.outcome == "ok" and free(op) != [])
+    index, op = pick_op(
+        history, lambda op: op.op == "ref" and op.outcome == "ok" and unused_revisions(op) != []
+    )
     evict = evolve(
         op,
         op="evict",
         hold="",
         number=op.number + 2_000,
-        revision=free(op)[0],
+        revision=unused_revisions(op)[0],
         epoch=0,
         returned=10**9,
     )
-    return replaced(history, at, op, evict)
+    return replace_op(history, index, op, evict)
 
 
-def wrong_bytes(history: History) -> History:
+def inject_wrong_bytes(history: History) -> History:
     """Make a read return other bytes than another operation wrote or read."""
     seen = Counter(op.copy for op in history.ops if op.content and op.outcome == "ok")
-    at, op = pick(history, lambda op: op.op == "read" and op.content != {} and seen[op.copy] > 1)
-    return replaced(
+    index, op = pick_op(
+        history, lambda op: op.op == "read" and op.content != {} and seen[op.copy] > 1
+    )
+    return replace_op(
         history,
-        at,
+        index,
         evolve(op, content={block: checksum + 1 for block, checksum in op.content.items()}),
     )
 
 
-def term_goes_back(history: History) -> History:
+def inject_old_term(history: History) -> History:
     """Attribute a change to a superseded directory."""
-    at, op = pick(history, lambda op: op.effect and op.term > 1)
-    return replaced(history, at, evolve(op, term=op.term - 1))
+    index, op = pick_op(history, lambda op: op.effect and op.term > 1)
+    return replace_op(history, index, evolve(op, term=op.term - 1))
 
 
-def takers(history: History, op: Op) -> list[Op]:
+def find_acquisitions(history: History, op: Op) -> list[Op]:
     return [
-        one
-        for one in history.ops
-        if one.hold == op.hold and one.outcome == "ok" and one.op in ("pin", "ref", "pin_prefix")
+        other
+        for other in history.ops
+        if other.hold == op.hold
+        and other.outcome == "ok"
+        and other.op in ("pin", "ref", "pin_prefix")
     ]
 
 
-def replaced(history: History, at: int, *ops: Op) -> History:
+def replace_op(history: History, index: int, *ops: Op) -> History:
     return History(
-        [*history.ops[:at], *ops, *history.ops[at + 1 :]], history.clock, history.complete
+        [*history.ops[:index], *ops, *history.ops[index + 1 :]], history.clock, history.complete
     )
 
 
 FAULTS = {
-    stale_read: "LIN-1",
-    old_epoch: "LIN-1",
-    lost_hold: "HOLD-1",
-    double_release: "HOLD-1",
-    double_effect: "ONCE-1",
-    forked_directory: "ONCE-1",
-    evict_under_a_ref: "HOLD-1",
-    wrong_bytes: "BYTES-1",
-    term_goes_back: "EPOCH-1",
+    inject_stale_read: "LIN-1",
+    inject_old_epoch: "LIN-1",
+    inject_lost_hold: "HOLD-1",
+    inject_double_release: "HOLD-1",
+    inject_double_effect: "ONCE-1",
+    inject_split_brain: "ONCE-1",
+    inject_evict_under_ref: "HOLD-1",
+    inject_wrong_bytes: "BYTES-1",
+    inject_old_term: "EPOCH-1",
 }
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.__name__)
-def test_a_lie_in_a_real_history_is_found(
-    fault: Callable[[History], History], real: History
+def test_corrupted_real_history_is_rejected(
+    fault: Callable[[History], History], real_history: History
 ) -> None:
-    verdict = check_history(fault(real))
+    verdict = check_history(fault(real_history))
     assert verdict.status == "violated"
     found = [violation for violation in verdict.violations if violation.rule == FAULTS[fault]]
     assert found, list(verdict.format_lines())
     assert all(1 <= len(violation.ops) <= 3 for violation in found)
 
 
-def test_a_directory_that_forgets_a_hold_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_exposes_directory_that_forgets_a_hold(monkeypatch: pytest.MonkeyPatch) -> None:
     """The bug is in the directory, not the history: it drops a hold and later denies that it
     existed.
     """
-    run = Run(2, Faults())
-    for at, group in enumerate(SPECS[:2]):
-        run.cluster.call("client/a", PutGroup(group, (7, 9 + at)))
-    done = run.cluster.call("client/a", Do(c.Ref(SPECS[0].group)))
+    run = RecordedRun(2, Faults())
+    for index, group in enumerate(SPECS[:2]):
+        run.cluster.call("client/a", PutGroup(group, (7, 9 + index)))
+    done = run.cluster.call("client/a", Do(commands.Ref(SPECS[0].group)))
     hold = done.value.hold  # type: ignore[union-attr]
     state = run.cluster.state
     record = state.holds.pop(hold)
     state.referred.pop(record.group)
     state.held[record.id.session].pop(hold)  # type: ignore[index]
-    assert run.cluster.call("client/a", Do(c.Unref(hold)))
+    assert run.cluster.call("client/a", Do(commands.Unref(hold)))
     verdict = check_history(run.recorder.history(complete=True))
     assert verdict.status == "violated"
     assert "lost hold" in verdict.violations[0].sentence
 
 
-def test_a_directory_that_answers_from_an_old_record_is_found() -> None:
-    run = Run(3, Faults())
+def test_history_exposes_directory_with_stale_record() -> None:
+    run = RecordedRun(3, Faults())
     run.cluster.call("client/a", PutGroup(SPECS[0], (7, 9)))
     state = run.cluster.state
     old = state.groups[SPECS[0].group]
-    run.cluster.call("client/b", Do(c.Move(SPECS[0].group, NodeName("n2"))))
-    run.cluster.call("client/b", Do(c.Move(SPECS[0].group, NodeName("n1"))))
+    run.cluster.call("client/b", Do(commands.Move(SPECS[0].group, NodeName("n2"))))
+    run.cluster.call("client/b", Do(commands.Move(SPECS[0].group, NodeName("n1"))))
     run.cluster.advance(2_000)
     now = state.groups[SPECS[0].group]
     assert now.epoch > old.epoch
-    state.routes[SPECS[0].group] = changed(state.routes[SPECS[0].group], epoch=old.epoch)
-    run.cluster.call("client/c", Do(c.Pin(SPECS[0].group)))
+    state.routes[SPECS[0].group] = evolve_record(state.routes[SPECS[0].group], epoch=old.epoch)
+    run.cluster.call("client/c", Do(commands.Pin(SPECS[0].group)))
     verdict = check_history(run.recorder.history(complete=True))
     assert verdict.status == "violated"
     assert "stale read" in verdict.violations[0].sentence
     assert any(copy.role is Role.AUTHORITATIVE for copy in state.copies[SPECS[0].group])
 
 
-def test_a_refusal_that_does_not_say_whether_it_happened_is_written_down_as_unknown() -> None:
+def test_ambiguous_refusal_is_recorded_as_unknown() -> None:
     """A repeated release whose first response was lost gets `SessionEnded`, which hides its
     outcome.
     """
@@ -503,6 +548,6 @@ def test_a_refusal_that_does_not_say_whether_it_happened_is_written_down_as_unkn
         recorder.on_request(
             (7, 5), [Op("unpin", "client/a", 1, session=7, number=5, hold="h7.2.0")]
         )
-        recorder.on_response((7, 5), a.Refused(Refusal(reason), 9), 1, 9)
+        recorder.on_response((7, 5), answers.Refused(Refusal(reason), 9), 1, 9)
         (op,) = recorder.history().ops
         assert (op.outcome, op.returned is None) == (outcome, outcome == "unknown")

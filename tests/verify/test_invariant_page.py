@@ -3,7 +3,9 @@
 from tests.support import invariant_page
 
 
-def test_the_table_is_as_the_code_has_it_and_each_invariant_has_a_mutant() -> None:
+def test_invariant_page_is_current_and_lists_mutants() -> None:
     """Regenerate the table with `python -m tests.support.invariant_page`."""
-    assert invariant_page.PAGE.read_text(encoding="utf-8") == invariant_page.page()
-    assert [name for name, (made, _, _) in invariant_page.killed_by().items() if not made] == []
+    assert invariant_page.PAGE.read_text(encoding="utf-8") == invariant_page.format_page()
+    assert [
+        name for name, (mutants, _, _) in invariant_page.count_mutant_kills().items() if not mutants
+    ] == []

@@ -13,25 +13,33 @@ from typing import Any
 
 from pinfold.core.directory.records import transitions
 from pinfold.core.errors import InvariantViolation
-from pinfold.core.invariants import INVARIANTS as IDS
+from pinfold.core.invariants import INVARIANTS as INVARIANT_IDS
 from pinfold.testing import BAD_STORES
 from pinfold.testing.faulty_tiers import BAD_TIERS
-from pinfold.verify.mutants import MUTANTS as SEEDED
+from pinfold.verify.mutants import MUTANTS as SHIPPED
 from pinfold.verify.mutants.declaration import Mutant
 from proofs.canaries import CANARIES
-from tests.cases.mutants import MUTANTS as OF_CASES
+from tests.cases.mutants import MUTANTS as CASE_MUTANTS
 from tests.model_based import test_mutants_die as model
 from tests.mutants import fast, from_rows, kills, matrix, model_check, more, tests_run
 from tests.mutants.checks import Check
-from tests.mutants.forked import Job, Say, run_all
-from tests.mutants.kills import CRASH, INVARIANTS, Death, independent, line_of, oracle_of, pair_of
-from tests.mutants.reach import replaced_by
-from tests.mutants.record import FAMILIES, NOTHING
-from tests.mutants.registry import mutants
-from tests.mutation.guards import guards
+from tests.mutants.forked import Job, SendMessage, run_all
+from tests.mutants.kills import (
+    CRASH,
+    INVARIANTS,
+    Kill,
+    are_independent,
+    find_fastest_pair,
+    format_failure,
+    identify_oracle,
+)
+from tests.mutants.reach import find_replaced_functions
+from tests.mutants.record import FAMILIES, NULL_MUTANT
+from tests.mutants.registry import load_mutants
+from tests.mutation.guards import load_guards
 
 ROOT = Path(__file__).resolve().parents[2]
-ONE = "evicts_ignore_refs"
+QUICK_MUTANT = "evicts_ignore_refs"
 """A mutant that its killers detect quickly."""
 RULES_WITH_SOURCE_EDITS = {"Purge"}
 """The protocol rules whose mutants are in tests/mutation/guards.toml instead."""
@@ -54,219 +62,233 @@ def read_rationale_names() -> list[str]:
 
 def collect_citations() -> set[str]:
     """Return the rules, rationale rows and invariants that at least one mutant breaks."""
-    return {name for mutant in mutants().values() for name in mutant.breaks.split("; ")}
+    return {name for mutant in load_mutants().values() for name in mutant.breaks.split("; ")}
 
 
-def test_every_family_rule_why_and_invariant_has_a_mutant() -> None:
-    listed = list(mutants().values())
+def test_each_family_rule_and_invariant_has_mutant() -> None:
+    listed = list(load_mutants().values())
     assert len(listed) >= 60
-    assert {one.family for one in listed} == set(FAMILIES)
+    assert {each.family for each in listed} == set(FAMILIES)
     cited = collect_citations()
     assert set(read_rule_names()) - cited == RULES_WITH_SOURCE_EDITS
     rationales = read_rationale_names()
     assert cited >= set(rationales[: rationales.index(LAST_RATIONALE) + 1])
-    assert cited >= set(IDS)
+    assert cited >= set(INVARIANT_IDS)
 
 
 def test_mutants_cite_only_names_in_the_specs() -> None:
     """`TABLE` is the proofs' property that a transition ends in one of its listed states."""
-    assert collect_citations() - {*read_rule_names(), *read_rationale_names(), *IDS} <= {"TABLE"}
+    assert collect_citations() - {*read_rule_names(), *read_rationale_names(), *INVARIANT_IDS} <= {
+        "TABLE"
+    }
 
 
-def test_what_plants_mended_defects_again_is_there() -> None:
+def test_listed_regression_mutants_exist() -> None:
     _, _, table = (ROOT / "specs/mutants.md").read_text().partition("### Regression mutants")
     named = set(re.findall(r"`(\w+)`", table.partition("<!--")[0]))
     assert named
-    assert named - set(guards()) - set(mutants()) == set()
+    assert named - set(load_guards()) - set(load_mutants()) == set()
 
 
-def test_every_fault_that_is_written_down_is_a_mutant_once() -> None:
-    known = mutants()
-    written = [*OF_CASES, *model.MUTANTS]
-    there = {one.name for one in written} | {from_rows.name_of(one) for one in CANARIES}
-    assert there - set(known) == {model.words_leave_before_they_are_durable.name}, (
+def test_registry_has_each_declared_mutant_once() -> None:
+    registry = load_mutants()
+    declared = [*CASE_MUTANTS, *model.MUTANTS]
+    names = {each.name for each in declared} | {
+        from_rows.format_canary_name(each) for each in CANARIES
+    }
+    assert names - set(registry) == {model.driver_sends_before_commit.name}, (
         "the one exception is the driver's half of `speaks_before_the_commit`"
     )
-    assert {name for name in SEEDED if name not in known} == set()
-    assert len([name for name in known if name.startswith("store ")]) == len(BAD_STORES)
-    assert len([name for name in known if name.startswith("tier ")]) == len(BAD_TIERS)
-    assert all(one.what and one.breaks for one in known.values())
+    assert {name for name in SHIPPED if name not in registry} == set()
+    assert len([name for name in registry if name.startswith("store ")]) == len(BAD_STORES)
+    assert len([name for name in registry if name.startswith("tier ")]) == len(BAD_TIERS)
+    assert all(each.what and each.breaks for each in registry.values())
 
 
-def test_what_is_planted_is_taken_away_again_and_is_found_where_it_is() -> None:
+def test_mutant_patch_is_located_and_undone() -> None:
     before = dict(vars(transitions))
-    assert "core/directory/records/transitions.py:abort_move" in replaced_by(
-        mutants()["aborts_keep_the_epoch"]
+    assert "core/directory/records/transitions.py:abort_move" in find_replaced_functions(
+        load_mutants()["aborts_keep_the_epoch"]
     )
-    assert "core/directory/records/transitions.py:with_new_epoch" in replaced_by(
-        mutants()[model.an_epoch_lasts_for_ever.name]
+    assert "core/directory/records/transitions.py:with_new_epoch" in find_replaced_functions(
+        load_mutants()[model.epoch_never_rises.name]
     )
-    assert replaced_by(NOTHING) == set()
+    assert find_replaced_functions(NULL_MUTANT) == set()
     assert dict(vars(transitions)) == before
 
 
-def death(driver: str, oracle: str, seconds: float = 1.0) -> Death:
-    return Death("check", driver, "point", oracle, "", seconds)
+def make_kill(driver: str, oracle: str, seconds: float = 1.0) -> Kill:
+    return Kill("check", driver, "point", oracle, "", seconds)
 
 
-def test_two_kills_are_independent_if_neither_driver_nor_oracle_is_shared() -> None:
-    assert independent(death("seeds", "a.py"), death("product", "b.py"))
-    assert not independent(death("seeds", INVARIANTS), death("every order", INVARIANTS))
-    assert not independent(death("seeds", "a.py"), death("seeds", "b.py"))
+def test_independent_kills_share_no_driver_or_oracle() -> None:
+    assert are_independent(make_kill("seeds", "a.py"), make_kill("product", "b.py"))
+    assert not are_independent(make_kill("seeds", INVARIANTS), make_kill("every order", INVARIANTS))
+    assert not are_independent(make_kill("seeds", "a.py"), make_kill("seeds", "b.py"))
     quick = [
-        death("seeds", INVARIANTS, 9.0),
-        death("product", INVARIANTS, 1.0),
-        death("examples", "a.py", 2.0),
+        make_kill("seeds", INVARIANTS, 9.0),
+        make_kill("product", INVARIANTS, 1.0),
+        make_kill("examples", "a.py", 2.0),
     ]
-    assert pair_of(quick) == (quick[1], quick[2])
-    assert pair_of(quick[:2]) is None
+    assert find_fastest_pair(quick) == (quick[1], quick[2])
+    assert find_fastest_pair(quick[:2]) is None
 
 
-def test_the_oracle_is_the_file_that_judged() -> None:
-    def judged(work: Any) -> str:
+def test_kill_oracle_is_file_that_raised() -> None:
+    def oracle_raised_by(action: Any) -> str:
         try:
-            work()
+            action()
         except Exception as error:  # noqa: BLE001  # the test needs the oracle of any exception
-            return oracle_of(error)
+            return identify_oracle(error)
         return ""
 
-    def violated() -> None:
+    def raise_violation() -> None:
         raise InvariantViolation("OWN-1", "two owners")
 
-    assert judged(lambda: transitions.with_new_version(None)) == CRASH  # type: ignore[arg-type]
-    assert judged(violated) == "tests/verify/test_mutants.py"
-    assert judged(lambda: more.windows_have_no_end.apply(None)) == CRASH, (
+    assert oracle_raised_by(lambda: transitions.with_new_version(None)) == CRASH  # type: ignore[arg-type]
+    assert oracle_raised_by(raise_violation) == "tests/verify/test_mutants.py"
+    assert oracle_raised_by(lambda: more.sequence_window_is_unbounded.apply(None)) == CRASH, (
         "an error in a mutant's own code is a crash"
     )
 
 
 def test_model_checker_violation_has_its_own_oracle() -> None:
     """The checker is inside the package, but its properties are not the built-in invariants."""
-    mutant = mutants()[ONE]
+    mutant = load_mutants()[QUICK_MUTANT]
     with mutant.inject():
-        kill = model_check.run(model_check.first(mutant)[0], mutant)
+        kill = model_check.run_model_checker(model_check.list_worlds_for(mutant)[0], mutant)
     assert kill is not None
     assert kill.oracle == "pinfold/verify/checker/properties.py"
 
 
 def test_paths_that_classify_oracles_exist() -> None:
-    prefixes = (*kills.PRODUCT, *kills.OWN_ORACLES, *kills.FAULTS, *kills.WORLDS, kills.BAD)
+    prefixes = (
+        *kills.PRODUCT,
+        *kills.OWN_ORACLES,
+        *kills.MUTANT_MODULES,
+        *kills.HARNESSES,
+        kills.FAULTY_BACKENDS,
+    )
     assert [prefix for prefix in prefixes if not any(ROOT.glob(f"{prefix}*"))] == []
 
 
-def test_children_say_what_they_found_and_are_ended_when_their_time_is_up() -> None:
-    def endless(say: Say) -> None:
-        say("begun")
+def test_forked_jobs_report_results_errors_and_timeouts() -> None:
+    def spin_forever(send: SendMessage) -> None:
+        send("begun")
         while True:
             pass
 
-    def broken(say: Say) -> None:
+    def raise_lookup_error(send: SendMessage) -> None:
         raise LookupError("nothing there")
 
     jobs = [
-        Job("good", lambda say: say(7), 5),
-        Job("endless", endless, 1),
-        Job("broken", broken, 5),
+        Job("good", lambda send: send(7), 5),
+        Job("endless", spin_forever, 1),
+        Job("broken", raise_lookup_error, 5),
     ]
-    begun = time.monotonic()
-    done = {one.key: one for one in run_all(iter(jobs), 2)}
-    assert (done["good"].said, done["good"].ended) == ([7], "")
-    assert (done["endless"].said, done["endless"].ended) == (["begun"], "out of time")
-    assert done["broken"].said == [{"error": "LookupError: nothing there"}]
-    assert time.monotonic() - begun < 30
+    started = time.monotonic()
+    done = {each.key: each for each in run_all(iter(jobs), 2)}
+    assert (done["good"].messages, done["good"].end_reason) == ([7], "")
+    assert (done["endless"].messages, done["endless"].end_reason) == (["begun"], "out of time")
+    assert done["broken"].messages == [{"error": "LookupError: nothing there"}]
+    assert time.monotonic() - started < 30
 
 
-def wrong_if(name: str, driver: str, oracle: str, broken: Any) -> Check:
+def make_fake_check(name: str, driver: str, oracle: str, is_broken: Any) -> Check:
     """Return a check with one input, which kills the mutant if `is_broken()` is true."""
 
-    def run(point: str, mutant: Mutant) -> Death | None:
-        return Death(name, driver, point, oracle, "seen") if broken() else None
+    def kill_if_broken(point: str, mutant: Mutant) -> Kill | None:
+        return Kill(name, driver, point, oracle, "seen") if is_broken() else None
 
-    return Check(name, driver, "", ["p"], run)
+    return Check(name, driver, "", ["p"], kill_if_broken)
 
 
-def attempted(check: Check) -> list[str]:
+def replay_with_check(check: Check) -> list[str]:
     """Return the fast run's problems for a mutant whose killers are a working check and `check`."""
-    mutant = mutants()[model.an_epoch_lasts_for_ever.name]
+    mutant = load_mutants()[model.epoch_never_rises.name]
     shipped = transitions.with_new_epoch
-    good = wrong_if("good", "a", "a.py", lambda: transitions.with_new_epoch is not shipped)
+    good = make_fake_check("good", "a", "a.py", lambda: transitions.with_new_epoch is not shipped)
     killers = {
         mutant.name: [
-            Death(one.name, one.driver, "p", f"{one.name}.py", "") for one in (good, check)
+            Kill(each.name, each.driver, "p", f"{each.name}.py", "") for each in (good, check)
         ]
     }
-    return fast.attempt(
+    return fast.replay_killers(
         [mutant], {"good": good, check.name: check}, killers, 2, lambda line: None
-    ).wrong
+    ).problems
 
 
 def test_fast_run_reports_stale_killers_and_false_alarms() -> None:
     shipped = transitions.with_new_epoch
     assert (
-        attempted(wrong_if("other", "b", "b.py", lambda: transitions.with_new_epoch is not shipped))
+        replay_with_check(
+            make_fake_check("other", "b", "b.py", lambda: transitions.with_new_epoch is not shipped)
+        )
         == []
     )
-    assert "other p" in attempted(wrong_if("other", "b", "b.py", lambda: False))[0]
+    assert "other p" in replay_with_check(make_fake_check("other", "b", "b.py", lambda: False))[0]
     assert (
         "the same oracle twice"
-        in attempted(
-            wrong_if("other", "b", "a.py", lambda: transitions.with_new_epoch is not shipped)
+        in replay_with_check(
+            make_fake_check("other", "b", "a.py", lambda: transitions.with_new_epoch is not shipped)
         )[0]
     )
     assert (
         "other fails on the unmodified code"
-        in attempted(wrong_if("other", "b", "b.py", lambda: True))[0]
+        in replay_with_check(make_fake_check("other", "b", "b.py", lambda: True))[0]
     )
 
 
-def test_the_verdict_names_who_lives_who_is_lonely_and_which_check_is_idle() -> None:
-    one, other, third = list(mutants().values())[:3]
+def test_verdict_lists_survivors_and_idle_checks() -> None:
+    first, second, third = list(load_mutants().values())[:3]
     cells = [
-        matrix.Cell(one.name, "a", [death("seeds", "a.py")]),
-        matrix.Cell(one.name, "b", [death("product", "b.py")]),
-        matrix.Cell(other.name, "a", [death("seeds", "a.py")]),
+        matrix.Cell(first.name, "a", [make_kill("seeds", "a.py")]),
+        matrix.Cell(first.name, "b", [make_kill("product", "b.py")]),
+        matrix.Cell(second.name, "a", [make_kill("seeds", "a.py")]),
         matrix.Cell(third.name, "c"),
     ]
-    verdict = matrix.judge([one, other, third], ["a", "b", "c"], cells, [])
-    assert (verdict.alive, verdict.lonely, verdict.idle, verdict.well) == (
+    verdict = matrix.compute_verdict([first, second, third], ["a", "b", "c"], cells, [])
+    assert (verdict.survivors, verdict.without_pair, verdict.idle_checks, verdict.passed) == (
         [third.name],
-        [other.name],
+        [second.name],
         ["c"],
         False,
     )
-    assert set(verdict.pairs) == {one.name}
+    assert set(verdict.pairs) == {first.name}
 
 
-def test_the_known_killers_are_two_independent_ones_each_of_mutants_that_there_are() -> None:
+def test_saved_killers_are_independent_pairs() -> None:
     """`make mutants` checks that every mutant has such a pair."""
-    killers = fast.known()
-    assert [name for name, (one, two) in killers.items() if not independent(one, two)] == []
-    assert set(killers) <= set(mutants())
+    killers = fast.load_killers()
+    assert [
+        name for name, (first, second) in killers.items() if not are_independent(first, second)
+    ] == []
+    assert set(killers) <= set(load_mutants())
 
 
-def test_the_tests_that_were_made_for_a_mutant_are_there() -> None:
+def test_test_names_cited_by_kill_matrix_exist() -> None:
     """A stale name would only slow down the deep run, and so would go unnoticed."""
     files = [
         *ROOT.glob("tests/**/test_*.py"),
         *ROOT.glob("tests/scenarios/*.txt"),
         *ROOT.glob("pinfold/testing/*.py"),
     ]
-    there = "\n".join(
+    sources = "\n".join(
         text for file in files for text in (file.name, file.stem, file.read_text(encoding="utf-8"))
     )
-    words = {
+    names = {
         part
-        for mutant in mutants().values()
-        for word in mutant.tests
-        for part in word.strip("[]").split("::")
+        for mutant in load_mutants().values()
+        for name in mutant.tests
+        for part in name.strip("[]").split("::")
     }
-    words.update(tests_run.EXCLUDED_TESTS)
-    assert [word for word in sorted(words) if word not in there] == []
+    names.update(tests_run.EXCLUDED_TESTS)
+    assert [name for name in sorted(names) if name not in sources] == []
 
 
-def test_a_mutant_dies_by_its_two_killers_which_pass_without_it() -> None:
+def test_mutants_command_confirms_known_killers() -> None:
     done = subprocess.run(
-        [sys.executable, "-m", "tests.mutants", "--mutant", ONE, "--json"],
+        [sys.executable, "-m", "tests.mutants", "--mutant", QUICK_MUTANT, "--json"],
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": "0"},
         capture_output=True,
@@ -278,28 +300,31 @@ def test_a_mutant_dies_by_its_two_killers_which_pass_without_it() -> None:
     assert json.loads(done.stdout)["wrong"] == []
 
 
-def test_what_a_kill_said_is_kept_without_the_paths_of_this_machine(tmp_path: Path) -> None:
-    said = line_of(
+def test_kill_message_omits_host_paths(tmp_path: Path) -> None:
+    message = format_failure(
         ValueError(f"File '{kills.ROOT}/tests/a.py' has claimed {tmp_path}/store, and\nwaits")
     )
-    assert said == "ValueError: File 'tests/a.py' has claimed , and waits"
+    assert message == "ValueError: File 'tests/a.py' has claimed , and waits"
 
 
-def test_a_fault_is_not_found_out_by_what_it_remembers_of_another_point() -> None:
+def test_mutant_is_injected_afresh_for_each_input() -> None:
     """A stateful mutant must not be killed because of state that it kept from an earlier input."""
     seen: list[str] = []
 
-    def run(point: str, mutant: Mutant) -> Death | None:
+    def kill_if_state_remains(point: str, mutant: Mutant) -> Kill | None:
         seen.append(point)
         return (
-            Death("unit", "examples", point, "some.py", "it was here before")
+            Kill("unit", "examples", point, "some.py", "it was here before")
             if len(seen) > 1
             else None
         )
 
-    forgetful = Mutant("remembers", "client", "", "", lambda patcher: seen.clear())
-    said: list[Any] = []
-    matrix.work(
-        forgetful, Check("unit", "examples", "", ["a", "b", "c"], run), ["a", "b", "c"], 9.0
-    )(said.append)
-    assert said == [{"tried": 1}, {"tried": 2}, {"tried": 3}]
+    stateful = Mutant("remembers", "client", "", "", lambda patcher: seen.clear())
+    messages: list[Any] = []
+    matrix.make_cell_task(
+        stateful,
+        Check("unit", "examples", "", ["a", "b", "c"], kill_if_state_remains),
+        ["a", "b", "c"],
+        9.0,
+    )(messages.append)
+    assert messages == [{"tried": 1}, {"tried": 2}, {"tried": 3}]

@@ -9,7 +9,7 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
-from tests.mutation.guards import guards
+from tests.mutation.guards import load_guards
 from tests.mutation.mutants import IMPORT_TIME, Mutant, mutants_of
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -30,25 +30,25 @@ class Box:
 '''
 
 
-def changes(source: str) -> dict[str, list[str]]:
+def mutations_by_function(source: str) -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
     for mutant in mutants_of("core/toy.py", source):
         found.setdefault(mutant.function, []).append(mutant.change.partition("  =>  ")[2])
     return found
 
 
-def test_mutants_are_small_changes_of_what_the_code_does() -> None:
-    assert changes(SOURCE) == {
+def test_mutation_generates_small_behavior_changes() -> None:
+    assert mutations_by_function(SOURCE) == {
         IMPORT_TIME: ["LIMIT: int = None", "LIMIT: int = 4", "def add(ctx, n: int = 2) -> int:"],
         "add": ["if not ctx.open:", "pass", "ctx.send(None)", "return n - LIMIT"],
         "Box.take": ["return self.full"],
     }
 
 
-def test_each_mutant_is_a_whole_source_with_one_change() -> None:
-    made = mutants_of("core/toy.py", SOURCE)
-    assert len({mutant.source for mutant in made} | {SOURCE}) == len(made) + 1
-    for mutant in made:
+def test_each_mutant_compiles_and_changes_one_line() -> None:
+    mutants = mutants_of("core/toy.py", SOURCE)
+    assert len({mutant.source for mutant in mutants} | {SOURCE}) == len(mutants) + 1
+    for mutant in mutants:
         compile(mutant.source, "toy", "exec")
         lines = zip(SOURCE.splitlines(), mutant.source.splitlines(), strict=True)
         assert [number for number, (before, after) in enumerate(lines, 1) if before != after] == [
@@ -56,14 +56,14 @@ def test_each_mutant_is_a_whole_source_with_one_change() -> None:
         ]
 
 
-def test_a_mutant_keeps_its_key_where_its_function_moves() -> None:
-    def keys(source: str) -> list[str]:
+def test_mutant_key_is_stable_when_its_function_moves() -> None:
+    def mutant_keys(source: str) -> list[str]:
         return [mutant.key for mutant in mutants_of("core/toy.py", source)]
 
     moved = SOURCE.replace("LIMIT: int = 3\n", "LIMIT: int = 3\n\n\n")
     changed = SOURCE.replace("n + LIMIT", "n + n")
-    assert keys(moved) == keys(SOURCE)
-    assert len(set(keys(SOURCE)) - set(keys(changed))) == 1
+    assert mutant_keys(moved) == mutant_keys(SOURCE)
+    assert len(set(mutant_keys(SOURCE)) - set(mutant_keys(changed))) == 1
 
 
 TOY = """\
@@ -131,7 +131,7 @@ def run_script(script: str, folder: Path) -> Any:
     return json.loads(run.stdout.splitlines()[-1])
 
 
-def test_killed_survived_timed_out_and_not_reached_are_told_apart(tmp_path: Path) -> None:
+def test_mutation_trial_distinguishes_four_outcomes(tmp_path: Path) -> None:
     (tmp_path / "toy.py").write_text(TOY)
     (tmp_path / "test_toy.py").write_text(TESTS)
     (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = .\n")
@@ -150,7 +150,7 @@ def test_killed_survived_timed_out_and_not_reached_are_told_apart(tmp_path: Path
     }
 
 
-def test_a_mutant_of_what_runs_at_import_is_tried_by_an_import(tmp_path: Path) -> None:
+def test_module_level_mutant_is_tested_by_fresh_import(tmp_path: Path) -> None:
     (tmp_path / "toy_limit.py").write_text("LIMIT = 3\nLOOSE = 1\n")
     (tmp_path / "test_limit.py").write_text(
         "import toy_limit\n\ndef test_limit():\n    assert toy_limit.LIMIT < 4\n"
@@ -178,7 +178,7 @@ print(json.dumps([(done.key.change, outcome_of(done)[0]) for done in run_all(job
     ]
 
 
-def test_the_modules_and_tests_of_the_configuration_are_there() -> None:
+def test_mutation_configuration_names_existing_files() -> None:
     parts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pinfold"]["mutation"]
     named = [name for part in parts for names in part.values() for name in names]
     accepted = tomllib.loads((ROOT / "tests/mutation/accepted.toml").read_text())["accepted"]
@@ -196,15 +196,15 @@ def test_the_modules_and_tests_of_the_configuration_are_there() -> None:
     )
 
 
-def test_the_guards_of_the_shells_are_where_their_edits_say() -> None:
+def test_guard_edits_apply_and_their_tests_exist() -> None:
     """`make mutants` runs the guards. This test quickly detects a guard whose source line
     changed.
     """
-    kits = "".join(path.read_text() for path in (ROOT / "pinfold/testing").glob("*.py"))
-    for guard in guards().values():
-        compile(guard.taken_out().source, guard.file, "exec")
+    suite_sources = "".join(path.read_text() for path in (ROOT / "pinfold/testing").glob("*.py"))
+    for guard in load_guards().values():
+        compile(guard.make_mutant().source, guard.file, "exec")
         file, *_, name = guard.test.split("::")
-        assert f"def {name}(" in (ROOT / file).read_text() + kits, guard.name
+        assert f"def {name}(" in (ROOT / file).read_text() + suite_sources, guard.name
 
 
 GUARDS = """\
@@ -229,15 +229,16 @@ loses = "tries"
 """
 
 
-def test_a_guard_that_nobody_misses_is_told_and_an_edit_that_is_out_of_date_too(
-    tmp_path: Path,
-) -> None:
-    notices = "test_a_commit_that_surely_did_not_happen_is_tried_again_and_said_only_if_it_happens"
-    other = "test_outputs_leave_in_the_order_of_steps_and_of_what_each_asks_for"
-    listed = [("noticed", 3, notices), ("unnoticed", 3, other)]
-    (tmp_path / "guards.toml").write_text("".join(GUARD.format(*one) for one in listed))
-    codes, said = run_script(GUARDS, tmp_path)
+def test_guard_runner_reports_survivor_and_stale_edit(tmp_path: Path) -> None:
+    detecting_test = "test_driver_retries_definitely_failed_commit"
+    unrelated_test = "test_driver_emits_outputs_in_step_order"
+    listed = [("noticed", 3, detecting_test), ("unnoticed", 3, unrelated_test)]
+    (tmp_path / "guards.toml").write_text("".join(GUARD.format(*entry) for entry in listed))
+    codes, output = run_script(GUARDS, tmp_path)
     assert codes == [1, 0, 2]
-    assert said[0] == f"unnoticed: tests/core/test_driver.py::{other} does not notice: tries"
-    (tmp_path / "guards.toml").write_text(GUARD.format("moved", 7, notices))
+    assert (
+        output[0]
+        == f"unnoticed: tests/core/test_driver.py::{unrelated_test} does not notice: tries"
+    )
+    (tmp_path / "guards.toml").write_text(GUARD.format("moved", 7, detecting_test))
     assert run_script(GUARDS.replace('"noticed"', '"moved"'), tmp_path)[0] == [2, 2, 2]

@@ -8,14 +8,14 @@ from hypothesis.database import DirectoryBasedExampleDatabase
 EXAMPLES = Path(__file__).resolve().parents[2] / ".hypothesis" / "examples"
 
 
-def test_ci_takes_the_same_bounded_examples_in_each_run() -> None:
+def test_ci_profile_is_deterministic_and_bounded() -> None:
     ci = settings.get_profile("ci")
     assert ci.derandomize
     assert ci.database is None
     assert (ci.max_examples, ci.stateful_step_count) == (100, 40)
 
 
-def test_nightly_takes_new_examples_and_keeps_what_failed() -> None:
+def test_nightly_profile_is_random_and_saves_failures() -> None:
     nightly = settings.get_profile("nightly")
     assert not nightly.derandomize
     assert nightly.max_examples > settings.get_profile("ci").max_examples

@@ -27,7 +27,7 @@ from pinfold.core.directory.state import Copy, Group, Meta
 from pinfold.core.errors import InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, CopyId, Role, State
-from proofs import given as known_before
+from proofs import given as preconditions
 from proofs.logic import all_of, any_of, at_most_one, implies, negate
 from proofs.properties import EXISTENTIAL, UNIVERSAL, invariant_holds
 from proofs.view import (
@@ -40,78 +40,87 @@ from proofs.view import (
 )
 from proofs.view import Any as AnyView
 from tests.core.directory.test_directory_walk import WORLDS
-from tests.support.directory_walk import Walk
+from tests.support.directory_walk import DirectoryWalk
 from tests.support.record_views import (
     REVISION,
     SPEC,
     Record,
-    after_of,
-    known_of,
-    record_of,
-    records,
-    subjects,
-    told,
-    views,
+    affected_copy_candidates,
+    any_record,
+    build_record,
+    build_record_after,
+    build_views,
+    draw_fact_overrides,
+    gather_record_facts,
 )
 
-BY_STATE = {state: [row for row in TRANSITIONS if row.state is state] for state in State}
-TAKES = (On.PIN, On.CREATE)
+BY_STATE = {
+    state: [transition for transition in TRANSITIONS if transition.state is state]
+    for state in State
+}
+PINNING_EVENTS = (On.PIN, On.CREATE)
 """Events after whose transition `step()` takes a pin on the affected copy."""
 
-Chosen = tuple[Transition, Record, Copy, dict[str, Any], Facts]
+TransitionCase = tuple[Transition, Record, Copy, dict[str, Any], Facts]
 
 
 @st.composite
-def steps(draw: st.DrawFn) -> Chosen:
+def transition_cases(draw: st.DrawFn) -> TransitionCase:
     """Generate a transition, a record in its source state, an eligible copy, and the facts."""
-    row = draw(st.sampled_from(TRANSITIONS))
-    record = draw(records(row.state))
-    able = subjects(row, record)
-    while not able:
-        row = draw(st.sampled_from(BY_STATE[row.state]))
-        able = subjects(row, record)
-    c = draw(st.sampled_from(able))
-    known = known_of(draw, row, record)
-    return row, record, c, known, told(row, record, c, known)
+    transition = draw(st.sampled_from(TRANSITIONS))
+    record = draw(any_record(transition.state))
+    eligible = affected_copy_candidates(transition, record)
+    while not eligible:
+        transition = draw(st.sampled_from(BY_STATE[transition.state]))
+        eligible = affected_copy_candidates(transition, record)
+    copy = draw(st.sampled_from(eligible))
+    overrides = draw_fact_overrides(draw, transition, record)
+    return (
+        transition,
+        record,
+        copy,
+        overrides,
+        gather_record_facts(transition, record, copy, overrides),
+    )
 
 
-def apply(row: Transition, record: Record, c: Copy, k: Facts) -> Record:
+def apply_to_record(transition: Transition, record: Record, copy: Copy, facts: Facts) -> Record:
     """Apply a transition with the real ledger, on a copy of the record's state."""
     after = Record(record.state.copy())
-    turn = after.turn()
-    turn.next_revision()
-    ledger.apply_transition(turn, after.group, row, c, k)
+    ctx = after.make_context()
+    ctx.next_revision()
+    ledger.apply_transition(ctx, after.group, transition, copy, facts)
     meta = after.state.meta
     after.state.meta = Meta(
-        meta.store_id, meta.shard, meta.shards, meta.term, turn.revision, meta.clock_ms
+        meta.store_id, meta.shard, meta.shards, meta.term, ctx.revision, meta.clock_ms
     )
     return after
 
 
-@given(record=st.sampled_from(State).flatmap(records))
-def test_the_records_are_those_that_the_invariants_allow(record: Record) -> None:
+@given(record=st.sampled_from(State).flatmap(any_record))
+def test_generated_records_satisfy_the_invariants(record: Record) -> None:
     check_group(record.state, SPEC.group)
 
 
 @settings(max_examples=300)
-@given(chosen=steps())
-def test_every_view_of_a_record_meets_the_precondition(chosen: Chosen) -> None:
-    row, record, c, _, k = chosen
-    if row.event in (On.GONE, On.ENDED, On.PIN, On.DUE):
-        assert find_transition(record.group, row.event, c) is row
-    for v, shown in views(row, record, c, k):
-        note(f"{row.name} {v} {shown}")
-        if row.event is On.SEALED and not v.reported_manifest:
+@given(transition_case=transition_cases())
+def test_every_record_view_meets_the_precondition(transition_case: TransitionCase) -> None:
+    transition, record, copy, _, facts = transition_case
+    if transition.event in (On.GONE, On.ENDED, On.PIN, On.DUE):
+        assert find_transition(record.group, transition.event, copy) is transition
+    for view, view_copies in build_views(transition, record, copy, facts):
+        note(f"{transition.name} {view} {view_copies}")
+        if transition.event is On.SEALED and not view.reported_manifest:
             continue
-        assert known_before.precondition(row, v)
+        assert preconditions.precondition(transition, view)
         others = all(
-            check.predicate(record.group, c, k)
-            for check in row.checks
+            check.predicate(record.group, copy, facts)
+            for check in transition.checks
             if check.name not in REQUIRED_PRECONDITIONS
         )
-        says = all(check.predicate(record.group, c, k) for check in row.checks)
-        assert says == (is_allowed(row, v) and others)
-        made = build_facts(row, v)
+        all_pass = all(check.predicate(record.group, copy, facts) for check in transition.checks)
+        assert all_pass == (is_allowed(transition, view) and others)
+        view_facts = build_facts(transition, view)
         for name in (
             "revision",
             "now",
@@ -126,27 +135,27 @@ def test_every_view_of_a_record_meets_the_precondition(chosen: Chosen) -> None:
             "grace_due",
             "incarnation",
         ):
-            assert getattr(made, name) == getattr(k, name), name
-        assert (made.authority, made.promote) == (k.authority, k.promote)
-        if row.event not in NO_COPY_EVENTS:
-            assert made.pins == k.pins
+            assert getattr(view_facts, name) == getattr(facts, name), name
+        assert (view_facts.authority, view_facts.promote) == (facts.authority, facts.promote)
+        if transition.event not in NO_COPY_EVENTS:
+            assert view_facts.pins == facts.pins
 
 
 @settings(max_examples=300)
-@given(chosen=steps())
-def test_a_step_of_the_ledger_is_the_step_of_each_view_and_keeps_every_invariant(
-    chosen: Chosen,
-) -> None:
-    row, record, c, _, k = chosen
-    if not all(check.predicate(record.group, c, k) for check in row.checks):
+@given(transition_case=transition_cases())
+def test_ledger_transition_matches_every_view(transition_case: TransitionCase) -> None:
+    transition, record, copy, _, facts = transition_case
+    if not all(check.predicate(record.group, copy, facts) for check in transition.checks):
         return
-    after = apply(row, record, c, k)
+    after = apply_to_record(transition, record, copy, facts)
     check_group(after.state, SPEC.group)
     check_progress(record.state, after.state)
-    for v, shown in views(row, record, c, k):
-        note(f"{row.name} {v} {shown}")
-        real = after_of(row, v, shown, c, after, row.event in TAKES)
-        stepped = apply_transition(row, v)
+    for view, view_copies in build_views(transition, record, copy, facts):
+        note(f"{transition.name} {view} {view_copies}")
+        real = build_record_after(
+            transition, view, view_copies, copy, after, transition.event in PINNING_EVENTS
+        )
+        stepped = apply_transition(transition, view)
         for name in ("state", "epoch", "version", "leaving", "created", "failures", "move_after"):
             assert getattr(stepped.group, name) == getattr(real.group, name), name
         assert (stepped.group.manifest or 0) == real.group.manifest
@@ -154,60 +163,68 @@ def test_a_step_of_the_ledger_is_the_step_of_each_view_and_keeps_every_invariant
             RevisionId(*real.group.target),
             RevisionId(*real.group.source),
         )
-        pairs = list(zip(stepped.others, real.others, shown, strict=True))
-        if row.event not in NO_COPY_EVENTS:
-            pairs.append((stepped.copy, real.copy, c))
-        for ended, wanted, copy in pairs:
+        pairs = list(zip(stepped.others, real.others, view_copies, strict=True))
+        if transition.event not in NO_COPY_EVENTS:
+            pairs.append((stepped.copy, real.copy, copy))
+        for ended, wanted, original in pairs:
             assert ended.listed == wanted.listed
-            if copy is not None and wanted.listed:
+            if original is not None and wanted.listed:
                 assert ended == wanted
         for invariant in UNIVERSAL:
-            assert invariant_holds(invariant, row, v, stepped), invariant
+            assert invariant_holds(invariant, transition, view, stepped), invariant
 
 
-class Witness:
+class TransitionObserver:
     """Wraps `ledger.apply_transition` and checks each real transition against the proofs' views."""
 
     def __init__(self) -> None:
-        self.met: dict[str, int] = {}
-        self.change = ledger.apply_transition
+        self.transition_counts: dict[str, int] = {}
+        self.original_apply = ledger.apply_transition
 
-    def __call__(self, turn: StepContext, g: Group, row: Transition, c: Copy, k: Facts) -> None:
+    def __call__(
+        self, ctx: StepContext, group: Group, transition: Transition, copy: Copy, facts: Facts
+    ) -> None:
         # A first `Create` has no record yet: it is the base case of the induction.
-        if g.id in turn.state.groups:
-            record = Record(turn.state, g.id)
-            for v, shown in views(row, record, c, k):
-                assert known_before.precondition(row, v), (row.name, v, shown)
-                assert is_allowed(row, v), (row.name, v, shown)
-                stepped = apply_transition(row, v)
+        if group.id in ctx.state.groups:
+            record = Record(ctx.state, group.id)
+            for view, view_copies in build_views(transition, record, copy, facts):
+                assert preconditions.precondition(transition, view), (
+                    transition.name,
+                    view,
+                    view_copies,
+                )
+                assert is_allowed(transition, view), (transition.name, view, view_copies)
+                stepped = apply_transition(transition, view)
                 wrong = [
                     name
-                    for name in (UNIVERSAL if isinstance(v, AnyView) else EXISTENTIAL)
-                    if not invariant_holds(name, row, v, stepped)
+                    for name in (UNIVERSAL if isinstance(view, AnyView) else EXISTENTIAL)
+                    if not invariant_holds(name, transition, view, stepped)
                 ]
-                assert not wrong, (row.name, wrong, v)
-            self.met[row.name] = self.met.get(row.name, 0) + 1
-        self.change(turn, g, row, c, k)
+                assert not wrong, (transition.name, wrong, view)
+            self.transition_counts[transition.name] = (
+                self.transition_counts.get(transition.name, 0) + 1
+            )
+        self.original_apply(ctx, group, transition, copy, facts)
 
 
 @pytest.mark.parametrize("world", ["plain", "remote", "hasty"])
-def test_what_happens_in_a_directory_among_honest_nodes_is_what_the_proofs_speak_of(
+def test_random_walk_transitions_satisfy_the_proofs(
     world: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The preconditions state what callers guarantee. A long random walk checks the real
     callers.
     """
-    witness = Witness()
-    monkeypatch.setattr(ledger, "apply_transition", witness)
-    walk = Walk(7, **WORLDS[world])
+    observer = TransitionObserver()
+    monkeypatch.setattr(ledger, "apply_transition", observer)
+    walk = DirectoryWalk(7, **WORLDS[world])
     # Many steps, because a restarted node is unreachable for a lease and little happens meanwhile.
     walk.run(3_000)
     walk.settle()
-    assert sum(witness.met.values()) > 100, witness.met
-    assert len(witness.met) > 15, witness.met
+    assert sum(observer.transition_counts.values()) > 100, observer.transition_counts
+    assert len(observer.transition_counts) > 15, observer.transition_counts
 
 
-KINDS = (
+CORRUPTIONS = (
     "role",
     "role",
     "absent",
@@ -224,39 +241,41 @@ KINDS = (
 
 
 @st.composite
-def spoiled(draw: st.DrawFn) -> tuple[Chosen, Record]:
+def corrupted_results(draw: st.DrawFn) -> tuple[TransitionCase, Record]:
     """Generate a transition and its result with one error, as a buggy transition might leave it."""
-    chosen = draw(steps())
-    row, record, c, _, k = chosen
-    assume(all(check.predicate(record.group, c, k) for check in row.checks))
-    after = apply(row, record, c, k)
+    transition_case = draw(transition_cases())
+    transition, record, copy, _, facts = transition_case
+    assume(all(check.predicate(record.group, copy, facts) for check in transition.checks))
+    after = apply_to_record(transition, record, copy, facts)
     group, copies = after.group, list(after.copies)
-    what = draw(st.sampled_from(KINDS))
-    if what in ("role", "absent", "store", "drop") and copies:
-        at = draw(st.integers(0, len(copies) - 1))
-        if what == "drop":
-            del copies[at]
+    corruption = draw(st.sampled_from(CORRUPTIONS))
+    if corruption in ("role", "absent", "store", "drop") and copies:
+        index = draw(st.integers(0, len(copies) - 1))
+        if corruption == "drop":
+            del copies[index]
         else:
-            value: Any = draw(st.sampled_from(Role)) if what == "role" else draw(st.booleans())
-            copies[at] = evolve(copies[at], **{what: value})
-    elif what == "state":
+            value: Any = (
+                draw(st.sampled_from(Role)) if corruption == "role" else draw(st.booleans())
+            )
+            copies[index] = evolve(copies[index], **{corruption: value})
+    elif corruption == "state":
         group = evolve(group, state=draw(st.sampled_from(State)))
-    elif what == "number":
+    elif corruption == "number":
         group = evolve(
             group,
             **{draw(st.sampled_from(("epoch", "version"))): draw(st.integers(-1, REVISION + 3))},
         )
-    elif what in ("target", "source"):
-        ids = [NO_COPY, CopyId(0, 77, 0), *(copy.id for copy in record.copies), c.id]
-        group = evolve(group, **{what: draw(st.sampled_from(ids))})
-    elif what == "leaving":
+    elif corruption in ("target", "source"):
+        ids = [NO_COPY, CopyId(0, 77, 0), *(each.id for each in record.copies), copy.id]
+        group = evolve(group, **{corruption: draw(st.sampled_from(ids))})
+    elif corruption == "leaving":
         group = evolve(group, leaving=True)
     else:
         group = evolve(group, manifest=b"")
-    return chosen, _replaced(after, group, tuple(copies))
+    return transition_case, _replace_record(after, group, tuple(copies))
 
 
-def _replaced(after: Record, group: Group, copies: tuple[Copy, ...]) -> Record:
+def _replace_record(after: Record, group: Group, copies: tuple[Copy, ...]) -> Record:
     new = Record(after.state.copy())
     new.state.groups[SPEC.group] = group
     new.state.copies[SPEC.group] = copies
@@ -264,7 +283,7 @@ def _replaced(after: Record, group: Group, copies: tuple[Copy, ...]) -> Record:
     return new
 
 
-def complains(before: Record, after: Record) -> bool:
+def violates_invariants(before: Record, after: Record) -> bool:
     try:
         check_group(after.state, SPEC.group)
         check_progress(before.state, after.state)
@@ -277,49 +296,53 @@ SEEN = {"faults": 0}
 
 
 @settings(max_examples=800)
-@given(case=spoiled())
-def test_whatever_the_invariants_complain_of_on_a_record_some_view_complains_of(
-    case: tuple[Chosen, Record],
-) -> None:
-    (row, record, c, _, k), after = case
-    if not complains(record, after):
+@given(case=corrupted_results())
+def test_record_violation_is_caught_by_some_view(case: tuple[TransitionCase, Record]) -> None:
+    (transition, record, copy, _, facts), after = case
+    if not violates_invariants(record, after):
         return
     SEEN["faults"] += 1
     blamed = []
-    for v, shown in views(row, record, c, k):
-        real = after_of(row, v, shown, c, after, row.event in TAKES)
+    for view, view_copies in build_views(transition, record, copy, facts):
+        real = build_record_after(
+            transition, view, view_copies, copy, after, transition.event in PINNING_EVENTS
+        )
         blamed += [
             name
-            for name in (UNIVERSAL if isinstance(v, AnyView) else EXISTENTIAL)
-            if not invariant_holds(name, row, v, real)
+            for name in (UNIVERSAL if isinstance(view, AnyView) else EXISTENTIAL)
+            if not invariant_holds(name, transition, view, real)
         ]
-    assert blamed, (row.name, after.group, after.copies)
+    assert blamed, (transition.name, after.group, after.copies)
 
 
-def test_the_faults_were_many() -> None:
+def test_enough_corrupted_records_violate_invariants() -> None:
     """The preceding test, which must run first, has to see enough violations to be meaningful."""
     if SEEN["faults"]:
         assert SEEN["faults"] > 100
 
 
-def test_a_record_begins_where_the_proofs_begin() -> None:
+def test_new_record_satisfies_the_proofs_base_case() -> None:
     """Base case of the induction: a group that was never created is EVICTED and has no copies, and
     its view satisfies the precondition.
     """
-    record = record_of(Group(SPEC.group, SPEC), (), {}, 0)
-    row = next(row for row in TRANSITIONS if row.name == "EVICTED/CREATE")
-    (c,) = subjects(row, record)
-    for v, _ in views(row, record, c, told(row, record, c, {})):
-        assert known_before.precondition(row, v)
-        assert is_allowed(row, v)
+    record = build_record(Group(SPEC.group, SPEC), (), {}, 0)
+    transition = next(
+        transition for transition in TRANSITIONS if transition.name == "EVICTED/CREATE"
+    )
+    (copy,) = affected_copy_candidates(transition, record)
+    for view, _ in build_views(
+        transition, record, copy, gather_record_facts(transition, record, copy, {})
+    ):
+        assert preconditions.precondition(transition, view)
+        assert is_allowed(transition, view)
 
 
-def test_a_directory_gives_one_copy_id_per_revision() -> None:
+def test_directory_issues_one_copy_id_per_revision() -> None:
     """`RevisionId` compares copy IDs by revision alone, so no two copies may share a revision.
 
     Each new copy takes the next revision.
     """
-    made = [
+    constructors = [
         node
         for module in ("handlers.creation", "records.migration")
         for node in ast.walk(
@@ -331,8 +354,8 @@ def test_a_directory_gives_one_copy_id_per_revision() -> None:
         and isinstance(node.func, ast.Name)
         and node.func.id == "CopyId"
     ]
-    assert len(made) == 2
-    assert [list(map(ast.unparse, call.args[1:])) for call in made] == [
+    assert len(constructors) == 2
+    assert [list(map(ast.unparse, call.args[1:])) for call in constructors] == [
         ["ctx.revision + 1", last] for last in ("0", "ordinal")
     ]
 
@@ -341,34 +364,34 @@ CONSTANT = {"spec", "reason", "cause", "writer", "node", "tier"}
 """Fields that are constant across views, because transitions only pass them on."""
 
 
-def test_rows_decide_by_nothing_but_what_the_views_vary() -> None:
+def test_transitions_never_branch_on_constant_view_fields() -> None:
     """No branch, comparison or boolean expression of a transition uses a field in `CONSTANT`."""
-    functions: set[Any] = {row.body for row in TRANSITIONS} | {
-        row.others for row in TRANSITIONS if row.others
+    functions: set[Any] = {transition.body for transition in TRANSITIONS} | {
+        transition.others for transition in TRANSITIONS if transition.others
     }
     functions |= {
         check.predicate
-        for row in TRANSITIONS
-        for check in row.checks
+        for transition in TRANSITIONS
+        for check in transition.checks
         if check.name in REQUIRED_PRECONDITIONS
     }
     for function in functions:
         tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
         tests = [node.test for node in ast.walk(tree) if isinstance(node, ast.If | ast.IfExp)]
         tests += [node for node in ast.walk(tree) if isinstance(node, ast.Compare | ast.BoolOp)]
-        asked = {
+        fields_read = {
             inner.attr
             for test in tests
             for inner in ast.walk(test)
             if isinstance(inner, ast.Attribute)
         }
-        assert not asked & CONSTANT, (function.__name__, asked & CONSTANT)
+        assert not fields_read & CONSTANT, (function.__name__, fields_read & CONSTANT)
 
 
 @pytest.mark.parametrize("a", [True, False])
 @pytest.mark.parametrize("b", [True, False])
 @pytest.mark.parametrize("c", [True, False])
-def test_logic_is_logic(a: bool, b: bool, c: bool) -> None:
+def test_branch_free_logic_matches_python_operators(a: bool, b: bool, c: bool) -> None:
     assert negate(a) is (not a)
     assert implies(a, b) is (not a or b)
     assert all_of(a, b, c) is (a and b and c)

@@ -50,15 +50,15 @@ from pinfold.verify.simulator.trace import find_first_difference
 from pinfold.verify.simulator.world import World
 
 
-def fine(outcome: SimulationResult) -> SimulationResult:
+def assert_passed(outcome: SimulationResult) -> SimulationResult:
     assert outcome.verdict == "fine", "\n".join(format_failure(outcome))
     return outcome
 
 
 @pytest.mark.parametrize("profile", PROFILES)
-def test_seeds_of_each_profile_come_to_rest_and_all_its_faults_happen(profile: str) -> None:
+def test_profile_injects_all_its_faults_and_quiesces(profile: str) -> None:
     seeds = (5, 6, 7) if profile == "storm" else (5,)
-    outcomes = [fine(simulate(seed, steps=100, profile=profile)) for seed in seeds]
+    outcomes = [assert_passed(simulate(seed, steps=100, profile=profile)) for seed in seeds]
     for outcome in outcomes:
         assert outcome.history == "ok"
         assert outcome.history_ops > 40
@@ -72,7 +72,7 @@ def test_seeds_of_each_profile_come_to_rest_and_all_its_faults_happen(profile: s
         assert len(total.rows_never_taken) < 80
 
 
-def test_every_fault_is_in_the_storm_and_counts_as_something() -> None:
+def test_storm_profile_has_every_fault_with_a_counter() -> None:
     assert set(PROFILES["storm"].faults) == set(FAULTS)
     assert set(FAULT_COUNTERS) == set(FAULTS).union(
         *(PROFILES[name].faults for name in ("devices", "purges", "hot"))
@@ -84,7 +84,7 @@ def test_every_fault_is_in_the_storm_and_counts_as_something() -> None:
         assert set(profile.faults) <= set(FAULT_COUNTERS)
 
 
-def test_a_promise_that_nothing_keeps_is_a_failed_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_fails_if_required_fault_never_occurs(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(simulator, "EXTRA_STEPS_MAX", 20)
     monkeypatch.setitem(FAULT_COUNTERS, next(iter(PROFILES["network"].faults)), ("pigs flown",))
     outcome = simulate(1, steps=20, profile="network")
@@ -93,29 +93,27 @@ def test_a_promise_that_nothing_keeps_is_a_failed_run(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize(("seed", "profile"), [(20, "storm"), (35, "mixed")])
-def test_what_a_start_has_found_is_durable_even_if_its_own_first_commit_fails(
-    seed: int, profile: str
-) -> None:
+def test_loaded_state_is_durable_if_first_commit_fails(seed: int, profile: str) -> None:
     """A commit with unknown outcome took effect. The restarted directory loaded it, and its own
     first commit, of the leases, failed too.
     """
-    fine(run_plan(make_plan(seed, steps=150, profile=profile)))
+    assert_passed(run_plan(make_plan(seed, steps=150, profile=profile)))
 
 
-def test_a_guard_that_was_let_go_is_not_had_again_by_a_late_second_answer() -> None:
+def test_duplicate_response_cannot_revive_released_guard() -> None:
     """The engine releases a guard, and a duplicate `Guarded` arrives before `Let` reaches the node.
 
     The node may then move the bytes.
     """
-    fine(run_plan(make_plan(144, steps=400, profile="mixed")))
+    assert_passed(run_plan(make_plan(144, steps=400, profile="mixed")))
 
 
-def test_content_that_a_rebuild_adopts_first_is_not_therefore_newer():
+def test_content_adopted_first_is_not_assumed_newest():
     """A client reads the adopted copy while an unregistered node holds a newer one."""
-    fine(simulate(112, steps=150, profile="shipped"))
+    assert_passed(simulate(112, steps=150, profile="shipped"))
 
 
-def test_disks_of_others_are_taken_out_at_the_end_of_a_run_at_the_latest() -> None:
+def test_foreign_disks_are_removed_by_end_of_simulation() -> None:
     """Regression test: two nodes with foreign disks restarted endlessly."""
     disks = (
         ("put", (1, 5, 3, 0, 3)),
@@ -124,23 +122,23 @@ def test_disks_of_others_are_taken_out_at_the_end_of_a_run_at_the_latest() -> No
         ("other_disk", (1, 4)),
         ("other_disk", (0, 7)),
     )
-    fine(run_plan(evolve(make_plan(32, steps=1, profile="mixed"), actions=disks)))
+    assert_passed(run_plan(evolve(make_plan(32, steps=1, profile="mixed"), actions=disks)))
 
 
-def test_seconds_of_virtual_time_bound_a_run_too() -> None:
-    outcome = fine(simulate(4, profile="calm", seconds=2))
+def test_virtual_seconds_bound_a_simulation() -> None:
+    outcome = assert_passed(simulate(4, profile="calm", seconds=2))
     assert outcome.virtual_ms > 2_000
     assert outcome.reproduce == "pinfold simulate --seed 4 --profile calm --seconds 2"
-    assert fine(simulate(4, profile="calm", seconds=6)).actions > outcome.actions
+    assert assert_passed(simulate(4, profile="calm", seconds=6)).actions > outcome.actions
 
 
-def test_two_processes_under_two_hash_seeds_have_one_digest() -> None:
-    wanted = make_plan(5, steps=40, profile="network")
-    twice = fine(run_twice(wanted))
-    assert twice == run_plan(wanted), "the result must also match a run in this process"
+def test_simulation_digest_is_independent_of_hash_seed() -> None:
+    plan = make_plan(5, steps=40, profile="network")
+    twice = assert_passed(run_twice(plan))
+    assert twice == run_plan(plan), "the result must also match a run in this process"
 
 
-ORDER_OF_A_SET = """
+HASH_ORDER_SCRIPT = """
 from pinfold.verify.simulator import world
 original = world.World._run_due_events
 def run_in_hash_order(self):
@@ -153,23 +151,23 @@ sys.exit(main(sys.argv[1:]))
 """
 
 
-def test_an_order_that_comes_from_a_hash_is_found_and_its_first_event_told() -> None:
+def test_hash_dependent_order_is_reported_at_first_event() -> None:
     outcome = run_twice(
-        make_plan(5, steps=40, profile="calm"), [sys.executable, "-c", ORDER_OF_A_SET]
+        make_plan(5, steps=40, profile="calm"), [sys.executable, "-c", HASH_ORDER_SCRIPT]
     )
     assert (outcome.verdict, outcome.code, outcome.invariant) == ("violated", 12, "DET-1")
-    said, one, other = outcome.what.split("\n")
-    assert re.fullmatch(r"two runs of seed 5 differ from line \d+ of their traces on:", said)
-    assert json.loads(one) != json.loads(other)
+    message, first, second = outcome.what.split("\n")
+    assert re.fullmatch(r"two runs of seed 5 differ from line \d+ of their traces on:", message)
+    assert json.loads(first) != json.loads(second)
     assert outcome.reproduce.endswith(" --twice")
 
 
-def test_a_process_that_says_nothing_is_one_sentence() -> None:
+def test_silent_simulator_process_reports_its_exit_code() -> None:
     with pytest.raises(BadRun, match="seed 5 under PYTHONHASHSEED=1 exited with code 7: nothing"):
         run_twice(make_plan(5), [sys.executable, "-c", "import sys; sys.exit(7)"])
 
 
-def test_other_seeds_and_profiles_are_other_runs() -> None:
+def test_seeds_and_profiles_give_distinct_digests() -> None:
     digests = {
         simulate(seed, steps=40, profile=profile).digest
         for seed in (1, 2)
@@ -178,16 +176,16 @@ def test_other_seeds_and_profiles_are_other_runs() -> None:
     assert len(digests) == 4
 
 
-def test_first_difference_names_the_line() -> None:
+def test_first_trace_difference_names_the_line() -> None:
     assert find_first_difference(["a", "b"], ["a", "b"]) is None
     assert find_first_difference(["a", "b"], ["a", "c"]) == (2, "b", "c")
     assert find_first_difference(["a", "b"], ["a"]) == (2, "b", "")
 
 
-def test_trace_and_history_are_written_and_the_history_can_be_judged(tmp_path: Path) -> None:
-    def files(folder: Path) -> tuple[list[str], list[str]]:
+def test_simulator_writes_reproducible_trace_and_history(tmp_path: Path) -> None:
+    def run_and_read_files(folder: Path) -> tuple[list[str], list[str]]:
         folder.mkdir()
-        outcome = fine(
+        outcome = assert_passed(
             run_plan(
                 make_plan(6, steps=60, profile="network", trace=folder / "t", history=folder / "h")
             )
@@ -196,28 +194,31 @@ def test_trace_and_history_are_written_and_the_history_can_be_judged(tmp_path: P
         documents = [json.loads(each) for each in lines]
         assert [document["n"] for document in documents] == list(range(1, len(lines) + 1))
         assert len(lines) == outcome.events + outcome.actions
-        words = {"n", "at", "who", "event"}
-        assert all(words <= set(document) <= words | {"out", "sum"} for document in documents)
+        required_keys = {"n", "at", "who", "event"}
+        assert all(
+            required_keys <= set(document) <= required_keys | {"out", "sum"}
+            for document in documents
+        )
         verdict = check_history(load_history(folder / "h"))
         assert (verdict.status, verdict.ops) == ("ok", outcome.history_ops)
         return lines, (folder / "h").read_text().splitlines()
 
-    assert files(tmp_path / "one") == files(tmp_path / "two")
+    assert run_and_read_files(tmp_path / "one") == run_and_read_files(tmp_path / "two")
 
 
-def test_a_lie_to_a_client_is_found_in_the_history(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulator_history_detects_duplicate_hold(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two clients receive the same hold, which no single state machine can detect."""
     from pinfold.verify.history import record
 
-    right = record._apply_response
+    original = record._apply_response
 
-    def lie(op: Any, answer: Any) -> Any:
+    def duplicate_hold(op: Any, response: Any) -> Any:
         return [
             record.evolve(each, hold="h1.1.0") if each.op == "ref" and each.hold else each
-            for each in right(op, answer)
+            for each in original(op, response)
         ]
 
-    monkeypatch.setattr(record, "_apply_response", lie)
+    monkeypatch.setattr(record, "_apply_response", duplicate_hold)
     outcome = simulate(1, steps=300, profile="calm")
     assert (outcome.verdict, outcome.code, outcome.invariant, outcome.history) == (
         "violated",
@@ -227,7 +228,7 @@ def test_a_lie_to_a_client_is_found_in_the_history(monkeypatch: pytest.MonkeyPat
     )
 
 
-FOUND = {
+MUTANT_PROFILES = {
     "orders_under_any_number": "storm",
     "holds_outlive_sessions": "storm",
     "free_ignores_guards": "storm",
@@ -240,32 +241,32 @@ FOUND = {
 SEEDS_MAX = 3
 
 
-@pytest.mark.parametrize("mutant", FOUND)
-def test_seeded_faults_of_every_family_die_within_a_few_seeds(mutant: str) -> None:
+@pytest.mark.parametrize("mutant", MUTANT_PROFILES)
+def test_simulator_detects_mutant_within_few_seeds(mutant: str) -> None:
     for seed in range(SEEDS_MAX):
-        outcome = simulate(seed, steps=100, profile=FOUND[mutant], mutant=mutant)
+        outcome = simulate(seed, steps=100, profile=MUTANT_PROFILES[mutant], mutant=mutant)
         if outcome.wrong:
             assert outcome.verdict in ("violated", "stuck"), outcome.what
             return
     pytest.fail(f"the mutant survived {SEEDS_MAX} seeds", pytrace=False)
 
 
-def test_the_seeded_faults_are_of_many_families() -> None:
-    assert len({MUTANTS[name].family for name in FOUND}) >= 6
+def test_simulated_mutants_span_many_families() -> None:
+    assert len({MUTANTS[name].family for name in MUTANT_PROFILES}) >= 6
 
 
-def test_a_fault_is_gone_after_its_run() -> None:
+def test_mutant_is_removed_after_its_simulation() -> None:
     before = simulate(1, steps=40, profile="calm")
     assert simulate(1, steps=40, profile="calm", mutant="two_owners").wrong
     assert simulate(1, steps=40, profile="calm") == before
 
 
-def test_what_was_found_is_told_and_its_one_line_shows_it_again() -> None:
+def test_simulation_failure_ends_with_repro_command() -> None:
     outcome = simulate(3, steps=150, profile="network", mutant="two_owners")
-    story = format_failure(outcome)
-    lines = [text for text in story if text.startswith("REPRODUCE: ")]
-    assert story[-1:] == lines
-    assert outcome.invariant in story[-2]
+    report = format_failure(outcome)
+    lines = [text for text in report if text.startswith("REPRODUCE: ")]
+    assert report[-1:] == lines
+    assert outcome.invariant in report[-2]
     assert 0 < len(outcome.story) <= 40
     arguments = shlex.split(lines[0].removeprefix("REPRODUCE: pinfold simulate"))
     assert arguments == [
@@ -281,42 +282,42 @@ def test_what_was_found_is_told_and_its_one_line_shows_it_again() -> None:
     assert simulate(3, steps=150, profile="network", mutant="two_owners") == outcome
 
 
-def test_a_shorter_list_of_actions_fails_alike() -> None:
+def test_shrunk_actions_reproduce_the_same_failure() -> None:
     outcome = run_plan(make_plan(3, steps=60, profile="calm", mutant="two_owners"), shorten=True)
     assert outcome.wrong
-    words = shlex.split(outcome.reproduce)
-    actions = json.loads(words[words.index("--actions") + 1])
+    arguments = shlex.split(outcome.reproduce)
+    actions = json.loads(arguments[arguments.index("--actions") + 1])
     assert len(actions) < 6
     again = run_plan(make_plan(3, profile="calm", mutant="two_owners", actions=actions))
     assert (again.invariant, again.what) == (outcome.invariant, outcome.what)
 
 
-def test_an_error_that_is_no_invariant_keeps_its_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unexpected_simulator_error_keeps_its_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
     from pinfold.verify.simulator import monitor
 
-    def broken(*_: object) -> None:
+    def raise_error(*_: object) -> None:
         raise ZeroDivisionError("on purpose")
 
-    monkeypatch.setattr(monitor, "check_recorded_copies", broken)
+    monkeypatch.setattr(monitor, "check_recorded_copies", raise_error)
     outcome = simulate(1, steps=20)
     assert (outcome.verdict, outcome.code, outcome.wrong) == ("broken", 1, True)
     assert "Traceback" in outcome.what
     assert "ZeroDivisionError: on purpose" in outcome.what
 
 
-def test_what_never_comes_to_rest_is_told_as_such() -> None:
-    def actions(run: Any) -> Any:
+def test_run_that_never_quiesces_violates_liveness() -> None:
+    def generate_actions(run: Any) -> Any:
         yield "put", (0, 0, 3, 1, 3)
         yield "wait", (500,)
         run.submit_call = lambda *_: 0  # no client can release its holds
 
-    failure = run_simulation(1, ClusterShape(seed=1), actions)
+    failure = run_simulation(1, ClusterShape(seed=1), generate_actions)
     assert isinstance(failure, Failure)
     assert isinstance(failure.error, InvariantViolation)
     assert failure.error.invariant == "LIVE-1"
 
 
-def test_clocks_drift_and_jump() -> None:
+def test_simulated_clocks_drift_and_jump() -> None:
     clock = Clock(5_000, 0, 1_100)
     assert (clock.local_time(0), clock.local_time(1_000)) == (5_000, 6_100)
     assert all(
@@ -331,8 +332,8 @@ def test_clocks_drift_and_jump() -> None:
     assert clock.local_time(3_000) == 7_600
 
 
-def test_a_fault_counts_when_it_has_happened_and_not_before() -> None:
-    def actions(run: Any) -> Any:
+def test_fault_is_counted_only_when_it_takes_effect() -> None:
+    def generate_actions(run: Any) -> Any:
         yield from generate_steps(1, 7)
         assert count_faults(run) == {}
         yield "commit_fault", (0,)
@@ -343,7 +344,7 @@ def test_a_fault_counts_when_it_has_happened_and_not_before() -> None:
         assert count_faults(run) == {"commits refused": 1}
         raise EndOfTest
 
-    failure = run_simulation(1, ClusterShape(seed=1), actions)
+    failure = run_simulation(1, ClusterShape(seed=1), generate_actions)
     assert isinstance(failure, Failure)
     assert isinstance(failure.error, EndOfTest), failure.error
 
@@ -352,55 +353,55 @@ class EndOfTest(Exception):
     """Ends a simulation once the test has made all its assertions."""
 
 
-def runs_into(monkeypatch: pytest.MonkeyPatch, what: Callable[[Any], None]) -> str:
+def violated_invariant_after(
+    monkeypatch: pytest.MonkeyPatch, corrupt: Callable[[Any], None]
+) -> str:
     """Return the invariant that the full check reports after `corrupt` damages a cluster with one
     group.
     """
     monkeypatch.setattr(World, "FULL_CHECK_INTERVAL", 1)
 
-    def actions(run: Any) -> Any:
+    def generate_actions(run: Any) -> Any:
         yield from generate_steps(1, 7)
-        what(run)
+        corrupt(run)
         yield "advance", (50,)
 
-    failure = run_simulation(1, ClusterShape(seed=1), actions)
+    failure = run_simulation(1, ClusterShape(seed=1), generate_actions)
     assert isinstance(failure, Failure)
     assert isinstance(failure.error, InvariantViolation), failure.error
     return failure.error.invariant
 
 
-def test_bytes_that_a_tier_has_lost_by_itself_are_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    def lose(run: Any) -> None:
+def test_simulator_detects_bytes_silently_lost_by_tier(monkeypatch: pytest.MonkeyPatch) -> None:
+    def lose_copy(run: Any) -> None:
         tiers = [tier for member in run.world.nodes() for tier in member.tiers.values()]
         tier = next(tier for tier in tiers if tier.copies())
         tier.lose(tier.copies()[0])
 
-    assert runs_into(monkeypatch, lose) == "COPY-2"
+    assert violated_invariant_after(monkeypatch, lose_copy) == "COPY-2"
 
 
-def test_a_store_that_says_done_and_does_nothing_is_noticed(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def lie(run: Any) -> None:
+def test_simulator_detects_store_that_drops_commits(monkeypatch: pytest.MonkeyPatch) -> None:
+    def drop_commits(run: Any) -> None:
         run.world.store._apply_batch = lambda batch: None
         run.world.call("client/a", 9_999, Do(Ref(next(iter(run.sealed)), "")), 500)
         run.on_reply = run.world.on_reply = lambda *_: None
 
-    assert runs_into(monkeypatch, lie) == "DUR-1"
+    assert violated_invariant_after(monkeypatch, drop_commits) == "DUR-1"
 
 
-def test_the_command_runs_seeds_and_says_what_happened(capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulate_command_prints_text_and_json_results(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "--seeds", "1..2", "--steps", "40", "--profile", "calm"]) == 0
-    told = capsys.readouterr().out.splitlines()
-    assert told[:2] == [format_result(simulate(seed, steps=40, profile="calm")) for seed in (1, 2)]
-    assert told[2].startswith("2 runs, 80 actions, ")
+    lines = capsys.readouterr().out.splitlines()
+    assert lines[:2] == [format_result(simulate(seed, steps=40, profile="calm")) for seed in (1, 2)]
+    assert lines[2].startswith("2 runs, 80 actions, ")
     assert main(["simulate", "--seed", "1", "--steps", "40", "--profile", "calm", "--json"]) == 0
     document = json.loads(capsys.readouterr().out)
     assert document["code"] == 0
     assert SimulationResult(**document["runs"][0]) == simulate(1, steps=40, profile="calm")
 
 
-def test_the_command_ends_with_the_worst_verdict(capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulate_command_exits_with_worst_verdict(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", "--seed", "1", "--profile", "calm", "--mutant", "two_owners"]) == 12
     out = capsys.readouterr().out
     assert (
@@ -414,12 +415,12 @@ def test_the_command_ends_with_the_worst_verdict(capsys: pytest.CaptureFixture[s
     assert [
         worst_exit_code([]),
         worst_exit_code([outcome]),
-        *(worst_exit_code([outcome, *others[:many]]) for many in (1, 2, 3)),
+        *(worst_exit_code([outcome, *others[:n]]) for n in (1, 2, 3)),
     ] == [0, 0, 3, 13, 12]
 
 
 @pytest.mark.parametrize(
-    ("arguments", "sentence"),
+    ("arguments", "message"),
     [
         ([], "pass --seed N or --seeds FROM..TO"),
         (["--seed", "1", "--seeds", "1..2"], "pass --seed N or --seeds FROM..TO"),
@@ -442,21 +443,21 @@ def test_the_command_ends_with_the_worst_verdict(capsys: pytest.CaptureFixture[s
         ),
     ],
 )
-def test_bad_flags_are_one_sentence(
-    arguments: list[str], sentence: str, capsys: pytest.CaptureFixture[str]
+def test_bad_simulate_flags_give_one_line_error(
+    arguments: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["simulate", *arguments]) == 2
-    said = capsys.readouterr().err
-    assert sentence in said
-    assert len(said.splitlines()) == 1
+    error = capsys.readouterr().err
+    assert message in error
+    assert len(error.splitlines()) == 1
 
 
-def test_a_profile_that_is_none_is_one_sentence() -> None:
+def test_unknown_simulator_profile_is_rejected() -> None:
     with pytest.raises(BadRun, match="unknown profile 'hail': choose one of calm, network"):
         simulate(1, profile="hail")
 
 
-ALONE = """
+NO_DEPENDENCIES_SCRIPT = """
 import sys, threading
 for name in ("click", "lmdb", "msgspec", "numpy", "xxhash", "zmq"):
     sys.modules[name] = None
@@ -466,9 +467,9 @@ print(simulate(1, steps=40, profile="shipped").digest)
 """
 
 
-def test_a_cluster_needs_no_heavy_library_and_no_thread() -> None:
+def test_simulator_needs_no_heavy_library_or_thread() -> None:
     """The simulator must run in a browser."""
-    alone = subprocess.run(
-        [sys.executable, "-c", ALONE], capture_output=True, text=True, check=False
+    result = subprocess.run(
+        [sys.executable, "-c", NO_DEPENDENCIES_SCRIPT], capture_output=True, text=True, check=False
     )
-    assert alone.stdout.strip() == simulate(1, steps=40, profile="shipped").digest, alone.stderr
+    assert result.stdout.strip() == simulate(1, steps=40, profile="shipped").digest, result.stderr

@@ -10,7 +10,7 @@ from pinfold.cli import main
 from pinfold.core.errors import InvariantViolation
 from pinfold.verify import simulator
 
-FATAL = """
+FATAL_FAULT_SOURCE = """
 from pinfold.core.errors import InvariantViolation
 
 def meteor(run, group, length):
@@ -22,10 +22,10 @@ FAULTS = {meteor: 30}
 
 
 @pytest.fixture
-def pinfold(capsys):
-    def run(*words):
+def run_cli(capsys):
+    def run(*args):
         try:
-            code = main(list(map(str, words)))
+            code = main(list(map(str, args)))
         except SystemExit as stop:
             code = stop.code
         return code, "".join(capsys.readouterr())
@@ -34,37 +34,39 @@ def pinfold(capsys):
 
 
 @pytest.fixture
-def faults(tmp_path):
+def fault_file(tmp_path):
     file = tmp_path / "my faults.py"
-    file.write_text(FATAL)
+    file.write_text(FATAL_FAULT_SOURCE)
     return file
 
 
-def test_a_failure_is_found_shrunk_and_replayed(pinfold, faults, tmp_path):
+def test_simulation_failure_is_found_shrunk_and_replayed(run_cli, fault_file, tmp_path):
     file = tmp_path / "failure.txt"
     search = ("--minutes", 5, "--stop-at-first", "--shrink", "--scenario", file)
-    code, text = pinfold("simulate", "--profile", "calm", "--faults", faults, *search)
+    code, text = run_cli("simulate", "--profile", "calm", "--faults", fault_file, *search)
     assert code == 12
     assert re.findall(r"^ +\d+\. (.*) length=\d+ms$", text, re.MULTILINE) == ["meteor group=g2"]
     assert "1 runs" in text
     assert "faults: meteor 1" in text
-    assert pinfold(*shlex.split(re.search("REPRODUCE: pinfold (.*)", text)[1]))[0] == 12
+    assert run_cli(*shlex.split(re.search("REPRODUCE: pinfold (.*)", text)[1]))[0] == 12
     with pytest.raises(InvariantViolation, match="hit"):
         simulator.replay(file)
-    faults.write_text(FATAL.replace("== 2", "< 0"))
+    fault_file.write_text(FATAL_FAULT_SOURCE.replace("== 2", "< 0"))
     simulator.replay(file)
 
 
-def test_time_limits_end_the_search_and_the_shrinking(faults):
-    plan = simulator.make_plan(0, profile="calm", faults=faults, shrink_seconds=0)
+def test_time_limits_end_seed_search_and_shrinking(fault_file):
+    plan = simulator.make_plan(0, profile="calm", faults=fault_file, shrink_seconds=0)
     [outcome] = simulator.run_all([plan] * 3, seconds=0)
     assert len(simulator.run_plan(plan, shorten=True).steps) == outcome.actions > 1
 
 
-def test_the_documented_fault_runs(faults):
+def test_documented_custom_fault_runs(fault_file):
     page = (Path(__file__).parents[2] / "specs/simulator.md").read_text()
-    faults.write_text(re.search("```python\n(.*?)```", page, re.DOTALL)[1])
-    outcome = simulator.run_plan(simulator.make_plan(0, profile="calm", steps=40, faults=faults))
+    fault_file.write_text(re.search("```python\n(.*?)```", page, re.DOTALL)[1])
+    outcome = simulator.run_plan(
+        simulator.make_plan(0, profile="calm", steps=40, faults=fault_file)
+    )
     assert (outcome.verdict, outcome.faults["rack_power_loss"] > 0) == ("fine", True)
 
 
@@ -78,8 +80,8 @@ def test_the_documented_fault_runs(faults):
         ("def ", "", "SyntaxError"),
     ],
 )
-def test_an_invalid_file_is_a_usage_error(pinfold, faults, old, new, message):
-    faults.write_text(FATAL.replace(old, new))
-    code, text = pinfold("simulate", "--seed", 0, "--faults", faults)
+def test_invalid_fault_file_is_a_usage_error(run_cli, fault_file, old, new, message):
+    fault_file.write_text(FATAL_FAULT_SOURCE.replace(old, new))
+    code, text = run_cli("simulate", "--seed", 0, "--faults", fault_file)
     assert code == 2
     assert message in text

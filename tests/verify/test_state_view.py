@@ -18,52 +18,54 @@ from pinfold.verify.checker.world_file import load_world
 from pinfold.verify.mutants import planted
 
 
-def at(shown: dict[str, Any], text: str) -> int:
+def find_step_index(view: dict[str, Any], text: str) -> int:
     """Return the index of the enabled step with this text."""
-    return [step["text"] for step in shown["next"]].index(text)
+    return [step["text"] for step in view["next"]].index(text)
 
 
 @pytest.mark.parametrize(
     "name",
     ["move", "move_crash_directory", "deposed_directory", "remote_store", "pipelined_commits"],
 )
-def test_a_walk_goes_where_the_steps_lead_and_each_state_is_plain_json(name: str) -> None:
-    world, dice = World(load_world(name)), random.Random(1)
+def test_state_view_is_json_and_follows_world_steps(name: str) -> None:
+    world, rng = World(load_world(name)), random.Random(1)
     state = world.initial()
     for _ in range(60):
-        shown = look(world, state)
-        assert json.loads(json.dumps(shown)) == shown
-        assert shown["broken"] is None
+        view = look(world, state)
+        assert json.loads(json.dumps(view)) == view
+        assert view["broken"] is None
         steps = world.successors(state)
-        assert [step["fault"] for step in shown["next"]] == [fault for _, fault, _ in steps]
-        assert all(step["text"] and step["detail"] for step in shown["next"])
-        for step in shown["next"]:
+        assert [step["fault"] for step in view["next"]] == [fault for _, fault, _ in steps]
+        assert all(step["text"] and step["detail"] for step in view["next"])
+        for step in view["next"]:
             if step["message"] >= 0:
-                assert shown["network"][step["message"]]["kind"] in step["text"]
+                assert view["network"][step["message"]]["kind"] in step["text"]
         if not steps:
             return
-        place = dice.randrange(len(steps))
-        state = go(world, state, place)
-        assert state == steps[place][0]
+        index = rng.randrange(len(steps))
+        state = go(world, state, index)
+        assert state == steps[index][0]
 
 
-def test_what_is_refused_names_its_reason_its_check_and_who_stands_in_the_way() -> None:
+def test_state_view_shows_refusal_reason_and_blocking_hold() -> None:
     world = World(load_world("held_group"))
     state = world.initial()
-    assert not [one for one in look(world, state)["refused"] if one["ask"] == "Evict(g)"]
+    assert not [
+        refusal for refusal in look(world, state)["refused"] if refusal["ask"] == "Evict(g)"
+    ]
     for text in ("a requests: pin g", "directory receives: Pin"):
-        state = go(world, state, at(look(world, state), text))
-    shown = look(world, state)
+        state = go(world, state, find_step_index(look(world, state), text))
+    view = look(world, state)
     (hold,), (copy,) = (
-        shown["directory"]["holds"].values(),
-        shown["directory"]["groups"]["g"]["copies"],
+        view["directory"]["holds"].values(),
+        view["directory"]["groups"]["g"]["copies"],
     )
     assert hold == {"kind": "PIN", "group": "g", "copy": copy, "client": "a", "lost": False}
-    (evict,) = [one for one in shown["refused"] if one["ask"] == "Evict(g)"]
+    (evict,) = [refusal for refusal in view["refused"] if refusal["ask"] == "Evict(g)"]
     assert (evict["reason"], evict["check"], evict["row"]) == ("Pinned", "unpinned", "LOCAL/EVICT")
     for text in ("b requests: evict g", "directory receives: Evict"):
-        step = look(world, state)["next"][place := at(look(world, state), text)]
-        state = go(world, state, place)
+        step = look(world, state)["next"][index := find_step_index(look(world, state), text)]
+        state = go(world, state, index)
     assert [answer["kind"] for answer in step["answers"]] == ["Refused"]
     assert "Pinned" in step["answers"][0]["text"]
 
@@ -77,31 +79,29 @@ def test_what_is_refused_names_its_reason_its_check_and_who_stands_in_the_way() 
     ],
     ids=["breaks", "stuck", "circle"],
 )
-def test_the_way_to_a_disaster_can_be_walked_and_is_as_short_as_the_explorer_says(
-    name: str, mutant: str
-) -> None:
-    told = check_world(load_world(name), mutant=mutant)
+def test_path_to_violation_is_shortest_and_replayable(name: str, mutant: str) -> None:
+    expected = check_world(load_world(name), mutant=mutant)
     with planted(mutant):
         world = World(load_world(name))
         state = world.initial()
         found = disaster(world, state)
-        assert (found["outcome"], found["invariant"]) == (told.outcome, told.invariant)
-        assert len(found["steps"]) + bool(found["last"]) == told.steps
-        for place in found["steps"]:
+        assert (found["outcome"], found["invariant"]) == (expected.outcome, expected.invariant)
+        assert len(found["steps"]) + bool(found["last"]) == expected.steps
+        for index in found["steps"]:
             assert look(world, state)["broken"] is None
-            state = go(world, state, place)
+            state = go(world, state, index)
         broken = look(world, state)["broken"]
-        if told.outcome == "LIVENESS":
+        if expected.outcome == "LIVENESS":
             assert broken is None, "a liveness violation has no single violating step"
         else:
             assert (broken["what"], broken["last"]) == (found["what"], found["last"])
-        if told.outcome == "SAFETY":
+        if expected.outcome == "SAFETY":
             assert look(world, state)["next"] == []
-            with pytest.raises(InvariantViolation, match=told.invariant):
+            with pytest.raises(InvariantViolation, match=expected.invariant):
                 go(world, state, 0)
 
 
-def test_where_nothing_is_wrong_no_disaster_is_found() -> None:
+def test_state_view_finds_no_violation_in_correct_world() -> None:
     world = World(load_world("held_group"))
     found = disaster(world, world.initial())
     assert (found["outcome"], found["steps"], found["last"], found["complete"]) == (

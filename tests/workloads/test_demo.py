@@ -12,7 +12,7 @@ import pytest
 from attrs import evolve
 from click.testing import CliRunner
 
-from pinfold.cli import workloads as cli_job
+from pinfold.cli import workloads as cli_workloads
 from pinfold.cli.common import CliContext
 from pinfold.cli.root import root
 from pinfold.cli.workloads import _format_report
@@ -54,7 +54,7 @@ KEYS = {
 }
 
 
-def pinfold(*arguments: str, timeout_s: int = 110) -> subprocess.CompletedProcess[str]:
+def run_pinfold(*arguments: str, timeout_s: int = 110) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", "pinfold", *arguments],
         cwd=ROOT,
@@ -66,37 +66,39 @@ def pinfold(*arguments: str, timeout_s: int = 110) -> subprocess.CompletedProces
 
 
 @pytest.mark.processes
-def test_a_short_demo_survives_every_fault_and_leaves_nothing_behind(tmp_path: Path) -> None:
+def test_short_demo_survives_every_fault_and_cleans_up(tmp_path: Path) -> None:
     page = tmp_path / "report.html"
-    ended = pinfold("demo", "--seed", "7", "--requests", "100", "--json", "--report", str(page))
-    assert ended.returncode == 0, ended.stderr
-    figures = json.loads(ended.stdout)
-    assert figures.keys() >= KEYS
+    result = run_pinfold(
+        "demo", "--seed", "7", "--requests", "100", "--json", "--report", str(page)
+    )
+    assert result.returncode == 0, result.stderr
+    stats = json.loads(result.stdout)
+    assert stats.keys() >= KEYS
     assert (
-        figures["violations"],
-        figures["wrong_bytes"],
-        figures["leaked_holds"],
-        figures["orphan_copies"],
+        stats["violations"],
+        stats["wrong_bytes"],
+        stats["leaked_holds"],
+        stats["orphan_copies"],
     ) == (0, 0, 0, 0)
-    assert (figures["kills"], figures["pauses"]) == (3, 1)
-    assert figures["recovery_s"].keys() == set(FAULT_NAMES)
+    assert (stats["kills"], stats["pauses"]) == (3, 1)
+    assert stats["recovery_s"].keys() == set(FAULT_NAMES)
     assert all(
-        figures[name] > 0
+        stats[name] > 0
         for name in ("moves_committed", "moves_aborted", "evictions", "bytes_verified", "demotions")
     )
-    assert figures["requests"] == 100
-    assert figures["problems"] == []
+    assert stats["requests"] == 100
+    assert stats["problems"] == []
     assert page.read_text(encoding="utf-8").startswith("<!DOCTYPE html>")
-    folder = ended.stderr.partition(" in ")[2].partition(":")[0]
+    folder = result.stderr.partition(" in ")[2].partition(":")[0]
     assert folder
     assert not Path(folder).exists()
 
 
 @pytest.mark.processes
-def test_a_replay_is_the_same_without_faults(tmp_path: Path) -> None:
+def test_replay_reports_demo_keys_without_faults(tmp_path: Path) -> None:
     trace = tmp_path / "trace.jsonl"
     write_trace(trace, generate_requests(3, 30))
-    ended = pinfold(
+    result = run_pinfold(
         "replay",
         "--trace",
         str(trace),
@@ -108,45 +110,40 @@ def test_a_replay_is_the_same_without_faults(tmp_path: Path) -> None:
         "lfu",
         "--json",
     )
-    assert ended.returncode == 0, ended.stderr
-    figures = json.loads(ended.stdout)
-    assert figures.keys() >= KEYS
-    assert (figures["kills"], figures["pauses"], figures["requests"], figures["ok"]) == (
-        0,
-        0,
-        25,
-        True,
-    )
-    assert figures["settings"]["capacity"] == 200
-    assert figures["latency_us"]["locate"]["count"] == 25
-    assert figures["latency_us"]["put"].keys() >= {"p50", "p99", "p999"}
+    assert result.returncode == 0, result.stderr
+    stats = json.loads(result.stdout)
+    assert stats.keys() >= KEYS
+    assert (stats["kills"], stats["pauses"], stats["requests"], stats["ok"]) == (0, 0, 25, True)
+    assert stats["settings"]["capacity"] == 200
+    assert stats["latency_us"]["locate"]["count"] == 25
+    assert stats["latency_us"]["put"].keys() >= {"p50", "p99", "p999"}
 
 
-def test_an_embedded_replay_tells_the_keys_of_a_replay() -> None:
-    ended = CliRunner().invoke(
+def test_embedded_replay_reports_same_keys_as_replay() -> None:
+    result = CliRunner().invoke(
         root, ["replay", "--embedded", "--no-bytes", "--requests", "20", "--json"], obj=CliContext()
     )
-    assert ended.exit_code == 0, ended.output
-    figures = json.loads(ended.stdout)
-    assert figures.keys() >= KEYS
-    assert figures["settings"]["bytes"] is False
+    assert result.exit_code == 0, result.output
+    stats = json.loads(result.stdout)
+    assert stats.keys() >= KEYS
+    assert stats["settings"]["bytes"] is False
 
 
-def test_a_malformed_trace_is_one_sentence_and_exit_code_2(tmp_path: Path) -> None:
+def test_malformed_trace_exits_2_with_one_line(tmp_path: Path) -> None:
     trace = tmp_path / "trace.jsonl"
     trace.write_text('{"timestamp": 0}\n')
     for command in (["demo"], ["replay"], ["replay", "--embedded"]):
-        ended = pinfold(*command, "--trace", str(trace))
-        assert ended.returncode == 2
-        assert ended.stderr.startswith(
+        result = run_pinfold(*command, "--trace", str(trace))
+        assert result.returncode == 2
+        assert result.stderr.startswith(
             f"pinfold: {trace}:1: no block hashes: the field hash_ids is missing"
         )
-        assert ended.stderr.count("\n") == 1
-        assert ended.stdout == ""
+        assert result.stderr.count("\n") == 1
+        assert result.stdout == ""
 
 
 @pytest.mark.parametrize(
-    ("arguments", "sentence"),
+    ("arguments", "message"),
     [
         (["replay", "--no-bytes"], "--no-bytes requires --embedded"),
         (
@@ -159,59 +156,55 @@ def test_a_malformed_trace_is_one_sentence_and_exit_code_2(tmp_path: Path) -> No
         (["demo", "--report", "/nowhere/at/all.html"], "there is no folder /nowhere/at"),
     ],
 )
-def test_a_wrong_flag_is_one_sentence(arguments: list[str], sentence: str) -> None:
-    ended = CliRunner().invoke(root, arguments, obj=CliContext())
-    assert ended.exit_code == 2
-    assert sentence in ended.stderr
+def test_bad_demo_or_replay_flag_is_a_usage_error(arguments: list[str], message: str) -> None:
+    result = CliRunner().invoke(root, arguments, obj=CliContext())
+    assert result.exit_code == 2
+    assert message in result.stderr
 
 
 @pytest.mark.parametrize(
     ("text", "slots"),
     [("unbounded", None), ("1500blocks", 1_500), ("64MiB", 16_384), ("1MB", 244), (None, 7)],
 )
-def test_a_capacity_is_blocks_or_bytes_or_unbounded(text: str | None, slots: int | None) -> None:
-    assert cli_job.parse_capacity_blocks(text, 4_096, 7) == slots
+def test_capacity_flag_takes_blocks_bytes_or_unbounded(text: str | None, slots: int | None) -> None:
+    assert cli_workloads.parse_capacity_blocks(text, 4_096, 7) == slots
 
 
-def test_what_must_not_be_is_exit_code_1_and_a_line_to_reproduce_it(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def run(self: WorkloadRun) -> Report:
+def test_demo_violation_exits_1_with_repro_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    def run_with_wrong_bytes(self: WorkloadRun) -> Report:
         report = Report("demo", seed=self.options.seed)
         report.tally.wrong_bytes = 4_096
         return report
 
-    monkeypatch.setattr(WorkloadRun, "run", run)
-    ended = CliRunner().invoke(
+    monkeypatch.setattr(WorkloadRun, "run", run_with_wrong_bytes)
+    result = CliRunner().invoke(
         root,
         ["demo", "--seed", "5", "--requests", "90", "--json"],
         obj=CliContext(),
         standalone_mode=False,
     )
-    assert ended.return_value == 1
-    assert json.loads(ended.stdout)["wrong_bytes"] == 4_096
-    assert ended.stderr == (
+    assert result.return_value == 1
+    assert json.loads(result.stdout)["wrong_bytes"] == 4_096
+    assert result.stderr == (
         "REPRODUCE: pinfold demo --seed 5 --requests 90 --clients 3 --group-blocks 4 "
         "--block-bytes 4096\n"
     )
 
 
-def test_a_run_that_breaks_off_is_a_violation_and_its_folder_stays(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def work(self: WorkloadRun, cluster: LocalCluster) -> None:
+def test_aborted_demo_is_a_violation_and_keeps_its_folder(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail_workload(self: WorkloadRun, cluster: LocalCluster) -> None:
         raise WorldError("n1 exited unexpectedly")
 
-    monkeypatch.setattr(WorkloadRun, "_run_workload", work)
+    monkeypatch.setattr(WorkloadRun, "_run_workload", fail_workload)
     monkeypatch.setattr(LocalCluster, "start", lambda self: None)
     monkeypatch.setattr(LocalCluster, "stop", lambda self: None)
     monkeypatch.setattr(LocalCluster, "endpoint", "tcp://nowhere")
-    said: list[str] = []
-    run = WorkloadRun(WorkloadOptions("demo", requests=20), said.append)
+    log: list[str] = []
+    run = WorkloadRun(WorkloadOptions("demo", requests=20), log.append)
     report = run.run()
     assert (report.ok, report.violations, report.problems) == (False, 1, ["n1 exited unexpectedly"])
     assert run.data.is_dir()
-    assert said[-1] == f"the cluster's folder is {run.data}"
+    assert log[-1] == f"the cluster's folder is {run.data}"
     run.data.rmdir()
 
 
@@ -220,19 +213,19 @@ class ScriptedCaller:
     set.
     """
 
-    def __init__(self, spoil: bool) -> None:
-        self.spoil = spoil
+    def __init__(self, corrupt: bool) -> None:
+        self.corrupt = corrupt
 
     def read_counter(self, name: str) -> int:
         return 0
 
     def call_all(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
-        return [CallResult(self.answer(op), None, True, 1_000) for op in ops]
+        return [CallResult(self.respond_to(op), None, True, 1_000) for op in ops]
 
-    def route(self, group: GroupId, place: int) -> Route:
+    def make_route(self, group: GroupId, index: int) -> Route:
         return Route(
             group,
-            CopyId(0, place, 0),
+            CopyId(0, index, 0),
             NodeName("n1"),
             Peer("tcp://n1"),
             Tier.DRAM,
@@ -242,17 +235,18 @@ class ScriptedCaller:
             4 * 4_096,
         )
 
-    def answer(self, op: Any) -> Any:
+    def respond_to(self, op: Any) -> Any:
         if isinstance(op, Do) and isinstance(op.body, PinPrefix):
             assert op.body.chain
             self.routes = {
-                group: self.route(group, place) for place, group in enumerate(op.body.groups[:2])
+                group: self.make_route(group, index)
+                for index, group in enumerate(op.body.groups[:2])
             }
             return PrefixPinned(tuple(self.routes.values()), HoldId(1, 1, 0), 1)
         if isinstance(op, GetGroup):
             route = self.routes[op.group]
             data = [make_payload(op.group, block, 4_096) for block in range(4)]
-            if self.spoil and route.copy.revision == 1:
+            if self.corrupt and route.copy.revision == 1:
                 data[2] = data[2][:-1] + bytes([data[2][-1] ^ 1])
             return GotGroup(
                 op.group, route, (0, 1, 2, 3), "crc32", (0, 0, 0, 0), Tier.DRAM, None, tuple(data)
@@ -262,28 +256,28 @@ class ScriptedCaller:
         return None
 
 
-@pytest.mark.parametrize("spoil", [False, True])
-def test_a_client_compares_every_byte_that_it_is_given(spoil: bool) -> None:
+@pytest.mark.parametrize("corrupt", [False, True])
+def test_replaying_client_verifies_every_byte(corrupt: bool) -> None:
     requests = [next(request for request in generate_requests(1, 50) if len(request.hash_ids) > 12)]
-    job = WorkerOptions("", "c", "n1", 0, "", 1, 4, 4_096)
-    client = ReplayingClient(job, requests, ScriptedCaller(spoil))  # type: ignore[arg-type]
+    options = WorkerOptions("", "c", "n1", 0, "", 1, 4, 4_096)
+    client = ReplayingClient(options, requests, ScriptedCaller(corrupt))  # type: ignore[arg-type]
     [groups] = client.serve_request(0)
     assert len(groups) == -(-len(requests[0].hash_ids) // 4), (
         "every group that was read or put must be pinned"
     )
     assert client.tally.hit_blocks == 8
-    assert client.tally.bytes_verified == (7 if spoil else 8) * 4_096
-    assert client.tally.wrong_bytes == (4_096 if spoil else 0)
+    assert client.tally.bytes_verified == (7 if corrupt else 8) * 4_096
+    assert client.tally.wrong_bytes == (4_096 if corrupt else 0)
     assert [problem.partition(" of ")[0] for problem in client.problems] == [
         "BYTES-1: wrong bytes: block 2"
-    ] * spoil
+    ] * corrupt
 
 
 def test_lookups_and_store_reads_have_their_own_latencies():
     class FirstInStore(ScriptedCaller):
-        def route(self, group, place):
-            route = super().route(group, place)
-            return route if place else evolve(route, address=Peer(""))
+        def make_route(self, group, index):
+            route = super().make_route(group, index)
+            return route if index else evolve(route, address=Peer(""))
 
     requests = [next(request for request in generate_requests(1, 50) if len(request.hash_ids) > 12)]
     client = ReplayingClient(
@@ -302,7 +296,7 @@ def test_lookups_and_store_reads_have_their_own_latencies():
     assert client.tally.operations == len(groups) + 2
 
 
-def test_a_refusal_that_nothing_explains_is_a_problem() -> None:
+def test_unexpected_refusal_is_reported_as_a_problem() -> None:
     class Refusing(ScriptedCaller):
         def call_all(self, ops: Sequence[Any], timeout_ms: int) -> list[CallResult]:
             reason = "LayoutMismatch" if ops and isinstance(ops[0], PutGroup) else "Unreachable"
@@ -320,26 +314,26 @@ def test_a_refusal_that_nothing_explains_is_a_problem() -> None:
     assert all("LayoutMismatch" in problem for problem in client.problems)
 
 
-def test_the_seed_fixes_when_and_whom_the_faults_hit() -> None:
+def test_seed_determines_fault_times_and_victims() -> None:
     nodes = ("n1", "n2", "n3")
     assert FaultSchedule.from_seed(3, 900, nodes) == FaultSchedule.from_seed(3, 900, nodes)
     assert len({str(FaultSchedule.from_seed(seed, 900, nodes)) for seed in range(20)}) == 20
     for seed in range(50):
         for requests in (40, 100, 900):
-            plan = FaultSchedule.from_seed(seed, requests, nodes)
-            assert list(plan.start_counts) == sorted(set(plan.start_counts)), (
+            schedule = FaultSchedule.from_seed(seed, requests, nodes)
+            assert list(schedule.start_counts) == sorted(set(schedule.start_counts)), (
                 "faults must be sequential"
             )
-            assert 0 < plan.start_counts[0] < plan.start_counts[-1] < requests
-            assert plan.victims[0] != plan.victims[1]
+            assert 0 < schedule.start_counts[0] < schedule.start_counts[-1] < requests
+            assert schedule.victims[0] != schedule.victims[1]
 
 
-def test_requests_go_on_during_a_fault_up_to_the_place_of_the_next() -> None:
-    plan = FaultSchedule((10, 20, 30, 40), ("n1", "n2"))
-    assert [plan.request_limit(over) for over in range(5)] == [20, 30, 40, None, None]
+def test_requests_continue_until_next_scheduled_fault() -> None:
+    schedule = FaultSchedule((10, 20, 30, 40), ("n1", "n2"))
+    assert [schedule.request_limit(finished) for finished in range(5)] == [20, 30, 40, None, None]
 
 
-def test_who_waits_for_progress_is_let_go_when_the_run_ends() -> None:
+def test_progress_waiter_is_released_when_run_stops() -> None:
     progress = Progress()
     progress.advance_to(5)
     assert progress.wait_for(5)
@@ -347,19 +341,19 @@ def test_who_waits_for_progress_is_let_go_when_the_run_ends() -> None:
     assert not progress.wait_for(6)
 
 
-def test_a_capacity_is_spread_over_nodes_and_tiers_and_the_store_is_half_of_it() -> None:
-    room = TierCapacities.for_capacity(900, 4)
-    assert room == TierCapacities(dram=100 + 4, ssd=200, store=450)
+def test_capacity_is_split_across_nodes_tiers_and_store() -> None:
+    capacities = TierCapacities.for_capacity(900, 4)
+    assert capacities == TierCapacities(dram=100 + 4, ssd=200, store=450)
     small = TierCapacities.for_capacity(1, 16)
     assert small.dram + small.ssd >= 4 * 16
 
 
-def test_a_run_is_refused_before_anything_starts_when_its_trace_is_none() -> None:
+def test_unreadable_trace_is_rejected_before_demo_starts() -> None:
     with pytest.raises(TraceError, match="cannot be read"):
-        WorkloadRun(WorkloadOptions("demo", trace=os.devnull + "/x"), lambda sentence: None)
+        WorkloadRun(WorkloadOptions("demo", trace=os.devnull + "/x"), lambda message: None)
 
 
-def test_the_summary_is_short_and_readable():
+def test_demo_summary_has_expected_lines():
     tally = Tally(
         requests=100,
         blocks=2_000,

@@ -29,14 +29,14 @@ SMALL = WorkloadShape(
 CROWDED = WorkloadShape(sessions=6)
 
 
-def run(requests: Sequence[TraceRequest], **job: int | bool | None) -> Report:
+def run_replay(requests: Sequence[TraceRequest], **options: int | bool | None) -> Report:
     """Run an embedded replay and assert that it passes."""
-    report = EmbeddedRun(EmbeddedOptions(**job), requests).run()  # type: ignore[arg-type]
+    report = EmbeddedRun(EmbeddedOptions(**options), requests).run()  # type: ignore[arg-type]
     assert report.ok, report.problems
     return report
 
 
-def counts(report: Report) -> tuple[object, ...]:
+def replay_counts(report: Report) -> tuple[object, ...]:
     return (
         report.tally.blocks,
         report.tally.hit_blocks,
@@ -57,7 +57,7 @@ class ChainCache(ReferenceCache):
         return super()._put(key, parent)
 
 
-def expected(
+def reference_counts(
     requests: Sequence[TraceRequest], group_blocks: int, capacity: int | None, high: int, low: int
 ) -> tuple[object, ...]:
     cache = ChainCache(capacity, high, low)
@@ -81,23 +81,23 @@ def expected(
         (5, None, 950, 900),
     ],
 )
-def test_hits_evictions_and_skips_are_those_of_the_reference(
+def test_replay_counts_match_reference_cache(
     shape: WorkloadShape, group_blocks: int, capacity: int | None, high: int, low: int
 ) -> None:
     requests = list(generate_requests(1, 30, shape))
-    report = run(requests, group_blocks=group_blocks, capacity=capacity, high=high, low=low)
-    assert counts(report) == expected(requests, group_blocks, capacity, high, low)
+    report = run_replay(requests, group_blocks=group_blocks, capacity=capacity, high=high, low=low)
+    assert replay_counts(report) == reference_counts(requests, group_blocks, capacity, high, low)
 
 
-def test_so_they_are_when_all_invariants_are_asked_after_every_tenth_step() -> None:
+def test_replay_matches_reference_with_invariant_checks() -> None:
     requests = list(generate_requests(3, 25, SMALL))
-    report = run(requests, group_blocks=2, capacity=40, check_every=10)
-    assert counts(report) == expected(requests, 2, 40, 950, 900)
+    report = run_replay(requests, group_blocks=2, capacity=40, check_every=10)
+    assert replay_counts(report) == reference_counts(requests, 2, 40, 950, 900)
 
 
-def test_every_byte_of_a_hit_is_verified_on_the_way_through_the_codec_too() -> None:
+def test_replay_verifies_every_hit_byte_through_codec() -> None:
     requests = list(generate_requests(4, 25, SMALL))
-    report = run(
+    report = run_replay(
         requests,
         group_blocks=2,
         capacity=120,
@@ -105,16 +105,16 @@ def test_every_byte_of_a_hit_is_verified_on_the_way_through_the_codec_too() -> N
         block_bytes=2_000,
         through_codec=True,
     )
-    assert counts(report) == expected(requests, 2, 120, 950, 900)
+    assert replay_counts(report) == reference_counts(requests, 2, 120, 950, 900)
     assert report.tally.hit_blocks > 50
     assert report.tally.bytes_verified == report.tally.hit_blocks * 2_000
     assert report.tally.wrong_bytes == 0
 
 
-def test_no_capacity_bound_means_no_eviction_and_nothing_skipped() -> None:
+def test_unbounded_replay_evicts_and_skips_nothing() -> None:
     requests = list(generate_requests(5, 60, CROWDED))
-    report = run(requests, group_blocks=4)
-    assert counts(report) == (*expected(requests, 4, None, 950, 900)[:2], 0, 0)
+    report = run_replay(requests, group_blocks=4)
+    assert replay_counts(report) == (*reference_counts(requests, 4, None, 950, 900)[:2], 0, 0)
     assert report.tally.hit_blocks_by_tier == {"dram": report.tally.hit_blocks}
 
 
@@ -126,29 +126,27 @@ class PolicyCache(NaiveCache):
         self.policy = policy
         self.evictions = 0
         self.uses: dict[Prefix, int] = {}
-        self.made: dict[Prefix, int] = {}
+        self.created_at: dict[Prefix, int] = {}
 
     def touch(self, key: Prefix, parent: Prefix | None, pinned: set[Prefix]) -> None:
-        if key not in self.there:
-            self.uses[key], self.made[key] = 0, self.now
+        if key not in self.entries:
+            self.uses[key], self.created_at[key] = 0, self.now
         self.uses[key] += 1
         super().touch(key, parent, pinned)
 
-    def first_to_go(self, keys: Sequence[Prefix]) -> Prefix:
+    def choose_victim(self, keys: Sequence[Prefix]) -> Prefix:
         self.evictions += 1
         scores = {
-            "fifo": lambda key: (self.made[key],),
-            "lfu": lambda key: (self.uses[key], self.there[key][1]),
-            "ttl": lambda key: (self.there[key][1],),  # no group here has a TTL
+            "fifo": lambda key: (self.created_at[key],),
+            "lfu": lambda key: (self.uses[key], self.entries[key][1]),
+            "ttl": lambda key: (self.entries[key][1],),  # no group here has a TTL
         }
         return min(keys, key=scores[self.policy])
 
 
 @pytest.mark.parametrize("policy", ["fifo", "lfu", "ttl"])
 @pytest.mark.parametrize(("group_blocks", "capacity"), [(1, 60), (2, 150), (4, 400)])
-def test_another_policy_counts_what_a_naive_cache_with_it_counts(
-    policy: str, group_blocks: int, capacity: int
-) -> None:
+def test_eviction_policy_matches_naive_cache(policy: str, group_blocks: int, capacity: int) -> None:
     requests = list(generate_requests(1, 30, CROWDED))
     report = EmbeddedRun(
         EmbeddedOptions(group_blocks=group_blocks, capacity=capacity, policy=policy), requests
@@ -160,23 +158,23 @@ def test_another_policy_counts_what_a_naive_cache_with_it_counts(
     assert (report.tally.hit_blocks, report.evictions) == (naive.hit_blocks, naive.evictions)
 
 
-def test_the_cost_policy_evicts_and_stays_sound() -> None:
+def test_cost_policy_evicts_without_violations() -> None:
     requests = list(generate_requests(6, 30, CROWDED))
     report = EmbeddedRun(
         EmbeddedOptions(group_blocks=2, capacity=150, policy="cost", check_every=50), requests
     ).run()
     assert report.ok, report.problems
     assert report.evictions > 0
-    assert 0 < report.tally.hit_blocks <= expected(requests, 2, None, 950, 900)[1]  # type: ignore[operator]
+    assert 0 < report.tally.hit_blocks <= reference_counts(requests, 2, None, 950, 900)[1]  # type: ignore[operator]
 
 
-def test_the_same_run_has_the_same_digest_under_any_hash_seed() -> None:
+def test_replay_digest_is_independent_of_hash_seed() -> None:
     code = (
         "from pinfold.workloads.embedded import *; from pinfold.workloads.generator import *;"
         "job = EmbeddedOptions(group_blocks=2, capacity=60, with_bytes=True, block_bytes=256);"
         "print(EmbeddedRun(job, generate_requests(7, 25)).run().settings['digest'])"
     )
-    said = [
+    digests = [
         subprocess.run(
             [sys.executable, "-c", code],
             cwd=ROOT,
@@ -188,16 +186,16 @@ def test_the_same_run_has_the_same_digest_under_any_hash_seed() -> None:
         ).stdout.strip()
         for seed in ("0", "4711")
     ]
-    assert said[0] == said[1]
-    assert len(said[0]) == 32
+    assert digests[0] == digests[1]
+    assert len(digests[0]) == 32
 
 
-def test_another_workload_has_another_digest() -> None:
-    one, other = (
-        run(list(generate_requests(seed, 5, SMALL)), group_blocks=4).settings["digest"]
+def test_different_workloads_have_different_digests() -> None:
+    first, second = (
+        run_replay(list(generate_requests(seed, 5, SMALL)), group_blocks=4).settings["digest"]
         for seed in (1, 2)
     )
-    assert one != other
+    assert first != second
 
 
 @pytest.mark.traces
@@ -212,9 +210,9 @@ def test_another_workload_has_another_digest() -> None:
         ("synthetic_trace.jsonl", 100, 16, 1_500),
     ],
 )
-def test_a_slice_of_the_real_traces_gives_the_figures_of_the_reference(
+def test_public_trace_slice_matches_reference_cache(
     traces: Path, file: str, requests: int, group_blocks: int, capacity: int | None
 ) -> None:
-    found = list(read_trace(traces / file, requests))
-    report = run(found, group_blocks=group_blocks, capacity=capacity)
-    assert counts(report) == expected(found, group_blocks, capacity, 950, 900)
+    trace = list(read_trace(traces / file, requests))
+    report = run_replay(trace, group_blocks=group_blocks, capacity=capacity)
+    assert replay_counts(report) == reference_counts(trace, group_blocks, capacity, 950, 900)

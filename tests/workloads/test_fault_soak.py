@@ -10,7 +10,7 @@ from pinfold.workloads.demo import WorkloadOptions
 from pinfold.workloads.fault_soak import SCENARIOS, FaultSoak, parse_kinds
 
 
-def calls(count, operation="get", needs="n1", ns=100, failed=False):
+def make_scored_calls(count, operation="get", needs="n1", ns=100, failed=False):
     return [
         ScoredCall(
             operation, needs, CallResult(None, Refusal("Unreachable") if failed else None, True, ns)
@@ -22,21 +22,29 @@ def calls(count, operation="get", needs="n1", ns=100, failed=False):
     ("seen", "problems"),
     [
         (
-            calls(99, ns=200) + calls(1, failed=True) + calls(500, needs="n2", ns=900, failed=True),
+            make_scored_calls(99, ns=200)
+            + make_scored_calls(1, failed=True)
+            + make_scored_calls(500, needs="n2", ns=900, failed=True),
             [],
         ),
-        (calls(98) + calls(2, failed=True), ["only 98 of 100 calls to healthy parts succeeded"]),
-        (calls(100) + calls(5, "put", ns=210), ["median put latency rose 2.1 times"]),
+        (
+            make_scored_calls(98) + make_scored_calls(2, failed=True),
+            ["only 98 of 100 calls to healthy parts succeeded"],
+        ),
+        (
+            make_scored_calls(100) + make_scored_calls(5, "put", ns=210),
+            ["median put latency rose 2.1 times"],
+        ),
         ([], ["only 0 of 0 calls to healthy parts succeeded"]),
     ],
 )
-def test_only_calls_to_healthy_parts_are_scored(seen, problems):
-    service = score_service(seen, calls(9) + calls(9, "put"), ["n2"])
+def test_soak_scores_only_calls_to_healthy_components(seen, problems):
+    service = score_service(seen, make_scored_calls(9) + make_scored_calls(9, "put"), ["n2"])
     assert service.list_problems() == problems
     assert service.list_problems("n2") == [*problems, "status does not name n2"]
 
 
-def test_fault_kinds(capsys):
+def test_soak_parses_and_validates_fault_kinds(capsys):
     assert parse_kinds("ALL") == list(SCENARIOS)
     assert parse_kinds("Kill, slow_dns,kill") == ["kill", "slow-dns"]
     assert main(["soak", "--faults", "flood"]) == 2
@@ -45,7 +53,7 @@ def test_fault_kinds(capsys):
 
 @pytest.mark.nightly
 @pytest.mark.processes
-def test_soak_with_a_hung_store():
+def test_soak_passes_with_a_hung_store():
     report = FaultSoak(WorkloadOptions("soak", minutes=0.1), print, ["hung-store"]).run()
     # Ignore latency problems: timing is reliable only on an idle host.
     assert [problem for problem in report.problems if "latency rose" not in problem] == []

@@ -5,36 +5,38 @@ from random import Random
 
 import pytest
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.client.calls import Do
 from pinfold.core.directory.state import StoreSpec
 from pinfold.workloads.cache_model import model_exact_lru
 from pinfold.workloads.hit_rate import ENGINE, EngineCluster
 
-FOUR = dict.fromkeys(("n1", "n2", "n3", "n4"), 100)
+FOUR_NODES = dict.fromkeys(("n1", "n2", "n3", "n4"), 100)
 HEAD = ["system 0", "system 1", "system 2"]
 
 
-def prompt(name, length=8):
-    return [f"{name}/{at}" for at in range(length)]
+def make_prompt(name, length=8):
+    return [f"{name}/{i}" for i in range(length)]
 
 
-def conversations(head=(), active=24):
+def generate_conversations(head=(), active=24):
     """Yield prompts endlessly. Each conversation grows by three chunks per turn, for four turns."""
-    chance, names = Random(1), count(active)
+    rng, names = Random(1), count(active)
     turns = [[name, 0] for name in range(active)]
     while True:
-        one = chance.choice(turns)
-        one[:] = (next(names), 1) if one[1] == 4 else (one[0], one[1] + 1)
-        yield [*head, *prompt(one[0], 3 * one[1])]
+        conversation = rng.choice(turns)
+        conversation[:] = (
+            (next(names), 1) if conversation[1] == 4 else (conversation[0], conversation[1] + 1)
+        )
+        yield [*head, *make_prompt(conversation[0], 3 * conversation[1])]
 
 
-def served(cluster, stream, requests):
+def serve_requests(cluster, stream, requests):
     chains = list(islice(stream, requests))
     return chains, sum(map(cluster.serve_request, chains))
 
 
-def ideal(before, chains, capacity):
+def ideal_lru_hits(before, chains, capacity):
     return sum(list(model_exact_lru(before + chains, capacity))[len(before) :])
 
 
@@ -49,8 +51,8 @@ def restart_directory(cluster):
     cluster.start_directory()
 
 
-def drain(cluster):
-    cluster.call(ENGINE, Do(c.Drain("n1")))
+def drain_node(cluster):
+    cluster.call(ENGINE, Do(commands.Drain("n1")))
     cluster.advance(2_000)
     assert "n1" not in cluster.state.copies_at
     del cluster.capacities["n1"]
@@ -80,7 +82,7 @@ EVENTS = {
     "smaller node": (shrink_node, 0.8),
     "partitioned node": (partition_node, 0.95),
     "restarted directory": (restart_directory, 0.95),
-    "drain": (drain, 0.95),
+    "drain": (drain_node, 0.95),
     "added node": (add_small_node, 0.95),
 }
 
@@ -88,71 +90,72 @@ EVENTS = {
 @pytest.mark.parametrize("name", EVENTS)
 def test_usable_hits_stay_near_an_ideal_lru(name):
     event, share = EVENTS[name]
-    cluster, stream = EngineCluster(FOUR), conversations(HEAD)
-    before, hits = served(cluster, stream, 200)
+    cluster, stream = EngineCluster(FOUR_NODES), generate_conversations(HEAD)
+    before, hits = serve_requests(cluster, stream, 200)
     assert cluster.state.counters["evictions"] > 100
-    assert hits >= 0.95 * ideal([], before, 400)
+    assert hits >= 0.95 * ideal_lru_hits([], before, 400)
     event(cluster)
     cluster.advance(8_000)
     for requests, least in ((40, share), (120, 0.95)):
-        chains, hits = served(cluster, stream, requests)
-        assert hits >= least * ideal(before, chains, sum(cluster.capacities.values()))
+        chains, hits = serve_requests(cluster, stream, requests)
+        assert hits >= least * ideal_lru_hits(before, chains, sum(cluster.capacities.values()))
         before += chains
     assert cluster.failed_stores == cluster.state.counters.get("refused_NoSpace", 0) == 0
     cluster.check()
 
 
 @pytest.mark.parametrize("head", [(), HEAD], ids=["distinct", "common head"])
-def test_losing_one_node_of_four_costs_about_a_quarter(head):
-    cluster = EngineCluster(FOUR)
+def test_losing_one_of_four_nodes_loses_a_quarter_of_hits(head):
+    cluster = EngineCluster(FOUR_NODES)
     chains = {
-        chain[len(head)]: chain for chain in served(cluster, conversations(head), 300)[0]
+        chain[len(head)]: chain
+        for chain in serve_requests(cluster, generate_conversations(head), 300)[0]
     }.values()
-    left = [
+    usable = [
         sum(max(0, cluster.usable_prefix_length(chain, lost) - len(head)) for chain in chains)
-        for lost in ("", *FOUR)
+        for lost in ("", *FOUR_NODES)
     ]
-    assert left[0] >= 380, "nearly all cached chunks must be usable"
-    assert min(left[1:]) >= 0.65 * left[0]
+    assert usable[0] >= 380, "nearly all cached chunks must be usable"
+    assert min(usable[1:]) >= 0.65 * usable[0]
 
 
 @pytest.mark.parametrize(
     "sizes", [(320, 40), (192, 96, 48, 24), (250, *[10] * 11)], ids=["8:1", "8:4:2:1", "12 nodes"]
 )
 def test_unequal_nodes_evict_at_the_same_age(sizes):
-    cluster = EngineCluster({f"n{at}": size for at, size in enumerate(sizes)})
-    chains, _ = served(cluster, map(prompt, count()), 100)
+    cluster = EngineCluster({f"n{i}": size for i, size in enumerate(sizes)})
+    chains, _ = serve_requests(cluster, map(make_prompt, count()), 100)
     assert sum(map(cluster.usable_prefix_length, chains[-45:])) >= 0.9 * 360
 
 
-def test_a_common_head_does_not_pull_prompts_to_its_node():
-    cluster = EngineCluster(FOUR)
-    served(cluster, (HEAD + prompt(name, 4) for name in count()), 24)
+def test_common_prefix_does_not_pull_prompts_to_its_node():
+    cluster = EngineCluster(FOUR_NODES)
+    serve_requests(cluster, (HEAD + make_prompt(name, 4) for name in count()), 24)
     assert max(cluster.state.used.values()) <= 30
 
 
-def test_a_busy_writer_prefers_its_host_but_uses_the_whole_cluster():
-    cluster, stream = EngineCluster(FOUR, host="n3"), map(prompt, count())
-    served(cluster, stream, 10)
+def test_busy_writer_prefers_its_host_but_uses_all_nodes():
+    cluster, stream = EngineCluster(FOUR_NODES, host="n3"), map(make_prompt, count())
+    serve_requests(cluster, stream, 10)
     assert cluster.state.used == {"n3": 80}
-    chains, _ = served(cluster, stream, 100)
+    chains, _ = serve_requests(cluster, stream, 100)
     assert sum(map(cluster.usable_prefix_length, chains[-50:])) >= 0.9 * 400
 
 
 @pytest.mark.parametrize("step", [7, 256])
-def test_a_prompt_larger_than_a_node_fits_into_a_full_cluster(step):
-    cluster = EngineCluster(FOUR)
-    served(cluster, map(prompt, count()), 55)
-    cluster.serve_request(prompt("long", 330), step=step)
+def test_prompt_larger_than_a_node_fits_in_full_cluster(step):
+    cluster = EngineCluster(FOUR_NODES)
+    serve_requests(cluster, map(make_prompt, count()), 55)
+    cluster.serve_request(make_prompt("long", 330), step=step)
     cluster.advance(2_000)
-    assert cluster.usable_prefix_length(prompt("long", 330)) == 330
+    assert cluster.usable_prefix_length(make_prompt("long", 330)) == 330
 
 
 @pytest.mark.parametrize("step", [8, 256])
-def test_a_prompt_larger_than_the_cache_keeps_its_head(step):
+def test_prompt_larger_than_the_cache_keeps_its_head(step):
     cluster = EngineCluster({"n1": 100})
-    cluster.serve_request(prompt("long", 300), step=step)
-    assert cluster.usable_prefix_length(prompt("long", 300)) >= 80
+    cluster.serve_request(make_prompt("long", 300), step=step)
+    assert cluster.usable_prefix_length(make_prompt("long", 300)) >= 80
 
 
 LIMITS = {
@@ -170,27 +173,27 @@ def test_every_limit_evicts_a_long_chain_from_its_tail(limit):
     cluster.node_settings = node_settings
     cluster.restart_node("n1")
     cluster.advance(5_000)
-    old, new = prompt("old", 300), prompt("new", 200)
+    old, new = make_prompt("old", 300), make_prompt("new", 200)
     cluster.serve_request(old, step=32)
     cluster.serve_request(new, step=32)
     assert (cluster.usable_prefix_length(new), cluster.failed_stores) == (200, 0)
     assert 180 <= cluster.usable_prefix_length(old) == sum(map(bool, cluster.nodes_of(old))) <= 200
 
 
-@pytest.mark.parametrize("event", [drain, restart_directory])
+@pytest.mark.parametrize("event", [drain_node, restart_directory])
 def test_hot_prompts_outlive_newer_cold_ones(event):
-    cluster, stream = EngineCluster(FOUR), map(prompt, count())
-    hot = served(cluster, stream, 48)[0][:12]
+    cluster, stream = EngineCluster(FOUR_NODES), map(make_prompt, count())
+    hot = serve_requests(cluster, stream, 48)[0][:12]
     assert sum(map(cluster.serve_request, hot)) == 96
     event(cluster)
     cluster.advance(2_000)
-    served(cluster, stream, 15)
+    serve_requests(cluster, stream, 15)
     assert sum(map(cluster.usable_prefix_length, hot)) == 96
 
 
-def test_a_shared_store_takes_the_overflow_of_whole_chains():
+def test_shared_store_takes_overflow_as_whole_chains():
     cluster = EngineCluster({"n1": 100}, stores=(StoreSpec("s1", 1_000),), spill=True)
-    chains = [prompt(name) for name in range(40)]
+    chains = [make_prompt(name) for name in range(40)]
     for chain in chains:
         cluster.serve_request(chain)
         cluster.advance(5)
@@ -199,13 +202,13 @@ def test_a_shared_store_takes_the_overflow_of_whole_chains():
     assert "puts_deferred" not in cluster.state.counters
 
 
-def test_priority_ranks_a_tenants_own_groups_and_takes_nothing_from_others():
+def test_priority_applies_only_within_a_tenant():
     cluster = EngineCluster({"n1": 120})
-    cluster.serve_request(prompt("important"), priority=1)
+    cluster.serve_request(make_prompt("important"), priority=1)
     for name in range(20):
-        cluster.serve_request(prompt(name))
-        cluster.serve_request(prompt(name), tenant="greedy", priority=1_000)
-    assert cluster.usable_prefix_length(prompt("important")) == 8
+        cluster.serve_request(make_prompt(name))
+        cluster.serve_request(make_prompt(name), tenant="greedy", priority=1_000)
+    assert cluster.usable_prefix_length(make_prompt("important")) == 8
     assert (
         48
         <= sum(group.spec.key.tenant == "greedy" for group in cluster.state.groups.values())

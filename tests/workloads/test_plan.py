@@ -20,7 +20,7 @@ def trace(tmp_path):
 
 
 @pytest.mark.parametrize("parallel_from", [1, 1_000])
-def test_hit_rates_by_capacity(trace, capsys, monkeypatch, parallel_from):
+def test_plan_reports_hit_rate_per_capacity(trace, capsys, monkeypatch, parallel_from):
     monkeypatch.setattr("pinfold.workloads.plan.PARALLEL_CHUNKS", parallel_from)
     assert run(["plan", trace, "--json", "--capacity", "1GiB", "--capacity", "128MiB"]) == 0
     plan = json.loads(capsys.readouterr().out)
@@ -36,7 +36,7 @@ def test_hit_rates_by_capacity(trace, capsys, monkeypatch, parallel_from):
 
 
 @pytest.mark.parametrize("model", [["--model", "70b"], ["--token-bytes", "320KiB"]])
-def test_table_and_plot(trace, capsys, tmp_path, model):
+def test_plan_prints_table_and_writes_plot(trace, capsys, tmp_path, model):
     page = tmp_path / "plan.html"
     assert run(["plan", trace, *model, "--policy", "fifo", "--report", str(page)]) == 0
     assert capsys.readouterr().out.splitlines()[-1].split() == ["1GiB", "12", "80.0%"]
@@ -52,12 +52,12 @@ def test_table_and_plot(trace, capsys, tmp_path, model):
         ("--capacity 1MiB", "at least one chunk (32MiB)"),
     ],
 )
-def test_bad_options(trace, capsys, flags, message):
+def test_plan_rejects_bad_options(trace, capsys, flags, message):
     assert run(["plan", trace, *flags.split()]) == 2
     assert message in capsys.readouterr().err
 
 
-def test_an_unknown_block_size_must_be_given(tmp_path, capsys):
+def test_plan_needs_block_size_if_it_cannot_be_inferred(tmp_path, capsys):
     path = tmp_path / "trace.jsonl"
     path.write_text('{"hash_ids": ["a", "b"]}\n' * 2)
     assert run(["plan", str(path)]) == 2

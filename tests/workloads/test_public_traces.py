@@ -19,7 +19,7 @@ ROOT = Path(__file__).resolve().parents[2]
         ("synthetic_trace.jsonl", 3_993, 121_877, 77_953),
     ],
 )
-def test_the_traces_have_the_counts_that_other_tests_expect(
+def test_public_traces_have_expected_counts(
     traces: Path, file: str, requests: int, blocks: int, hit_blocks: int
 ) -> None:
     chains = [json.loads(line)["hash_ids"] for line in (traces / file).read_text().splitlines()]
@@ -31,9 +31,9 @@ def test_the_traces_have_the_counts_that_other_tests_expect(
     assert (len(chains), sum(map(len, chains)), hits) == (requests, blocks, hit_blocks)
 
 
-@pytest.mark.parametrize(("flags", "word"), [((), "skipped"), (("--require-traces",), "error")])
-def test_absent_traces_are_skipped_unless_they_are_required(
-    tmp_path: Path, flags: tuple[str, ...], word: str
+@pytest.mark.parametrize(("flags", "outcome"), [((), "skipped"), (("--require-traces",), "error")])
+def test_missing_traces_skip_tests_unless_required(
+    tmp_path: Path, flags: tuple[str, ...], outcome: str
 ) -> None:
     run = subprocess.run(
         [
@@ -56,5 +56,5 @@ def test_absent_traces_are_skipped_unless_they_are_required(
         check=False,
     )
     summary = run.stdout.splitlines()[-1]
-    assert f"2 {word}" in summary
+    assert f"2 {outcome}" in summary
     assert (run.returncode != 0) == bool(flags)

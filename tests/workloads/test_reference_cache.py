@@ -17,24 +17,24 @@ class NaiveCache:
 
     def __init__(self, capacity: int, high: int, low: int) -> None:
         self.capacity, self.high, self.low = capacity, high, low
-        self.there: dict[Prefix, tuple[Prefix | None, int]] = {}
+        self.entries: dict[Prefix, tuple[Prefix | None, int]] = {}
         self.now = self.hit_blocks = 0
 
-    def used(self) -> int:
-        return sum(size for _, size in self.there)
+    def used_blocks(self) -> int:
+        return sum(size for _, size in self.entries)
 
     def request(self, ids: Sequence[int], n: int) -> None:
         keys = [
-            (ids[min(at + n, len(ids)) - 1], min(n, len(ids) - at)) for at in range(0, len(ids), n)
+            (ids[min(i + n, len(ids)) - 1], min(n, len(ids) - i)) for i in range(0, len(ids), n)
         ]
-        self.serve(keys, set())
-        if self.used() > self.high * self.capacity / 1000:
-            self.free(self.low * self.capacity / 1000, 0, set())
+        self.serve_groups(keys, set())
+        if self.used_blocks() > self.high * self.capacity / 1000:
+            self.evict_down_to(self.low * self.capacity / 1000, 0, set())
 
-    def serve(self, keys: Sequence[Prefix], pinned: set[Prefix]) -> None:
+    def serve_groups(self, keys: Sequence[Prefix], pinned: set[Prefix]) -> None:
         leading = True
         for key, parent in zip(keys, [None, *keys], strict=False):
-            leading = leading and key in self.there
+            leading = leading and key in self.entries
             if leading:
                 self.hit_blocks += key[1]
                 self.touch(key, parent, pinned)
@@ -43,53 +43,55 @@ class NaiveCache:
             leading = leading and key in pinned
             if leading:
                 continue
-            if key not in self.there:
-                if self.used() + key[1] > self.capacity:
-                    self.free(
+            if key not in self.entries:
+                if self.used_blocks() + key[1] > self.capacity:
+                    self.evict_down_to(
                         min(self.low * self.capacity / 1000, self.capacity - key[1]), key[1], pinned
                     )
-                if self.used() + key[1] > self.capacity:
+                if self.used_blocks() + key[1] > self.capacity:
                     return
             self.touch(key, parent, pinned)
-            if self.used() > self.high * self.capacity / 1000:
-                self.free(self.low * self.capacity / 1000, 0, pinned)
+            if self.used_blocks() > self.high * self.capacity / 1000:
+                self.evict_down_to(self.low * self.capacity / 1000, 0, pinned)
 
     def touch(self, key: Prefix, parent: Prefix | None, pinned: set[Prefix]) -> None:
         self.now += 1
-        self.there[key] = (parent, self.now)
+        self.entries[key] = (parent, self.now)
         pinned.add(key)
 
-    def free(self, target: float, needed: int, pinned: set[Prefix]) -> None:
+    def evict_down_to(self, target: float, needed: int, pinned: set[Prefix]) -> None:
         if needed > self.capacity:
             return
-        while self.used() > target:
-            unpinned = [key for key in self.there if key not in pinned]
-            parents = [parent for parent, _ in self.there.values()]
+        while self.used_blocks() > target:
+            unpinned = [key for key in self.entries if key not in pinned]
+            parents = [parent for parent, _ in self.entries.values()]
             leaves = [key for key in unpinned if key not in parents]
             if not unpinned:
                 return
-            del self.there[self.first_to_go(leaves or unpinned)]
+            del self.entries[self.choose_victim(leaves or unpinned)]
 
-    def first_to_go(self, keys: Sequence[Prefix]) -> Prefix:
-        return min(keys, key=lambda key: self.there[key][1])
-
-
-MARKS = st.sampled_from([(1000, 1000), (950, 900), (900, 500), (1000, 0), (300, 200)])
+    def choose_victim(self, keys: Sequence[Prefix]) -> Prefix:
+        return min(keys, key=lambda key: self.entries[key][1])
 
 
-def compare(chains: Iterable[Sequence[int]], n: int, capacity: int, marks: tuple[int, int]) -> None:
-    cache, naive = ReferenceCache(capacity, *marks), NaiveCache(capacity, *marks)
+WATERMARKS = st.sampled_from([(1000, 1000), (950, 900), (900, 500), (1000, 0), (300, 200)])
+
+
+def assert_caches_agree(
+    chains: Iterable[Sequence[int]], n: int, capacity: int, watermarks: tuple[int, int]
+) -> None:
+    cache, naive = ReferenceCache(capacity, *watermarks), NaiveCache(capacity, *watermarks)
     for ids in chains:
         cache.request(ids, n)
         naive.request(ids, n)
-        assert list(cache.present) == sorted(naive.there, key=lambda key: naive.there[key][1])
+        assert list(cache.present) == sorted(naive.entries, key=lambda key: naive.entries[key][1])
         assert cache.hit_blocks == naive.hit_blocks
-        assert cache.used == naive.used() <= capacity
+        assert cache.used == naive.used_blocks() <= capacity
 
 
-@given(st.integers(0, 2**32), st.integers(1, 4), st.integers(1, 60), MARKS)
-def test_it_counts_what_the_definition_counts(
-    seed: int, n: int, capacity: int, marks: tuple[int, int]
+@given(st.integers(0, 2**32), st.integers(1, 4), st.integers(1, 60), WATERMARKS)
+def test_reference_cache_matches_naive_on_conversations(
+    seed: int, n: int, capacity: int, watermarks: tuple[int, int]
 ) -> None:
     shape = WorkloadShape(
         sessions=3,
@@ -99,14 +101,17 @@ def test_it_counts_what_the_definition_counts(
         turns_max=4,
         context_max=12_000,
     )
-    compare(
-        [request.hash_ids for request in generate_requests(seed, 40, shape)], n, capacity, marks
+    assert_caches_agree(
+        [request.hash_ids for request in generate_requests(seed, 40, shape)],
+        n,
+        capacity,
+        watermarks,
     )
 
 
-@given(st.integers(0, 2**32), st.integers(1, 3), st.integers(1, 24), MARKS)
-def test_it_does_so_for_any_chains_even_if_they_end_early(
-    seed: int, n: int, capacity: int, marks: tuple[int, int]
+@given(st.integers(0, 2**32), st.integers(1, 3), st.integers(1, 24), WATERMARKS)
+def test_reference_cache_matches_naive_on_random_chains(
+    seed: int, n: int, capacity: int, watermarks: tuple[int, int]
 ) -> None:
     # A prompt that is a prefix of an earlier one accesses a parent after its children, which is
     # rare in conversations.
@@ -114,13 +119,13 @@ def test_it_does_so_for_any_chains_even_if_they_end_early(
     paths = [[draw.below(2) for _ in range(draw.below(8))] for _ in range(60)]
     names: dict[tuple[int, ...], int] = {}
     chains = [
-        [names.setdefault(tuple(path[: at + 1]), len(names)) for at in range(len(path))]
+        [names.setdefault(tuple(path[: i + 1]), len(names)) for i in range(len(path))]
         for path in paths
     ]
-    compare(chains, n, capacity, marks)
+    assert_caches_agree(chains, n, capacity, watermarks)
 
 
-def test_a_parent_goes_only_when_no_leaf_is_left() -> None:
+def test_reference_cache_evicts_leaves_before_parents() -> None:
     cache = ReferenceCache(capacity=4, high=1000, low=1000)
     cache.request([1, 2, 3], 1)
     cache.request([4, 5], 1)  # 5 evicts the leaf 3, although 1 is older
@@ -129,7 +134,7 @@ def test_a_parent_goes_only_when_no_leaf_is_left() -> None:
     assert (cache.evictions, cache.skipped) == (2, 0)
 
 
-def test_what_does_not_fit_beside_the_pinned_is_skipped_with_all_that_follows() -> None:
+def test_reference_cache_skips_tail_that_does_not_fit() -> None:
     cache = ReferenceCache(capacity=2, high=1000, low=1000)
     assert cache.request([1, 2, 3, 4], 1) == 0
     assert (list(cache.present), cache.skipped) == ([(1, 1), (2, 1)], 2)
@@ -138,18 +143,18 @@ def test_what_does_not_fit_beside_the_pinned_is_skipped_with_all_that_follows() 
 
 @pytest.mark.traces
 @pytest.mark.parametrize(
-    ("file", "figures"),
+    ("file", "hits_by_group_size"),
     [
         ("conversation_trace.jsonl", {1: 105_710, 2: 96_221, 4: 91_083, 8: 82_815, 16: 68_447}),
         ("synthetic_trace.jsonl", {1: 77_953, 2: 77_074, 4: 75_656, 8: 72_300, 16: 66_492}),
     ],
 )
-def test_without_a_bound_it_counts_the_published_figures(
-    traces: Path, file: str, figures: dict[int, int]
+def test_unbounded_reference_cache_gives_published_hits(
+    traces: Path, file: str, hits_by_group_size: dict[int, int]
 ) -> None:
     chains = [request.hash_ids for request in read_trace(traces / file)]
-    assert {n: replay(chains, n).hit_blocks for n in figures} == figures
+    assert {n: replay(chains, n).hit_blocks for n in hits_by_group_size} == hits_by_group_size
     distinct = len(set().union(*chains))
-    assert replay(chains, 4, capacity=4 * distinct).hit_blocks == figures[4], (
+    assert replay(chains, 4, capacity=4 * distinct).hit_blocks == hits_by_group_size[4], (
         "a capacity that is never reached must not change the hits"
     )

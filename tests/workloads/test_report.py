@@ -49,17 +49,17 @@ KEYS = [
     "settings",
 ]
 
-times = st.lists(st.integers(0, 10**12), max_size=200)
+durations = st.lists(st.integers(0, 10**12), max_size=200)
 
 
-def recorded(values_ns: list[int]) -> LatencyHistogram:
-    made = LatencyHistogram()
+def make_histogram(values_ns: list[int]) -> LatencyHistogram:
+    histogram = LatencyHistogram()
     for value in values_ns:
-        made.record(value)
-    return made
+        histogram.record(value)
+    return histogram
 
 
-def a_report() -> Report:
+def make_report() -> Report:
     tally = Tally(
         requests=300,
         blocks=1_000,
@@ -93,11 +93,9 @@ def a_report() -> Report:
     )
 
 
-@given(times, st.integers(0, 1000))
-def test_a_percentile_is_within_a_hundredth_of_the_exact_one(
-    values: list[int], per_mille: int
-) -> None:
-    found = recorded(values).percentile_us(per_mille)
+@given(durations, st.integers(0, 1000))
+def test_latency_percentile_is_within_one_percent(values: list[int], per_mille: int) -> None:
+    found = make_histogram(values).percentile_us(per_mille)
     if not values:
         assert found == 0.0
         return
@@ -106,21 +104,23 @@ def test_a_percentile_is_within_a_hundredth_of_the_exact_one(
     assert min(values) / 1000 - 0.05 - 1e-9 <= found <= max(values) / 1000 + 0.05 + 1e-9
 
 
-@given(times, times)
-def test_merged_is_the_same_as_recorded_together(one: list[int], other: list[int]) -> None:
-    merged = recorded(one)
-    merged.merge(recorded(other))
-    assert merged.to_plain() == recorded(one + other).to_plain()
+@given(durations, durations)
+def test_merged_histograms_equal_one_combined_histogram(
+    first: list[int], second: list[int]
+) -> None:
+    merged = make_histogram(first)
+    merged.merge(make_histogram(second))
+    assert merged.to_plain() == make_histogram(first + second).to_plain()
 
 
-@given(times)
-def test_latencies_survive_json(values: list[int]) -> None:
-    there = json.loads(json.dumps(recorded(values).to_plain()))
-    assert LatencyHistogram.from_plain(there).summary() == recorded(values).summary()
+@given(durations)
+def test_latency_histogram_round_trips_through_json(values: list[int]) -> None:
+    decoded = json.loads(json.dumps(make_histogram(values).to_plain()))
+    assert LatencyHistogram.from_plain(decoded).summary() == make_histogram(values).summary()
 
 
-def test_a_summary_is_in_microseconds() -> None:
-    summary = recorded([1_000_000] * 98 + [2_000_000, 9_000_000]).summary()
+def test_latency_summary_is_in_microseconds() -> None:
+    summary = make_histogram([1_000_000] * 98 + [2_000_000, 9_000_000]).summary()
     assert summary["p50"] == pytest.approx(1_000, rel=0.01)
     assert summary["p99"] == pytest.approx(2_000, rel=0.01)
     assert (summary["p999"], summary["max"], summary["mean"], summary["count"]) == (
@@ -131,62 +131,67 @@ def test_a_summary_is_in_microseconds() -> None:
     )
 
 
-def test_odd_times_do_no_harm() -> None:
-    odd = recorded([-5, 1 << 80])
-    assert odd.min_ns == 0
-    assert odd.percentile_us(0) == 0.0
-    assert odd.percentile_us(1000) > 0
+def test_histogram_tolerates_negative_and_huge_times() -> None:
+    histogram = make_histogram([-5, 1 << 80])
+    assert histogram.min_ns == 0
+    assert histogram.percentile_us(0) == 0.0
+    assert histogram.percentile_us(1000) > 0
 
 
-def test_the_histogram_stays_small_however_different_the_times() -> None:
-    made = recorded([int(1.002**power) for power in range(20_000)])
-    assert len(made.to_plain()[-1]) < 7_500
+def test_histogram_stays_small_for_diverse_times() -> None:
+    histogram = make_histogram([int(1.002**power) for power in range(20_000)])
+    assert len(histogram.to_plain()[-1]) < 7_500
 
 
-def test_tallies_add_up_and_survive_json() -> None:
-    one, other = a_report().tally, a_report().tally
-    other.record_refusal("Pinned")
-    other.record_refusal("NoSpace")
-    other.record("locate", 5)
-    one.merge(Tally.from_plain(json.loads(json.dumps(other.to_plain()))))
-    assert (one.requests, one.blocks, one.hit_blocks, one.operations) == (600, 2_000, 1_280, 401)
-    assert one.hit_blocks_by_tier == {"SSD": 280, "DRAM": 1_000}
-    assert one.refusals == {"NoSpace": 15, "Early": 18, "Pinned": 1}
-    assert {name: latency.count for name, latency in one.latency.items()} == {
+def test_tallies_merge_and_round_trip_through_json() -> None:
+    first, second = make_report().tally, make_report().tally
+    second.record_refusal("Pinned")
+    second.record_refusal("NoSpace")
+    second.record("locate", 5)
+    first.merge(Tally.from_plain(json.loads(json.dumps(second.to_plain()))))
+    assert (first.requests, first.blocks, first.hit_blocks, first.operations) == (
+        600,
+        2_000,
+        1_280,
+        401,
+    )
+    assert first.hit_blocks_by_tier == {"SSD": 280, "DRAM": 1_000}
+    assert first.refusals == {"NoSpace": 15, "Early": 18, "Pinned": 1}
+    assert {name: latency.count for name, latency in first.latency.items()} == {
         "read": 200,
         "create": 200,
         "locate": 1,
     }
-    assert one.hit_rate == 0.64
+    assert first.hit_rate == 0.64
     assert Tally().hit_rate == 0.0
 
 
-@pytest.mark.parametrize("report", [Report("replay"), a_report()], ids=["empty", "full"])
-def test_json_has_the_same_keys_in_the_same_order_and_no_odd_numbers(report: Report) -> None:
-    figures = report.to_json()
-    assert list(figures) == KEYS
-    assert json.loads(json.dumps(figures, allow_nan=False)) == figures
+@pytest.mark.parametrize("report", [Report("replay"), make_report()], ids=["empty", "full"])
+def test_report_json_has_fixed_keys_and_no_nan(report: Report) -> None:
+    stats = report.to_json()
+    assert list(stats) == KEYS
+    assert json.loads(json.dumps(stats, allow_nan=False)) == stats
 
 
-def test_json_says_what_happened() -> None:
-    figures = a_report().to_json()
-    assert figures["hit_rate_by_tier"] == {"DRAM": 0.5, "SSD": 0.14}
-    assert figures["hit_rate"] == pytest.approx(sum(figures["hit_rate_by_tier"].values()))
-    assert figures["ops_per_s"] == 16.0
-    assert figures["recovery_s"] == {"kill node": 2.25}, (
+def test_report_json_has_expected_values() -> None:
+    stats = make_report().to_json()
+    assert stats["hit_rate_by_tier"] == {"DRAM": 0.5, "SSD": 0.14}
+    assert stats["hit_rate"] == pytest.approx(sum(stats["hit_rate_by_tier"].values()))
+    assert stats["ops_per_s"] == 16.0
+    assert stats["recovery_s"] == {"kill node": 2.25}, (
         "each fault name must have its longest recovery, and unmeasured faults must be omitted"
     )
-    assert list(figures["latency_us"]) == ["create", "read"]
-    assert {"p50", "p99", "p999"} <= set(figures["latency_us"]["read"])
-    assert list(figures["refusals"].items()) == [("Early", 9), ("NoSpace", 7)]
+    assert list(stats["latency_us"]) == ["create", "read"]
+    assert {"p50", "p99", "p999"} <= set(stats["latency_us"]["read"])
+    assert list(stats["refusals"].items()) == [("Early", 9), ("NoSpace", 7)]
 
 
 @pytest.mark.parametrize(
     "field", ["violations", "leaked_holds", "orphan_copies", "wrong_bytes", "problems"]
 )
-def test_one_thing_that_must_not_happen_fails_the_run(field: str) -> None:
-    assert a_report().ok
-    report = a_report()
+def test_any_violation_fails_the_report(field: str) -> None:
+    assert make_report().ok
+    report = make_report()
     if field == "problems":
         report.problems.append("a reader saw the end of its hold twice")
     else:
@@ -196,7 +201,7 @@ def test_one_thing_that_must_not_happen_fails_the_run(field: str) -> None:
     assert "Failed." in report.to_html()
 
 
-class Reader(HTMLParser):
+class PageParser(HTMLParser):
     """Checks that tags nest, and collects a page's text and external resources."""
 
     VOID = ("meta", "br", "link", "img")
@@ -204,15 +209,15 @@ class Reader(HTMLParser):
     def __init__(self, text: str) -> None:
         super().__init__()
         self.open: list[str] = []
-        self.words: list[str] = []
-        self.loads: list[str] = []
+        self.texts: list[str] = []
+        self.resources: list[str] = []
         self.tags: list[str] = []
         self.feed(text)
         assert self.open == [], "every tag is closed"
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         self.tags.append(tag)
-        self.loads += [
+        self.resources += [
             f"{name}={value}" for name, value in attrs if name in {"src", "href", "data", "action"}
         ]
         if tag not in self.VOID:
@@ -225,24 +230,24 @@ class Reader(HTMLParser):
         assert self.open.pop() == tag
 
     def handle_data(self, data: str) -> None:
-        self.words.append(data)
+        self.texts.append(data)
 
 
-def test_the_page_needs_nothing_else_and_is_the_same_each_time(tmp_path: Path) -> None:
-    a_report().write_html(tmp_path / "report.html")
+def test_report_page_is_self_contained_and_deterministic(tmp_path: Path) -> None:
+    make_report().write_html(tmp_path / "report.html")
     text = (tmp_path / "report.html").read_text()
-    assert text == a_report().to_html()
-    found = Reader(text)
-    assert found.loads == []
-    assert not {"script", "link", "img", "iframe"} & set(found.tags)
+    assert text == make_report().to_html()
+    page = PageParser(text)
+    assert page.resources == []
+    assert not {"script", "link", "img", "iframe"} & set(page.tags)
     assert not re.search(r"https?:|url\(|@import", text)
-    assert found.tags.count("figure") == 6
+    assert page.tags.count("figure") == 6
 
 
-def test_the_page_shows_each_figure_and_marks_each_fault() -> None:
-    text = a_report().to_html()
-    words = " ".join(Reader(text).words)
-    for word in (
+def test_report_page_shows_stats_and_marks_faults() -> None:
+    text = make_report().to_html()
+    page_text = " ".join(PageParser(text).texts)
+    for expected in (
         "Passed.",
         "64.00 %",
         "NoSpace",
@@ -254,7 +259,7 @@ def test_the_page_shows_each_figure_and_marks_each_fault() -> None:
         "read",
         "create",
     ):
-        assert word in words
+        assert expected in page_text
     assert text.count('class="mark"') == 2 * 3, "three faults in two charts"
     assert (
         json.loads(re.sub("&quot;", '"', text.partition("<pre>")[2].partition("</pre>")[0]))["seed"]
@@ -262,14 +267,14 @@ def test_the_page_shows_each_figure_and_marks_each_fault() -> None:
     )
 
 
-def test_a_run_in_which_nothing_happened_has_a_page_too() -> None:
-    words = Reader(Report("replay").to_html()).words
-    assert words.count("nothing happened") == 6
+def test_empty_report_renders_a_page() -> None:
+    texts = PageParser(Report("replay").to_html()).texts
+    assert texts.count("nothing happened") == 6
 
 
-def test_text_from_outside_cannot_become_markup() -> None:
+def test_report_page_escapes_untrusted_text() -> None:
     evil = '<script>alert("1")</script>&'
-    report = a_report()
+    report = make_report()
     report.job = evil
     report.settings = {evil: evil}
     report.problems = [evil]
@@ -278,15 +283,15 @@ def test_text_from_outside_cannot_become_markup() -> None:
     report.tally.record(evil, 1)
     report.samples[5].fill[evil] = 0.5
     text = report.to_html()
-    assert "script" not in Reader(text).tags
+    assert "script" not in PageParser(text).tags
     for figure in re.findall(r"<svg.*?</svg>", text, re.DOTALL):
         ET.fromstring(figure)
 
 
-def test_one_sample_or_one_value_is_a_chart_too() -> None:
-    report = a_report()
+def test_charts_render_a_single_sample_or_value() -> None:
+    report = make_report()
     report.samples = report.samples[:1]
-    Reader(report.to_html())
+    PageParser(report.to_html())
     for chart in (
         plot.render_bar_chart("b", [("zero", 0)]),
         plot.render_percentile_chart("s", [("zero", 0, 0, 0)]),
@@ -294,11 +299,11 @@ def test_one_sample_or_one_value_is_a_chart_too() -> None:
         plot.render_line_chart("l", [plot.Series("s", [(3, 0)])], "x", 0.0),
         plot.render_line_chart("l", [plot.Series("s", [(3, 1)])], "x", 1.0, log_x=True),
     ):
-        Reader(chart)
+        PageParser(chart)
         assert "nan" not in chart
 
 
-def places(chart: str) -> list[list[tuple[float, float]]]:
+def chart_points(chart: str) -> list[list[tuple[float, float]]]:
     """Return the drawn points of each line in a chart."""
     return [
         [(float(x), float(y)) for x, y in (pair.split(",") for pair in points.split())]
@@ -306,20 +311,20 @@ def places(chart: str) -> list[list[tuple[float, float]]]:
     ]
 
 
-def test_lines_are_drawn_to_scale() -> None:
+def test_chart_lines_are_drawn_to_scale() -> None:
     chart = plot.render_line_chart(
         "l", [plot.Series("s", [(0, 0), (50, 0.5), (100, 1)])], "x", 1.0, percent=True
     )
-    (((x0, y0), (x1, y1), (x2, y2)),) = places(chart)
+    (((x0, y0), (x1, y1), (x2, y2)),) = chart_points(chart)
     assert (x0, x2) == (plot.LEFT, plot.WIDTH - plot.RIGHT)
     assert x1 == pytest.approx((x0 + x2) / 2)
     assert y1 == pytest.approx((y0 + y2) / 2)
     assert y0 > y2, "larger values must be drawn higher"
     for step, lines in ((2, [14, 4, 29]), (10, [2, 5])):  # a line with few points also has dots
-        gap = [(at, float("nan") if at in (0, 30, 40) else 1.0) for at in range(0, 100, step)]
+        gap = [(x, float("nan") if x in (0, 30, 40) else 1.0) for x in range(0, 100, step)]
         assert [
             len(line)
-            for line in places(plot.render_line_chart("l", [plot.Series("s", gap)], "x", 1.0))
+            for line in chart_points(plot.render_line_chart("l", [plot.Series("s", gap)], "x", 1.0))
         ] == lines
 
 
@@ -334,19 +339,19 @@ def test_lines_are_drawn_to_scale() -> None:
         (2.5e9, "2.5 G"),
     ],
 )
-def test_figures_are_written_for_people(value: float, text: str) -> None:
+def test_chart_numbers_are_human_readable(value: float, text: str) -> None:
     assert plot.format_number(value) == text
 
 
 @pytest.mark.parametrize(
     ("value", "text"), [(12.34, "12.3 us"), (1_500, "1.5 ms"), (2_000_000, "2 s")]
 )
-def test_times_are_written_in_the_unit_that_suits_them(value: float, text: str) -> None:
+def test_chart_times_use_a_suitable_unit(value: float, text: str) -> None:
     assert plot.format_micros(value) == text
 
 
 @given(st.floats(1e-6, 1e12), st.integers(1, 10))
-def test_axes_reach_what_they_show_with_round_ticks(high: float, ticks: int) -> None:
+def test_chart_axes_cover_their_values_with_few_ticks(high: float, ticks: int) -> None:
     axis = plot.make_linear_axis(high, 0, 100, ticks)
     assert axis.high >= high * (1 - 1e-9)
     assert len(axis.ticks) <= ticks + 1

@@ -15,8 +15,8 @@ import pinfold
 HERE = Path(__file__).resolve().parent
 FILES = HERE / "files"
 BUILD = HERE.parents[2] / "build" / "play"
-FETCHED = BUILD / "node_modules" / "pyodide"
-PYODIDE = (
+PYODIDE_FOLDER = BUILD / "node_modules" / "pyodide"
+PYODIDE_FILES = (
     "pyodide.mjs",
     "pyodide.asm.mjs",
     "pyodide.asm.wasm",
@@ -28,8 +28,8 @@ PYODIDE = (
 def main() -> None:
     shutil.rmtree(FILES, ignore_errors=True)
     FILES.mkdir()
-    for name in PYODIDE:
-        shutil.copy(FETCHED / name, FILES)
+    for name in PYODIDE_FILES:
+        shutil.copy(PYODIDE_FOLDER / name, FILES)
     with zipfile.ZipFile(BUILD / "sources.zip", "w", zipfile.ZIP_DEFLATED) as archive:
         for package in (pinfold, attr, attrs):
             root = Path(package.__path__[0])

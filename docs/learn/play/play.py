@@ -31,7 +31,7 @@ WORLDS = {
 
 def worlds() -> str:
     """Return the worlds and their injectable bugs as JSON, for the page's menus."""
-    files = [_file(name) for name in WORLDS]
+    files = [_load_world_file(name) for name in WORLDS]
     return json.dumps(
         [
             {
@@ -50,33 +50,33 @@ def worlds() -> str:
 
 def show(name: str, fault: str, *steps: int) -> str:
     """Return the state after `steps` as JSON. Raise `LookupError` if a step is invalid."""
-    with _broken(fault):
-        return json.dumps(look(_world(name, fault), _after(name, fault, steps)))
+    with _inject_fault(fault):
+        return json.dumps(look(_build_world(name, fault), _state_after(name, fault, steps)))
 
 
 def walk(name: str, fault: str, *steps: int) -> str:
     """Search for the shortest counterexample after `steps`, and return the result as JSON."""
-    with _broken(fault):
-        return json.dumps(disaster(_world(name, fault), _after(name, fault, steps)))
+    with _inject_fault(fault):
+        return json.dumps(disaster(_build_world(name, fault), _state_after(name, fault, steps)))
 
 
-def _broken(fault: str) -> Any:
+def _inject_fault(fault: str) -> Any:
     return planted(fault) if fault else nullcontext()
 
 
-def _file(name: str) -> Any:
+def _load_world_file(name: str) -> Any:
     return parse_world(name, OWN[name]) if name in OWN else load_world(name)
 
 
 @lru_cache(maxsize=4)
-def _world(name: str, fault: str) -> World:
+def _build_world(name: str, fault: str) -> World:
     """Build one world per fault, because a world caches the steps of its state machines."""
     # A state is valid only in the World object that produced it, which may have been evicted.
-    _after.cache_clear()
-    return World(_file(name))
+    _state_after.cache_clear()
+    return World(_load_world_file(name))
 
 
 @lru_cache(maxsize=4_096)
-def _after(name: str, fault: str, steps: tuple[int, ...]) -> State:
-    world = _world(name, fault)
-    return go(world, _after(name, fault, steps[:-1]), steps[-1]) if steps else world.initial()
+def _state_after(name: str, fault: str, steps: tuple[int, ...]) -> State:
+    world = _build_world(name, fault)
+    return go(world, _state_after(name, fault, steps[:-1]), steps[-1]) if steps else world.initial()

@@ -8,7 +8,7 @@ from typing import Any
 
 from attrs import define
 
-from pinfold.verify.mutants.patching import Planting
+from pinfold.verify.mutants.patching import Patcher
 
 
 @define(frozen=True)
@@ -27,7 +27,7 @@ class Mutant:
     """A one-line description of the bug."""
     apply: Callable[[Any], None]
     """The function that introduces the bug through the patcher that it receives."""
-    make_patcher: Callable[[], Any] = Planting
+    make_patcher: Callable[[], Any] = Patcher
     """The patcher's constructor. The patcher's `undo()` must restore the original code."""
     case: str = ""
     """The ID of the bug case (specs/cases.md) whose test must detect the bug, or "" if none."""

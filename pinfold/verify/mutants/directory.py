@@ -22,7 +22,7 @@ from pinfold.core.ids import NO_COPY, CopyId, HoldKind, Reason, Role, SessionId,
 from pinfold.core.reports import Condition
 from pinfold.verify.checker import directory_model
 from pinfold.verify.mutants.declaration import declare_mutant
-from pinfold.verify.mutants.patching import Planting
+from pinfold.verify.mutants.patching import Patcher
 
 
 @declare_mutant(
@@ -31,17 +31,17 @@ from pinfold.verify.mutants.patching import Planting
     "the directory accepts reports of an older incarnation",
     case="C61",
 )
-def reports_of_any_incarnation(p: Planting) -> None:
-    def is_current(turn: StepContext, name: Any, incarnation: int) -> Node | None:
-        return turn.state.nodes.get(name)
+def reports_of_any_incarnation(patcher: Patcher) -> None:
+    def find_node_by_name_only(ctx: StepContext, name: Any, incarnation: int) -> Node | None:
+        return ctx.state.nodes.get(name)
 
-    p.function(membership.find_live_node, is_current)
+    patcher.replace_function(membership.find_live_node, find_node_by_name_only)
 
 
 @declare_mutant("holds", "Holds; HOLD-2", "holds remain after their session ends")
-def holds_outlive_sessions(p: Planting) -> None:
-    p.function(holds.release_session_holds, lambda turn, owner, taker=0: 0)
-    p.function(holds.release_owner_holds, lambda turn, owner: 0)
+def holds_outlive_sessions(patcher: Patcher) -> None:
+    patcher.replace_function(holds.release_session_holds, lambda ctx, owner, taker=0: 0)
+    patcher.replace_function(holds.release_owner_holds, lambda ctx, owner: 0)
 
 
 @declare_mutant(
@@ -49,67 +49,69 @@ def holds_outlive_sessions(p: Planting) -> None:
     "Holds; Double release; HOLD-1",
     "a lost hold's record is deleted before its holder is notified",
 )
-def lost_holds_vanish(p: Planting) -> None:
+def lost_holds_vanish(patcher: Patcher) -> None:
     lose = holds.mark_hold_lost
 
-    def gone(turn: StepContext, hold_id: Any) -> None:
-        lose(turn, hold_id)
-        holds.delete_hold(turn, turn.state.holds[hold_id])
+    def lose_and_delete_hold(ctx: StepContext, hold_id: Any) -> None:
+        lose(ctx, hold_id)
+        holds.delete_hold(ctx, ctx.state.holds[hold_id])
 
-    p.function(lose, gone)
+    patcher.replace_function(lose, lose_and_delete_hold)
 
 
 @declare_mutant("holds", "Holds; Pinned old copy; USE-1", "a retiring copy is freed while pinned")
-def pinned_copies_are_freed(p: Planting) -> None:
-    p.function(
+def pinned_copies_are_freed(patcher: Patcher) -> None:
+    patcher.replace_function(
         indexes.must_keep_retiring_copy,
-        lambda state, g, c: c.role is Role.RETIRING and indexes.is_last_intact_copy(state, g, c),
+        lambda state, group, copy: (
+            copy.role is Role.RETIRING and indexes.is_last_intact_copy(state, group, copy)
+        ),
     )
-    p.says_yes(transitions.no_pins_on_it)
+    patcher.disable_precondition(transitions.no_pins_on_it)
 
 
 @declare_mutant("holds", "Holds; HOLD-1", "a pinned group can be evicted")
-def evicts_ignore_pins(p: Planting) -> None:
-    p.says_yes(transitions.unpinned)
+def evicts_ignore_pins(patcher: Patcher) -> None:
+    patcher.disable_precondition(transitions.unpinned)
 
 
 @declare_mutant(
     "holds", "Holds; HOLD-1", "sealing a write cancels the eviction that was waiting for it"
 )
-def seals_forget_evicts(p: Planting) -> None:
-    def sealed(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
-        after, copy = body(g, c, k)
-        return evolve(after, leaving=False), copy
+def seals_forget_evicts(patcher: Patcher) -> None:
+    def seal_and_clear_leaving(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
+        after, new_copy = original(group, copy, facts)
+        return evolve(after, leaving=False), new_copy
 
-    body = transitions.seal_write
-    p.body(body, sealed)
+    original = transitions.seal_write
+    patcher.replace_body(original, seal_and_clear_leaving)
 
 
 @declare_mutant("holds", "Holds; HOLD-1", "a referenced group can be evicted")
-def evicts_ignore_refs(p: Planting) -> None:
-    p.says_yes(transitions.unreferenced)
+def evicts_ignore_refs(patcher: Patcher) -> None:
+    patcher.disable_precondition(transitions.unreferenced)
 
 
 @declare_mutant(
     "holds", "Holds; Pinned drain; HOLD-1", "a pinned group is moved without allow_pinned"
 )
-def moves_ignore_pins(p: Planting) -> None:
-    p.says_yes(transitions.unpinned_or_allowed)
+def moves_ignore_pins(patcher: Patcher) -> None:
+    patcher.disable_precondition(transitions.unpinned_or_allowed)
 
 
 @declare_mutant("writing", "Writes; Crashed writer", "a write outlives its writer's session")
-def writes_outlive_sessions(p: Planting) -> None:
+def writes_outlive_sessions(patcher: Patcher) -> None:
     end_session = sessions.end_session
 
-    def end(turn: StepContext, number: SessionId) -> int:
-        state = turn.state
+    def end_session_keeping_writes(ctx: StepContext, number: SessionId) -> int:
+        state = ctx.state
         before = state.writes.pop(number, None)
-        released = end_session(turn, number)
+        released = end_session(ctx, number)
         if before is not None:
             state.writes[number] = before
         return released
 
-    p.function(end_session, end)
+    patcher.replace_function(end_session, end_session_keeping_writes)
 
 
 @declare_mutant(
@@ -117,45 +119,53 @@ def writes_outlive_sessions(p: Planting) -> None:
     "Migration; MOVE-2; USE-1",
     "a move's source is freed at the commit point, even if it is pinned",
 )
-def source_goes_at_the_commit(p: Planting) -> None:
-    def freed(g: Group, c: Copy, o: Copy, held: bool, k: Facts) -> Copy | None:
-        return transitions.with_role(o, Role.FREEING) if o.role is Role.AUTHORITATIVE else o
+def source_goes_at_the_commit(patcher: Patcher) -> None:
+    def free_source_immediately(
+        group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
+    ) -> Copy | None:
+        return (
+            transitions.with_role(other, Role.FREEING)
+            if other.role is Role.AUTHORITATIVE
+            else other
+        )
 
-    p.body(transitions.retire_authority, freed)
+    patcher.replace_body(transitions.retire_authority, free_source_immediately)
 
 
 @declare_mutant("move", "Migration; COPY-2", "the source stays authoritative after the commit")
-def two_owners(p: Planting) -> None:
-    p.body(transitions.retire_authority, lambda g, c, o, held, k: o)
+def two_owners(patcher: Patcher) -> None:
+    patcher.replace_body(
+        transitions.retire_authority, lambda group, copy, other, held, facts: other
+    )
 
 
 @declare_mutant("move", "Free in flight; COPY-3", "a copy is reused after its Free order was sent")
-def freeing_comes_back(p: Planting) -> None:
-    def can_take_over(g: Group, c: Copy, k: Facts) -> bool:
+def freeing_comes_back(patcher: Patcher) -> None:
+    def can_take_over(group: Group, copy: Copy, facts: Facts) -> bool:
         return (
-            c.role in (Role.REPLICA, Role.RETIRING, Role.FREEING)
-            and not c.absent
-            and c.id.revision >= g.created
+            copy.role in (Role.REPLICA, Role.RETIRING, Role.FREEING)
+            and not copy.absent
+            and copy.id.revision >= group.created
         )
 
-    def already_there(turn: StepContext, group: Group, target: Any) -> list[Copy]:
+    def list_copies_including_freeing(ctx: StepContext, group: Group, target: Any) -> list[Copy]:
         return [
             copy
-            for copy in turn.state.copies.get(group.id, ())
+            for copy in ctx.state.copies.get(group.id, ())
             if copy.node == target and copy.id.revision >= group.created
         ]
 
-    p.says_yes(transitions.can_take_over)
-    p.function(transitions.can_take_over, can_take_over)
-    p.function(migration.current_copies_at, already_there)
+    patcher.disable_precondition(transitions.can_take_over)
+    patcher.replace_function(transitions.can_take_over, can_take_over)
+    patcher.replace_function(migration.current_copies_at, list_copies_including_freeing)
 
 
 @declare_mutant(
     "move", "Migration; MOVE-2", "the last readable copy is freed when its grace period ends"
 )
-def last_bytes_go(p: Planting) -> None:
-    p.says_yes(transitions.not_the_last)
-    p.function(indexes.is_last_intact_copy, lambda state, g, c: False)
+def last_bytes_go(patcher: Patcher) -> None:
+    patcher.disable_precondition(transitions.not_the_last)
+    patcher.replace_function(indexes.is_last_intact_copy, lambda state, group, copy: False)
 
 
 @declare_mutant(
@@ -163,27 +173,29 @@ def last_bytes_go(p: Planting) -> None:
     "Migration; MOVE-1",
     "a group is declared lost although an intact retiring copy could be promoted",
 )
-def retired_are_no_heirs(p: Planting) -> None:
-    read_off = ledger.gather_facts
+def retired_are_no_heirs(patcher: Patcher) -> None:
+    original = ledger.gather_facts
 
-    def without(turn: StepContext, g: Group, c: Copy, **known: Any) -> Facts:
-        k = read_off(turn, g, c, **known)
-        named = ledger.find_copy(turn.state.copies.get(g.id, ()), k.promote)
-        if named is not None and named.role is Role.RETIRING:
-            k.promote, k.promote_store = NO_COPY, False
-        return k
+    def gather_without_retiring_candidate(
+        ctx: StepContext, group: Group, copy: Copy, **overrides: Any
+    ) -> Facts:
+        facts = original(ctx, group, copy, **overrides)
+        candidate = ledger.find_copy(ctx.state.copies.get(group.id, ()), facts.promote)
+        if candidate is not None and candidate.role is Role.RETIRING:
+            facts.promote, facts.promote_store = NO_COPY, False
+        return facts
 
-    p.function(read_off, without)
+    patcher.replace_function(original, gather_without_retiring_candidate)
 
 
 @declare_mutant("move", "Migration; OWN-1", "aborting a move does not raise the epoch")
-def aborts_keep_the_epoch(p: Planting) -> None:
-    def ended(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
-        after, left = transitions.abort_move(g, c, k)
-        after.epoch = g.epoch
-        return after, left
+def aborts_keep_the_epoch(patcher: Patcher) -> None:
+    def abort_keeping_epoch(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
+        after, new_copy = transitions.abort_move(group, copy, facts)
+        after.epoch = group.epoch
+        return after, new_copy
 
-    p.body(transitions.abort_move, ended)
+    patcher.replace_body(transitions.abort_move, abort_keeping_epoch)
 
 
 @declare_mutant(
@@ -191,18 +203,22 @@ def aborts_keep_the_epoch(p: Planting) -> None:
     "Migration; Lost source; MOVE-1",
     "losing a move's source loses the group, although the target may still complete",
 )
-def lost_source_ends_the_move(p: Planting) -> None:
-    def gone(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
-        after, left = transitions.remove_authority(g, c, k)
+def lost_source_ends_the_move(patcher: Patcher) -> None:
+    def remove_source_and_abort(
+        group: Group, copy: Copy, facts: Facts
+    ) -> tuple[Group, Copy | None]:
+        after, new_copy = transitions.remove_authority(group, copy, facts)
         if after.target != NO_COPY:
             after.state, after.target, after.reason = State.EVICTING, NO_COPY, Reason.LOST
-        return after, left
+        return after, new_copy
 
-    def rest(g: Group, c: Copy, o: Copy, held: bool, k: Facts) -> Copy | None:
-        return transitions.supersede_others(g, c, o, held, k)
+    def supersede_other_copies(
+        group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
+    ) -> Copy | None:
+        return transitions.supersede_others(group, copy, other, held, facts)
 
-    p.body(transitions.remove_authority, gone)
-    p.body(transitions.promote_after_loss, rest)
+    patcher.replace_body(transitions.remove_authority, remove_source_and_abort)
+    patcher.replace_body(transitions.promote_after_loss, supersede_other_copies)
 
 
 @declare_mutant(
@@ -210,38 +226,38 @@ def lost_source_ends_the_move(p: Planting) -> None:
     "Capacity; Aborted move; CAP-1",
     "an aborted move releases its capacity before the data is freed",
 )
-def space_back_at_the_abort(p: Planting) -> None:
-    def ended(g: Group, c: Copy, k: Facts) -> tuple[Group, Copy | None]:
-        return transitions.abort_move(g, c, k)[0], None
+def space_back_at_the_abort(patcher: Patcher) -> None:
+    def abort_and_drop_target(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
+        return transitions.abort_move(group, copy, facts)[0], None
 
-    p.body(transitions.abort_move, ended)
+    patcher.replace_body(transitions.abort_move, abort_and_drop_target)
 
 
 @declare_mutant(
     "capacity", "Capacity; CAP-1", "capacity of copies that are still being freed is reallocated"
 )
-def freeing_takes_no_room(p: Planting) -> None:
-    has_room = capacity.has_capacity
+def freeing_takes_no_room(patcher: Patcher) -> None:
+    original = capacity.has_capacity
 
-    def room(turn: StepContext, place: Any, slots: int) -> bool:
-        state = turn.state
+    def has_capacity_ignoring_freeing(ctx: StepContext, place: Any, slots: int) -> bool:
+        state = ctx.state
         freeing = sum(
             copy.slots
             for copies in state.copies.values()
             for copy in copies
             if copy.node == place and copy.role is Role.FREEING
         )
-        return has_room(turn, place, slots - freeing)
+        return original(ctx, place, slots - freeing)
 
-    p.function(has_room, room)
+    patcher.replace_function(original, has_capacity_ignoring_freeing)
 
 
 @declare_mutant(
     "capacity", "Capacity; HOLD-1", "a tenant's held groups are evicted to enforce its quota"
 )
-def quotas_ignore_holds(p: Planting) -> None:
-    p.says_yes(transitions.unpinned)
-    p.function(ranking.is_evictable, lambda state, group, copies: True)
+def quotas_ignore_holds(patcher: Patcher) -> None:
+    patcher.disable_precondition(transitions.unpinned)
+    patcher.replace_function(ranking.is_evictable, lambda state, group, copies: True)
 
 
 @declare_mutant(
@@ -249,14 +265,14 @@ def quotas_ignore_holds(p: Planting) -> None:
     "Exactly-once, ordered commands; Repeated command; ONCE-1",
     "a repeated command is applied again",
 )
-def commands_apply_twice(p: Planting) -> None:
+def commands_apply_twice(patcher: Patcher) -> None:
     admit = sessions.check_sequence
 
-    def admitted(turn: StepContext, command: Command) -> Refusal | Answered | None:
-        said = admit(turn, command)
-        return None if isinstance(said, Answered) else said
+    def admit_duplicates(ctx: StepContext, command: Command) -> Refusal | Answered | None:
+        result = admit(ctx, command)
+        return None if isinstance(result, Answered) else result
 
-    p.function(admit, admitted)
+    patcher.replace_function(admit, admit_duplicates)
 
 
 @declare_mutant(
@@ -264,14 +280,14 @@ def commands_apply_twice(p: Planting) -> None:
     "Exactly-once, ordered commands; Overtaking release; ONCE-1",
     "commands are applied out of order",
 )
-def numbers_in_any_order(p: Planting) -> None:
+def numbers_in_any_order(patcher: Patcher) -> None:
     admit = sessions.check_sequence
 
-    def admitted(turn: StepContext, command: Command) -> Refusal | Answered | None:
-        said = admit(turn, command)
-        return None if isinstance(said, Refusal) and said.reason == "Early" else said
+    def admit_early_commands(ctx: StepContext, command: Command) -> Refusal | Answered | None:
+        result = admit(ctx, command)
+        return None if isinstance(result, Refusal) and result.reason == "Early" else result
 
-    p.function(admit, admitted)
+    patcher.replace_function(admit, admit_early_commands)
 
 
 @declare_mutant(
@@ -279,17 +295,17 @@ def numbers_in_any_order(p: Planting) -> None:
     "Exactly-once, ordered commands; DUR-1",
     "a response is not committed atomically with its effect",
 )
-def answers_are_not_durable(p: Planting) -> None:
+def answers_are_not_durable(patcher: Patcher) -> None:
     record = sessions.store_response
 
-    def recorded(turn: StepContext, command: Command, answered: Answered) -> None:
-        before = len(turn.persist)
-        record(turn, command, answered)
-        turn.persist[before:] = [
-            write for write in turn.persist[before:] if write[0] != effects.ANSWERS
+    def store_without_persisting(ctx: StepContext, command: Command, answered: Answered) -> None:
+        before = len(ctx.persist)
+        record(ctx, command, answered)
+        ctx.persist[before:] = [
+            write for write in ctx.persist[before:] if write[0] != effects.ANSWERS
         ]
 
-    p.function(record, recorded)
+    patcher.replace_function(record, store_without_persisting)
 
 
 @declare_mutant(
@@ -297,16 +313,16 @@ def answers_are_not_durable(p: Planting) -> None:
     "Directory restart and restore; DUR-1",
     "a hold is granted but not persisted",
 )
-def holds_are_not_durable(p: Planting) -> None:
+def holds_are_not_durable(patcher: Patcher) -> None:
     take = holds.take_hold
 
-    def taken(
-        turn: StepContext, hold_id: Any, kind: HoldKind, group: Any, copy: CopyId, request: str
+    def take_without_persisting(
+        ctx: StepContext, hold_id: Any, kind: HoldKind, group: Any, copy: CopyId, request: str
     ) -> None:
-        take(turn, hold_id, kind, group, copy, request)
-        turn.persist.pop()
+        take(ctx, hold_id, kind, group, copy, request)
+        ctx.persist.pop()
 
-    p.function(take, taken)
+    patcher.replace_function(take, take_without_persisting)
 
 
 @declare_mutant(
@@ -314,14 +330,14 @@ def holds_are_not_durable(p: Planting) -> None:
     "Directory restart and restore; Superseded directory; EPOCH-1",
     "a directory restart does not raise the term",
 )
-def terms_do_not_rise(p: Planting) -> None:
+def terms_do_not_rise(patcher: Patcher) -> None:
     start = Directory.start
 
-    def started(self: Directory, now: int, *_rest: object) -> Ready:
+    def start_in_same_term(self: Directory, now: int, *_args: object) -> Ready:
         self.state.meta = evolve(self.state.meta, term=self.state.meta.term - 1)
         return start(self, now)
 
-    p.method(Directory, "start", started)
+    patcher.replace_attribute(Directory, "start", start_in_same_term)
 
 
 @declare_mutant(
@@ -329,19 +345,19 @@ def terms_do_not_rise(p: Planting) -> None:
     "Directory restart and restore; Lost acknowledgment; DUR-1",
     "outputs are sent before their commit completes",
 )
-def speaks_before_the_commit(p: Planting) -> None:
-    takes = directory_model.step_directory
+def speaks_before_the_commit(patcher: Patcher) -> None:
+    original = directory_model.step_directory
 
-    def hasty(cast: Any, site: Any, event: Any, prepared: Any = None) -> Any:
-        step = takes(cast, site, event, prepared)
-        if not step.model.held or step.model.held == site.held:
+    def step_and_send_early(participants: Any, model: Any, event: Any, prepared: Any = None) -> Any:
+        step = original(participants, model, event, prepared)
+        if not step.model.held or step.model.held == model.held:
             return step
         *before, last = step.model.held
         held = (*before, Ready(last.persist))
-        silent = directory_model.DirectoryModel(step.model.machine, step.model.tables, held)
-        return directory_model.DirectoryResult(silent, (last,), step.persisted)
+        next_model = directory_model.DirectoryModel(step.model.machine, step.model.tables, held)
+        return directory_model.DirectoryResult(next_model, (last,), step.persisted)
 
-    p.function(takes, hasty)
+    patcher.replace_function(original, step_and_send_early)
 
 
 @declare_mutant(
@@ -349,12 +365,12 @@ def speaks_before_the_commit(p: Planting) -> None:
     "Reconciliation; Delayed inventory; INV-1",
     "an inventory that predates an order drops the ordered copy",
 )
-def absence_always_counts(p: Planting) -> None:
+def absence_always_counts(patcher: Patcher) -> None:
     compare = reconcile._reconcile_copy
-    p.function(
+    patcher.replace_function(
         compare,
-        lambda turn, node, group, copy, entry, counts: compare(
-            turn, node, group, copy, entry, True
+        lambda ctx, node, group, copy, entry, absence_counts: compare(
+            ctx, node, group, copy, entry, True
         ),
     )
 
@@ -364,29 +380,29 @@ def absence_always_counts(p: Planting) -> None:
     "Reconciliation; INV-1",
     "an inventory that predates a copy's verification makes the copy count as lost",
 )
-def reserved_means_lost(p: Planting) -> None:
+def reserved_means_lost(patcher: Patcher) -> None:
     compare = reconcile._reconcile_copy
 
-    def compared(
-        turn: StepContext, node: Any, group: Group, copy: Copy, entry: Any, counts: bool
+    def treat_reserved_as_lost(
+        ctx: StepContext, node: Any, group: Group, copy: Copy, entry: Any, absence_counts: bool
     ) -> None:
         kept = copy.role in (Role.AUTHORITATIVE, Role.REPLICA, Role.RETIRING)
-        if kept and counts and entry is not None and entry.condition is Condition.RESERVED:
-            migration.on_copy_gone(turn, group, copy, Reason.LOST)
+        if kept and absence_counts and entry is not None and entry.condition is Condition.RESERVED:
+            migration.on_copy_gone(ctx, group, copy, Reason.LOST)
         else:
-            compare(turn, node, group, copy, entry, counts)
+            compare(ctx, node, group, copy, entry, absence_counts)
 
-    p.function(compare, compared)
+    patcher.replace_function(compare, treat_reserved_as_lost)
 
 
 @declare_mutant("inventory", "Reconciliation; LIVE-1", "an orphaned copy is never freed")
-def unknown_copies_stay(p: Planting) -> None:
-    p.function(reconcile._free_unknown_copy, lambda turn, node, copy_id, entry: None)
+def unknown_copies_stay(patcher: Patcher) -> None:
+    patcher.replace_function(reconcile._free_unknown_copy, lambda ctx, node, copy_id, entry: None)
 
 
 @declare_mutant("inventory", "Fencing; LIVE-1", "a lost order is not resent")
-def orders_are_not_repeated(p: Planting) -> None:
-    p.function(reconcile._resend_order, lambda turn, group, copy: None)
+def orders_are_not_repeated(patcher: Patcher) -> None:
+    patcher.replace_function(reconcile._resend_order, lambda ctx, group, copy: None)
 
 
 @declare_mutant(
@@ -394,16 +410,18 @@ def orders_are_not_repeated(p: Planting) -> None:
     "Node leases and rejoining; Brief outage; COPY-2",
     "a copy on an unreachable node is readable",
 )
-def absent_copies_are_pinned(p: Planting) -> None:
-    def readable(c: Copy) -> bool:
-        return c.role is Role.AUTHORITATIVE or c.role is Role.REPLICA
+def absent_copies_are_pinned(patcher: Patcher) -> None:
+    def has_readable_role(copy: Copy) -> bool:
+        return copy.role is Role.AUTHORITATIVE or copy.role is Role.REPLICA
 
-    def best(turn: StepContext, group: Any, near: Any) -> Copy | None:
-        there = [copy for copy in turn.state.copies.get(group, ()) if readable(copy)]
-        return pinning.pick_best_copy(there, near) if there else None
+    def choose_even_if_absent(ctx: StepContext, group_id: Any, near: Any) -> Copy | None:
+        candidates = [
+            each for each in ctx.state.copies.get(group_id, ()) if has_readable_role(each)
+        ]
+        return pinning.pick_best_copy(candidates, near) if candidates else None
 
-    p.function(pinning.choose_readable_copy, best)
-    p.says_yes(transitions.copy_is_readable)
+    patcher.replace_function(pinning.choose_readable_copy, choose_even_if_absent)
+    patcher.disable_precondition(transitions.copy_is_readable)
 
 
 @declare_mutant(
@@ -411,15 +429,17 @@ def absent_copies_are_pinned(p: Planting) -> None:
     "Node leases and rejoining; HOLD-1",
     "lease expiry ends the holds on the node's copies",
 )
-def lapse_breaks_holds(p: Planting) -> None:
-    lapse_copy = membership._mark_expired_copy
+def lapse_breaks_holds(patcher: Patcher) -> None:
+    original = membership._mark_expired_copy
 
-    def lapsed(turn: StepContext, copy_id: CopyId, group_id: Any, limit_ms: int) -> None:
-        for hold in turn.holds_on(copy_id):
-            holds.mark_hold_lost(turn, hold)
-        lapse_copy(turn, copy_id, group_id, limit_ms)
+    def expire_and_lose_holds(
+        ctx: StepContext, copy_id: CopyId, group_id: Any, limit_ms: int
+    ) -> None:
+        for hold in ctx.holds_on(copy_id):
+            holds.mark_hold_lost(ctx, hold)
+        original(ctx, copy_id, group_id, limit_ms)
 
-    p.function(lapse_copy, lapsed)
+    patcher.replace_function(original, expire_and_lose_holds)
 
 
 @declare_mutant(
@@ -427,15 +447,17 @@ def lapse_breaks_holds(p: Planting) -> None:
     "Node leases and rejoining",
     "incoming copies stay on record after their node's lease expires",
 )
-def lapse_keeps_what_was_coming(p: Planting) -> None:
-    lapse_copy = membership._mark_expired_copy
+def lapse_keeps_what_was_coming(patcher: Patcher) -> None:
+    original = membership._mark_expired_copy
 
-    def lapsed(turn: StepContext, copy_id: CopyId, group_id: Any, limit_ms: int) -> None:
-        copy = next(one for one in turn.state.copies[group_id] if one.id == copy_id)
+    def expire_unless_incoming(
+        ctx: StepContext, copy_id: CopyId, group_id: Any, limit_ms: int
+    ) -> None:
+        copy = next(each for each in ctx.state.copies[group_id] if each.id == copy_id)
         if copy.role is not Role.INCOMING:
-            lapse_copy(turn, copy_id, group_id, limit_ms)
+            original(ctx, copy_id, group_id, limit_ms)
 
-    p.function(lapse_copy, lapsed)
+    patcher.replace_function(original, expire_unless_incoming)
 
 
 @declare_mutant(
@@ -443,20 +465,22 @@ def lapse_keeps_what_was_coming(p: Planting) -> None:
     "Brief outage; COPY-2",
     "an absent copy stays authoritative after its group is recreated",
 )
-def recreated_owner_stays(p: Planting) -> None:
-    p.body(transitions.supersede_others, lambda g, c, o, held, k: o)
+def recreated_owner_stays(patcher: Patcher) -> None:
+    patcher.replace_body(
+        transitions.supersede_others, lambda group, copy, other, held, facts: other
+    )
 
 
 @declare_mutant(
     "store", "Reconciliation; Leaked objects; LIVE-1", "an orphaned object is never deleted"
 )
-def stores_are_not_scanned(p: Planting) -> None:
-    def only_frees(turn: StepContext) -> None:
-        for store in turn.config.stores:
-            for copy_id in list(turn.state.unfreed.get(store.name, ())):
-                timers._resend_free_order(turn, copy_id)
+def stores_are_not_scanned(patcher: Patcher) -> None:
+    def resend_frees_without_scanning(ctx: StepContext) -> None:
+        for store in ctx.config.stores:
+            for copy_id in list(ctx.state.unfreed.get(store.name, ())):
+                timers._resend_free_order(ctx, copy_id)
 
-    p.function(timers._maintain_stores, only_frees)
+    patcher.replace_function(timers._maintain_stores, resend_frees_without_scanning)
 
 
 @declare_mutant(
@@ -464,8 +488,8 @@ def stores_are_not_scanned(p: Planting) -> None:
     "Reconciliation; Leaked objects; LIVE-1",
     "a lost order to free a shared-store object is not resent",
 )
-def frees_of_objects_are_not_repeated(p: Planting) -> None:
-    p.function(timers._resend_free_order, lambda turn, copy_id: None)
+def frees_of_objects_are_not_repeated(patcher: Patcher) -> None:
+    patcher.replace_function(timers._resend_free_order, lambda ctx, copy_id: None)
 
 
 @declare_mutant(
@@ -473,17 +497,17 @@ def frees_of_objects_are_not_repeated(p: Planting) -> None:
     "Directory restart and restore; COPY-2",
     "after a restore, nodes free copies that are not in the backup",
 )
-def newer_copies_are_freed(p: Planting) -> None:
-    def take(
-        turn: StepContext, place: Any, unknown: Any, **_: Any
+def newer_copies_are_freed(patcher: Patcher) -> None:
+    def free_instead_of_adopting(
+        ctx: StepContext, place: Any, unknown: Any, **_: Any
     ) -> tuple[list[CopyId], list[CopyId]]:
         return [entry.copy for entry in unknown], []
 
-    p.function(adoption.adopt_unknown_copies, take)
+    patcher.replace_function(adoption.adopt_unknown_copies, free_instead_of_adopting)
 
 
 @declare_mutant(
     "restore", "Directory restart and restore; EPOCH-1", "revisions are reused after a restore"
 )
-def numbers_come_again(p: Planting) -> None:
-    p.function(restoration.beyond, lambda seconds: 1)
+def numbers_come_again(patcher: Patcher) -> None:
+    patcher.replace_function(restoration.beyond, lambda seconds: 1)

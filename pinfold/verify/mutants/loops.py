@@ -13,131 +13,133 @@ from pinfold.core.driver import Driver, Outcome
 from pinfold.core.effects import RESTORED
 from pinfold.loops import client, directory, node
 from pinfold.verify.mutants.declaration import declare_mutant
-from pinfold.verify.mutants.patching import Planting
+from pinfold.verify.mutants.patching import Patcher
 
 
 @declare_mutant(
     "loop",
     "Fencing; LEASE-1",
     "heartbeats and lease renewals queue behind all other messages",
-    tests=(
-        "test_a_renewal_that_has_arrived_is_stepped_before_its_lease_ends_whatever_waits_before_it",
-    ),
+    tests=("test_queued_lease_renewal_is_applied_before_expiry",),
 )
-def renewals_wait_their_turn(p: Planting) -> None:
-    p.method(directory, "RENEWALS", ())
+def renewals_wait_their_turn(patcher: Patcher) -> None:
+    patcher.replace_attribute(directory, "RENEWALS", ())
 
 
 @declare_mutant(
     "loop",
     "Holds; HOLD-1",
     "holds taken by a cancelled call are never released",
-    tests=("test_an_answer_that_comes_just_as_its_caller_gives_up_is_given_back",),
+    tests=("test_hold_granted_during_cancellation_is_released",),
 )
-def late_answers_keep_their_holds(p: Planting) -> None:
-    p.method(client.ClientLoop, "release_holds", lambda self, done: None)
+def late_answers_keep_their_holds(patcher: Patcher) -> None:
+    patcher.replace_attribute(client.ClientLoop, "release_holds", lambda self, done: None)
 
 
 @declare_mutant(
     "loop",
     "Guards; LENT-1",
     "a cancelled call returns while still using its buffer",
-    tests=("test_a_cancelled_call_is_over_when_the_loop_has_let_go",),
+    tests=("test_cancelled_call_ends_when_loop_confirms",),
 )
-def cancelled_calls_are_over_at_once(p: Planting) -> None:
-    cancel, unwanted = client.CallFuture.cancel, client.CallFuture.confirm_cancel
+def cancelled_calls_are_over_at_once(patcher: Patcher) -> None:
+    cancel, confirm_cancel = client.CallFuture.cancel, client.CallFuture.confirm_cancel
 
-    def end(self: client.CallFuture) -> None:
+    def confirm_cancel_once(self: client.CallFuture) -> None:
         if not self.cancelled():
-            unwanted(self)
+            confirm_cancel(self)
 
-    def over(self: client.CallFuture) -> bool:
-        asked = cancel(self)
-        if asked:
-            end(self)
-        return asked
+    def cancel_without_waiting(self: client.CallFuture) -> bool:
+        requested = cancel(self)
+        if requested:
+            confirm_cancel_once(self)
+        return requested
 
-    p.method(client.CallFuture, "confirm_cancel", end)
-    p.method(client.CallFuture, "cancel", over)
+    patcher.replace_attribute(client.CallFuture, "confirm_cancel", confirm_cancel_once)
+    patcher.replace_attribute(client.CallFuture, "cancel", cancel_without_waiting)
 
 
 @declare_mutant(
     "loop",
     "Directory restart and restore; DUR-1",
     "a failed commit is treated as successful",
-    tests=("test_a_commit_that_surely_did_not_happen_is_tried_again_and_said_only_if_it_happens",),
+    tests=("test_driver_retries_definitely_failed_commit",),
 )
-def a_refused_commit_counts_as_done(p: Planting) -> None:
-    right = Driver._commit_writes
+def a_refused_commit_counts_as_done(patcher: Patcher) -> None:
+    original = Driver._commit_writes
 
-    def commit(self: Driver, writes: Any) -> None:
+    def commit_ignoring_failure(self: Driver, writes: Any) -> None:
         store = self._store
         if writes and store is not None and store.commit(writes) is Outcome.UNKNOWN:
-            right(self, writes)
+            original(self, writes)
 
-    p.method(Driver, "_commit_writes", commit)
+    patcher.replace_attribute(Driver, "_commit_writes", commit_ignoring_failure)
 
 
 @declare_mutant(
     "loop",
     "Node leases and rejoining; LIVE-1",
     "a node registers although its disk is missing or belongs to another owner",
-    tests=("test_a_node_does_not_join_without_its_disk_or_with_anothers_folder",),
+    tests=("test_node_refuses_a_missing_or_foreign_data_folder",),
 )
-def any_disk_will_do(p: Planting) -> None:
-    right = node.NodeLoop._claim_folders
+def any_disk_will_do(patcher: Patcher) -> None:
+    original = node.NodeLoop._claim_folders
 
-    def claim(self: node.NodeLoop, told: Any) -> None:
+    def claim_ignoring_errors(self: node.NodeLoop, response: Any) -> None:
         with suppress(TierError):
-            right(self, told)
+            original(self, response)
 
-    p.method(node.NodeLoop, "_claim_folders", claim)
+    patcher.replace_attribute(node.NodeLoop, "_claim_folders", claim_ignoring_errors)
 
 
 @declare_mutant(
     "loop",
     "Directory restart and restore; EPOCH-1",
     "revisions are issued before their range is durable",
-    tests=("test_the_first_commit_of_a_term_waits_for_its_ceiling_and_the_next_ones_for_nothing",),
+    tests=("test_only_first_commit_of_term_waits_for_ceiling",),
 )
-def ceilings_count_before_they_are_there(p: Planting) -> None:
-    def settle(self: CeilingStore, writing: Any) -> Outcome:
-        self._ceiling, self._in_flight = writing.ceiling, None
-        self._renew_at_revision = (self._meta.revision + writing.ceiling) // 2
+def ceilings_count_before_they_are_there(patcher: Patcher) -> None:
+    def assume_ceiling_written(self: CeilingStore, pending_write: Any) -> Outcome:
+        self._ceiling, self._in_flight = pending_write.ceiling, None
+        self._renew_at_revision = (self._meta.revision + pending_write.ceiling) // 2
         return Outcome.DONE
 
-    p.method(CeilingStore, "_await_ceiling_write", settle)
+    patcher.replace_attribute(CeilingStore, "_await_ceiling_write", assume_ceiling_written)
 
 
 @declare_mutant(
     "loop",
     "Directory restart and restore; COPY-2",
     "an in-memory directory restarts without recovering its metadata",
-    tests=("test_what_is_left_is_a_restore_from_nothing_for_either_kind_of_directory",),
+    tests=("test_ceiling_store_loads_as_empty_restore",),
 )
-def nothing_is_taken_in(p: Planting) -> None:
-    right = CeilingStore.scan
-    p.method(CeilingStore, "scan", lambda self: (row for row in right(self) if row[0] != RESTORED))
+def nothing_is_taken_in(patcher: Patcher) -> None:
+    original = CeilingStore.scan
+    patcher.replace_attribute(
+        CeilingStore,
+        "scan",
+        lambda self: (record for record in original(self) if record[0] != RESTORED),
+    )
 
 
 @declare_mutant(
     "loop",
     "Directory restart and restore; HOLD-1",
     "unknown sessions are renewed",
-    tests=("test_a_holder_that_says_nothing_hears_with_its_next_renewal_that_it_holds_nothing",),
+    tests=("test_idle_client_learns_of_lost_holds_at_renewal",),
 )
-def sessions_outlive_their_records(p: Planting) -> None:
-    right = sessions.on_keep_alive
+def sessions_outlive_their_records(patcher: Patcher) -> None:
+    original = sessions.on_keep_alive
 
-    def keep_alive(turn: Any, event: Any) -> None:
-        if event.session in turn.state.sessions:
-            right(turn, event)
+    def renew_any_session(ctx: Any, event: Any) -> None:
+        if event.session in ctx.state.sessions:
+            original(ctx, event)
         else:
             sessions.send_response(
-                turn,
+                ctx,
                 event.client,
                 event.token,
-                KeptAlive(event.session, turn.config.session_lease_ms_min, ()),
+                KeptAlive(event.session, ctx.config.session_lease_ms_min, ()),
             )
 
-    p.function(sessions.on_keep_alive, keep_alive)
+    patcher.replace_function(sessions.on_keep_alive, renew_any_session)

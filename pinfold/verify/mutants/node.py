@@ -11,68 +11,66 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId
 from pinfold.core.node import copy_jobs, freeing, guards
 from pinfold.core.node import io as node_io
-from pinfold.core.node import registration as node_links
+from pinfold.core.node import registration as registration
 from pinfold.core.node.context import StepContext
 from pinfold.core.node.state import Copy, OpKind, Stage, StorageOp
 from pinfold.core.orders import Order
 from pinfold.core.reports import Condition, CopyDone, Freed, Sealed
 from pinfold.verify.mutants.declaration import declare_mutant
-from pinfold.verify.mutants.patching import Planting
+from pinfold.verify.mutants.patching import Patcher
 
 
-def _take(turn: StepContext, order: Order) -> bool:
-    link = turn.state.links[order.shard]
+def _accept_order(ctx: StepContext, order: Order) -> bool:
+    link = ctx.state.links[order.shard]
     if (order.term, order.incarnation) > (link.term, link.incarnation):
-        node_links.adopt_registration(turn, link, order.term, order.incarnation)
-    turn.state.links[order.shard] = evolve(turn.state.links[order.shard], number=order.number)
+        registration.adopt_registration(ctx, link, order.term, order.incarnation)
+    ctx.state.links[order.shard] = evolve(ctx.state.links[order.shard], number=order.number)
     return True
 
 
 @declare_mutant(
     "fencing", "Fencing; Delayed inventory; FENCE-1", "a node accepts duplicate and delayed orders"
 )
-def orders_under_any_number(p: Planting) -> None:
-    def passes(turn: StepContext, order: Order) -> bool:
-        link = turn.state.links[order.shard]
+def orders_under_any_number(patcher: Patcher) -> None:
+    def accept_any_number(ctx: StepContext, order: Order) -> bool:
+        link = ctx.state.links[order.shard]
         return (
-            not turn.state.fenced and order.incarnation == link.incarnation and _take(turn, order)
+            not ctx.state.fenced
+            and order.incarnation == link.incarnation
+            and _accept_order(ctx, order)
         )
 
-    p.function(node_links.try_accept_order, passes)
+    patcher.replace_function(registration.try_accept_order, accept_any_number)
 
 
 @declare_mutant("fencing", "Fencing; FENCE-1", "a node accepts orders for another incarnation")
-def orders_of_any_incarnation(p: Planting) -> None:
-    def passes(turn: StepContext, order: Order) -> bool:
-        link = turn.state.links[order.shard]
+def orders_of_any_incarnation(patcher: Patcher) -> None:
+    def accept_any_incarnation(ctx: StepContext, order: Order) -> bool:
+        link = ctx.state.links[order.shard]
         fresh = (order.term, order.number) > (link.term, link.number)
-        return not turn.state.fenced and fresh and link.incarnation > 0 and _take(turn, order)
+        return not ctx.state.fenced and fresh and link.incarnation > 0 and _accept_order(ctx, order)
 
-    p.function(node_links.try_accept_order, passes)
+    patcher.replace_function(registration.try_accept_order, accept_any_incarnation)
 
 
 @declare_mutant(
     "fencing", "Fencing; LIVE-1", "after a directory restart, a node drops the new term's orders"
 )
-def orders_compared_without_term(p: Planting) -> None:
-    def passes(turn: StepContext, order: Order) -> bool:
-        link = turn.state.links[order.shard]
-        if (
-            turn.state.fenced
-            or order.incarnation != link.incarnation
-            or order.number <= link.number
-        ):
+def orders_compared_without_term(patcher: Patcher) -> None:
+    def accept_by_number_only(ctx: StepContext, order: Order) -> bool:
+        link = ctx.state.links[order.shard]
+        if ctx.state.fenced or order.incarnation != link.incarnation or order.number <= link.number:
             return False
-        turn.state.links[order.shard] = evolve(link, number=order.number)
+        ctx.state.links[order.shard] = evolve(link, number=order.number)
         return True
 
-    def adopt(turn: StepContext, link: Any, term: int, incarnation: int) -> None:
+    def adopt_keeping_number(ctx: StepContext, link: Any, term: int, incarnation: int) -> None:
         if (term, incarnation) != (link.term, link.incarnation):
-            turn.state.links[link.shard] = evolve(link, term=term, incarnation=incarnation)
-            turn.inventories_due[link.shard] = None
+            ctx.state.links[link.shard] = evolve(link, term=term, incarnation=incarnation)
+            ctx.inventories_due[link.shard] = None
 
-    p.function(node_links.try_accept_order, passes)
-    p.function(node_links.adopt_registration, adopt)
+    patcher.replace_function(registration.try_accept_order, accept_by_number_only)
+    patcher.replace_function(registration.adopt_registration, adopt_keeping_number)
 
 
 @declare_mutant(
@@ -81,48 +79,48 @@ def orders_compared_without_term(p: Planting) -> None:
     "a node frees a copy that still has a guard",
     case="C21",
 )
-def free_ignores_guards(p: Planting) -> None:
-    def settle(turn: StepContext, copy_id: CopyId) -> None:
-        copy = turn.state.copies.get(copy_id)
+def free_ignores_guards(patcher: Patcher) -> None:
+    def reclaim_despite_guards(ctx: StepContext, copy_id: CopyId) -> None:
+        copy = ctx.state.copies.get(copy_id)
         if copy is None:
             return
         for place in copy.places:
             if place.stage is Stage.RETIRING:
-                copy = turn.update_place(copy, evolve(place, stage=Stage.RELEASING))
-                freeing.submit_release(turn, copy_id, place.instance)
+                copy = ctx.update_place(copy, evolve(place, stage=Stage.RELEASING))
+                freeing.submit_release(ctx, copy_id, place.instance)
         if not copy.places and copy.condition is Condition.FREEING:
-            del turn.state.copies[copy_id]
-            turn.report_fact(Freed(copy_id), copy_id.shard)
+            del ctx.state.copies[copy_id]
+            ctx.report_fact(Freed(copy_id), copy_id.shard)
 
-    p.function(freeing.reclaim_unguarded, settle)
+    patcher.replace_function(freeing.reclaim_unguarded, reclaim_despite_guards)
 
 
 @declare_mutant(
     "guards", "Guards; Paused reader; USE-1", "a node drops its guards when its lease expires"
 )
-def guards_end_with_the_lease(p: Planting) -> None:
-    register_again = node_links.on_register_again
+def guards_end_with_the_lease(patcher: Patcher) -> None:
+    register_again = registration.on_register_again
 
-    def again(turn: StepContext, event: Any) -> None:
-        register_again(turn, event)
-        for guard in list(turn.state.guards.values()):
-            guards.release_guard(turn, guard)
+    def register_and_drop_guards(ctx: StepContext, event: Any) -> None:
+        register_again(ctx, event)
+        for guard in list(ctx.state.guards.values()):
+            guards.release_guard(ctx, guard)
 
-    p.function(register_again, again)
+    patcher.replace_function(register_again, register_and_drop_guards)
 
 
 @declare_mutant("guards", "Guards; LIVE-1", "a node keeps the guards of a process that has exited")
-def exits_are_not_noticed(p: Planting) -> None:
-    p.function(guards.on_owner_gone, lambda turn, event: turn.ignore_event())
+def exits_are_not_noticed(patcher: Patcher) -> None:
+    patcher.replace_function(guards.on_owner_gone, lambda ctx, event: ctx.ignore_event())
 
 
 @declare_mutant("guards", "Guards; ANSWER-1", "a repeated Acquire gets a second guard")
-def acquires_are_not_remembered(p: Planting) -> None:
-    def acquire(turn: StepContext, request: requests.Acquire) -> None:
-        turn.state.guard_by_token.pop((request.client, request.token), None)
-        guards.on_acquire(turn, request)
+def acquires_are_not_remembered(patcher: Patcher) -> None:
+    def acquire_forgetting_token(ctx: StepContext, request: requests.Acquire) -> None:
+        ctx.state.guard_by_token.pop((request.client, request.token), None)
+        guards.on_acquire(ctx, request)
 
-    p.entry(node.HANDLERS, requests.Acquire, acquire)
+    patcher.replace_entry(node.HANDLERS, requests.Acquire, acquire_forgetting_token)
 
 
 @declare_mutant(
@@ -130,17 +128,17 @@ def acquires_are_not_remembered(p: Planting) -> None:
     "Guards; Freed source; USE-1",
     "a read in progress takes no guard, so its copy can be freed",
 )
-def loads_are_no_guards(p: Planting) -> None:
+def loads_are_no_guards(patcher: Patcher) -> None:
     begin = StepContext.begin_op
 
-    def begun(self: StepContext, kind: OpKind, *arguments: Any, **more: Any) -> int:
+    def begin_load_unguarded(self: StepContext, kind: OpKind, *args: Any, **kwargs: Any) -> int:
         return (
-            begin(self, kind, *arguments[:2], **more)
+            begin(self, kind, *args[:2], **kwargs)
             if kind is OpKind.LOAD
-            else begin(self, kind, *arguments, **more)
+            else begin(self, kind, *args, **kwargs)
         )
 
-    p.method(StepContext, "begin_op", begun)
+    patcher.replace_attribute(StepContext, "begin_op", begin_load_unguarded)
 
 
 @declare_mutant(
@@ -149,40 +147,40 @@ def loads_are_no_guards(p: Planting) -> None:
     "a write is sealed without verification",
     case="C29",
 )
-def seals_without_looking(p: Planting) -> None:
+def seals_without_looking(patcher: Patcher) -> None:
     verify = node_io.start_verification
 
-    def sealed(turn: StepContext, copy: Copy, manifest: bytes) -> None:
+    def seal_unverified(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
         if copy.pending_seal is None:
-            verify(turn, copy, manifest)
+            verify(ctx, copy, manifest)
             return
-        ending = copy.pending_seal
-        node_io.mark_verified(turn, copy, manifest)
-        turn.report_fact(Sealed(copy.id, manifest), copy.id.shard)
-        turn.reply(
-            ending.client,
-            requests.WriteEnded(turn.config.name, ending.token, copy.id, manifest),
+        pending_seal = copy.pending_seal
+        node_io.mark_verified(ctx, copy, manifest)
+        ctx.report_fact(Sealed(copy.id, manifest), copy.id.shard)
+        ctx.reply(
+            pending_seal.client,
+            requests.WriteEnded(ctx.config.name, pending_seal.token, copy.id, manifest),
             copy.id,
         )
 
-    p.function(verify, sealed)
+    patcher.replace_function(verify, seal_unverified)
 
 
 @declare_mutant(
     "move", "Migration; COPY-1", "a fetch completes without verifying the stored blocks"
 )
-def done_without_looking(p: Planting) -> None:
+def done_without_looking(patcher: Patcher) -> None:
     verify = node_io.start_verification
 
-    def done(turn: StepContext, copy: Copy, manifest: bytes) -> None:
-        job = turn.state.jobs.get(copy.id)
+    def complete_unverified(ctx: StepContext, copy: Copy, manifest: bytes) -> None:
+        job = ctx.state.jobs.get(copy.id)
         if job is None:
-            verify(turn, copy, manifest)
+            verify(ctx, copy, manifest)
             return
-        node_io.mark_verified(turn, copy, manifest)
-        copy_jobs._complete_copy_job(turn, job)
+        node_io.mark_verified(ctx, copy, manifest)
+        copy_jobs._complete_copy_job(ctx, job)
 
-    p.function(verify, done)
+    patcher.replace_function(verify, complete_unverified)
 
 
 @declare_mutant(
@@ -190,14 +188,14 @@ def done_without_looking(p: Planting) -> None:
     "Migration; Leaked objects; COPY-2",
     "a spill is reported complete before its object is written",
 )
-def spill_done_at_once(p: Planting) -> None:
-    take_spill = copy_jobs.on_spill
+def spill_done_at_once(patcher: Patcher) -> None:
+    on_spill = copy_jobs.on_spill
 
-    def taken(turn: StepContext, order: Order, body: Any) -> None:
-        take_spill(turn, order, body)
-        turn.report_fact(CopyDone(body.copy, body.manifest), order.shard)
+    def spill_and_report_done(ctx: StepContext, order: Order, body: Any) -> None:
+        on_spill(ctx, order, body)
+        ctx.report_fact(CopyDone(body.copy, body.manifest), order.shard)
 
-    p.function(take_spill, taken)
+    patcher.replace_function(on_spill, spill_and_report_done)
 
 
 @declare_mutant(
@@ -205,17 +203,17 @@ def spill_done_at_once(p: Planting) -> None:
     "Guards; Paused reader; USE-1",
     "a node reuses slots before their release has completed",
 )
-def slots_back_before_release(p: Planting) -> None:
+def slots_back_before_release(patcher: Patcher) -> None:
     release = freeing.submit_release
 
-    def released(turn: StepContext, copy_id: CopyId, instance: Instance) -> None:
-        job = turn.begin_op(OpKind.RELEASE, copy_id, instance.tier)
-        turn.submit_io(ReleaseInstance(job, instance))
-        work = turn.state.ops.pop(job)
+    def release_without_waiting(ctx: StepContext, copy_id: CopyId, instance: Instance) -> None:
+        job = ctx.begin_op(OpKind.RELEASE, copy_id, instance.tier)
+        ctx.submit_io(ReleaseInstance(job, instance))
+        operation = ctx.state.ops.pop(job)
         freeing.on_instance_released(
-            turn,
-            StorageOp(job, work.kind, copy_id, instance.tier, 0),
+            ctx,
+            StorageOp(job, operation.kind, copy_id, instance.tier, 0),
             InstanceReleased(job, copy_id),
         )
 
-    p.function(release, released)
+    patcher.replace_function(release, release_without_waiting)

@@ -10,100 +10,102 @@ from pinfold.core.directory.records import table
 from pinfold.core.directory.records.table import Precondition, Transition
 from pinfold.core.evolve import evolve
 
-PACKAGES = ("pinfold.core.", "pinfold.loops.", "pinfold.verify.")
+PATCHED_PACKAGES = ("pinfold.core.", "pinfold.loops.", "pinfold.verify.")
 
 
-class Planting:
+class Patcher:
     """A set of replacements in the production code, which `undo` reverts in reverse order."""
 
     def __init__(self) -> None:
-        self._undo: list[Callable[[], None]] = []
+        self._undo_steps: list[Callable[[], None]] = []
 
     def undo(self) -> None:
-        while self._undo:
-            self._undo.pop()()
+        while self._undo_steps:
+            self._undo_steps.pop()()
 
-    def _set(self, holder: dict[Any, Any], key: Any, value: Any) -> None:
-        before = holder[key]
-        holder[key] = value
-        self._undo.append(lambda: holder.update({key: before}))
+    def _set_item(self, mapping: dict[Any, Any], key: Any, value: Any) -> None:
+        original = mapping[key]
+        mapping[key] = value
+        self._undo_steps.append(lambda: mapping.update({key: original}))
 
-    def function(self, old: Callable[..., Any], new: Callable[..., Any]) -> None:
+    def replace_function(self, old: Callable[..., Any], new: Callable[..., Any]) -> None:
         """Replace a function in every module and handler table that refers to it."""
-        found = 0
+        count = 0
         for name, module in sorted(sys.modules.items()):
-            if not name.startswith(PACKAGES):
+            if not name.startswith(PATCHED_PACKAGES):
                 continue
             names = vars(module)
             for key, value in list(names.items()):
                 if value is old:
-                    self._set(names, key, new)
-                    found += 1
+                    self._set_item(names, key, new)
+                    count += 1
                 elif type(value) is dict and not key.startswith("__"):
-                    found += self._in_table(value, old, new)
-        if not found:
+                    count += self._replace_in_table(value, old, new)
+        if not count:
             raise LookupError(f"cannot replace {old.__qualname__}: no reference found")
 
-    def _in_table(
+    def _replace_in_table(
         self, handlers: dict[Any, Any], old: Callable[..., Any], new: Callable[..., Any]
     ) -> int:
-        found = 0
+        count = 0
         for key, value in list(handlers.items()):
             if value is old:
-                self._set(handlers, key, new)
-                found += 1
+                self._set_item(handlers, key, new)
+                count += 1
             elif type(value) is tuple and any(part is old for part in value):
-                self._set(handlers, key, tuple(new if part is old else part for part in value))
-                found += 1
-        return found
+                self._set_item(handlers, key, tuple(new if part is old else part for part in value))
+                count += 1
+        return count
 
-    def method(self, owner: Any, name: str, new: Any) -> None:
+    def replace_attribute(self, owner: Any, name: str, new: Any) -> None:
         """Replace an attribute of a class or module."""
-        before = getattr(owner, name)
+        original = getattr(owner, name)
         setattr(owner, name, new)
-        self._undo.append(lambda: setattr(owner, name, before))
+        self._undo_steps.append(lambda: setattr(owner, name, original))
 
-    def entry(self, handlers: dict[Any, Any], key: Any, new: Any) -> None:
+    def replace_entry(self, handlers: dict[Any, Any], key: Any, new: Any) -> None:
         """Replace one entry of a handler table."""
-        self._set(handlers, key, new)
+        self._set_item(handlers, key, new)
 
-    def rows(self, change: Callable[[Transition], Transition]) -> None:
+    def replace_transitions(self, change: Callable[[Transition], Transition]) -> None:
         """Replace each transition with `change(transition)`. Raise `LookupError` if none
         changes.
         """
         changed = 0
-        for key, row in list(table.TABLE.items()):
-            after = change(row)
-            if after is not row:
-                self._set(table.TABLE, key, after)
+        for key, transition in list(table.TABLE.items()):
+            after = change(transition)
+            if after is not transition:
+                self._set_item(table.TABLE, key, after)
                 changed += 1
         if not changed:
             raise LookupError("no transition was changed")
 
-    def says_yes(self, asked: Callable[..., bool]) -> None:
+    def disable_precondition(self, predicate: Callable[..., bool]) -> None:
         """Make a precondition always pass, in every transition that has it."""
 
-        def agreed(row: Transition) -> Transition:
-            if not any(check.name == asked.__name__ for check in row.checks):
-                return row
+        def with_precondition_disabled(transition: Transition) -> Transition:
+            if not any(check.name == predicate.__name__ for check in transition.checks):
+                return transition
             checks = [
-                Precondition(one.name, _yes, one.refusal) if one.name == asked.__name__ else one
-                for one in row.checks
+                Precondition(each.name, _always_true, each.refusal)
+                if each.name == predicate.__name__
+                else each
+                for each in transition.checks
             ]
-            return evolve(row, checks=tuple(checks))
+            return evolve(transition, checks=tuple(checks))
 
-        self.rows(agreed)
+        self.replace_transitions(with_precondition_disabled)
 
-    def body(self, old: Callable[..., Any], new: Callable[..., Any]) -> None:
-        """Replace a function in every transition that uses it as its `body` or `others`."""
+    def replace_body(self, old: Callable[..., Any], new: Callable[..., Any]) -> None:
+        """Replace a function in every transition that uses it as its `replace_body` or `others`."""
 
-        def changed(row: Transition) -> Transition:
-            if row.body is old:
-                return evolve(row, body=new)
-            return evolve(row, others=new) if row.others is old else row
+        def with_new_body(transition: Transition) -> Transition:
+            if transition.body is old:
+                return evolve(transition, body=new)
+            return evolve(transition, others=new) if transition.others is old else transition
 
-        self.rows(changed)
+        self.replace_transitions(with_new_body)
 
 
-def _yes(*_arguments: object) -> bool:
+def _always_true(*_arguments: object) -> bool:
     return True

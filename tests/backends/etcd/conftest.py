@@ -4,6 +4,6 @@ from tests.support.etcd_server import EtcdServer
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory):
+def etcd_server(tmp_path_factory):
     with EtcdServer(tmp_path_factory.mktemp("etcd")) as running:
         yield running

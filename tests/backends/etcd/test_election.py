@@ -20,86 +20,93 @@ LEASE = 120
 
 
 @pytest.fixture
-def world(server, monkeypatch):
+def candidates(etcd_server, monkeypatch):
     """Return two candidates on one etcd, of which `a` is the leader."""
-    etcd = server.client()
-    world = SimpleNamespace(
+    etcd = etcd_server.client()
+    state = SimpleNamespace(
         now=0,
         etcd=etcd,
         a=election.Election(etcd, "a", LEASE),
         b=election.Election(etcd, "b", LEASE),
     )
-    monkeypatch.setattr(election, "boot_time_s", lambda: world.now)
-    assert wins(world.a)
-    assert not wins(world.b)
-    return world
+    monkeypatch.setattr(election, "boot_time_s", lambda: state.now)
+    assert run_election_step(state.a)
+    assert not run_election_step(state.b)
+    return state
 
 
-def wins(candidate):
+def run_election_step(candidate):
     """Run one election step, and return whether the candidate now leads."""
     candidate.step(candidate=True, lag_ms=7)
     return candidate.leading
 
 
-def unreachable(*arguments, **fields):
+def raise_unreachable(*arguments, **fields):
     raise StoreUnreachable("timed out")
 
 
-def test_a_standby_waits_a_whole_lease_after_the_last_renewal(world):
-    world.now = LEASE - 1
-    assert (wins(world.b), wins(world.a), wins(world.b)) == (False, True, False)
-    world.now += LEASE - 1
-    assert not wins(world.b)
-    world.now += 1
-    assert (wins(world.b), wins(world.a)) == (True, False)
+def test_standby_waits_full_lease_after_last_renewal(candidates):
+    candidates.now = LEASE - 1
+    assert (
+        run_election_step(candidates.b),
+        run_election_step(candidates.a),
+        run_election_step(candidates.b),
+    ) == (False, True, False)
+    candidates.now += LEASE - 1
+    assert not run_election_step(candidates.b)
+    candidates.now += 1
+    assert (run_election_step(candidates.b), run_election_step(candidates.a)) == (True, False)
 
 
-def test_a_resignation_hands_over_at_once(world):
-    world.a.step(candidate=False)
-    assert wins(world.b)
+def test_leader_resignation_hands_over_immediately(candidates):
+    candidates.a.step(candidate=False)
+    assert run_election_step(candidates.b)
 
 
-def test_an_etcd_outage_deposes_nobody(world):
-    world.now, world.etcd.call_once = 10 * LEASE, unreachable
+def test_etcd_outage_does_not_change_the_leader(candidates):
+    candidates.now, candidates.etcd.call_once = 10 * LEASE, raise_unreachable
     with pytest.raises(StoreUnreachable):
-        wins(world.b)
-    del world.etcd.call_once
-    assert (wins(world.b), wins(world.a)) == (False, True)
+        run_election_step(candidates.b)
+    del candidates.etcd.call_once
+    assert (run_election_step(candidates.b), run_election_step(candidates.a)) == (False, True)
 
 
-def test_only_the_winner_can_claim_a_term(world):
-    with EtcdStore(world.etcd, KIT_SCHEMA, election=world.b) as store, pytest.raises(StoreFenced):
+def test_only_election_winner_can_claim_a_term(candidates):
+    with (
+        EtcdStore(candidates.etcd, KIT_SCHEMA, election=candidates.b) as store,
+        pytest.raises(StoreFenced),
+    ):
         store.fence(1)
 
 
-def test_a_fresh_lease_saves_reading_the_term_and_an_old_one_does_not(world):
+def test_valid_election_lease_skips_reading_the_term(candidates):
     with (
-        EtcdStore(world.etcd, KIT_SCHEMA, election=world.a) as old,
-        EtcdStore(world.etcd, KIT_SCHEMA, election=world.b) as new,
+        EtcdStore(candidates.etcd, KIT_SCHEMA, election=candidates.a) as old,
+        EtcdStore(candidates.etcd, KIT_SCHEMA, election=candidates.b) as new,
     ):
         old.fence(1)
-        world.now += LEASE / 2
-        assert (wins(world.a), wins(world.b)) == (True, False)
-        world.etcd.call_with_retry = unreachable
+        candidates.now += LEASE / 2
+        assert (run_election_step(candidates.a), run_election_step(candidates.b)) == (True, False)
+        candidates.etcd.call_with_retry = raise_unreachable
         assert old.term == 1
-        del world.etcd.call_with_retry
-        world.now += LEASE
-        assert wins(world.b)
+        del candidates.etcd.call_with_retry
+        candidates.now += LEASE
+        assert run_election_step(candidates.b)
         new.fence(2)
         assert old.term == 2
 
 
-def test_the_leader_sees_live_standbys_and_forgets_dead_ones(world):
-    wins(world.a)
-    assert world.a.lags_ms == {"b": 7}
-    world.now += 3 * LEASE
-    wins(world.a)
-    wins(world.a)
-    assert world.a.lags_ms == {}
+def test_leader_tracks_live_standbys_and_drops_dead_ones(candidates):
+    run_election_step(candidates.a)
+    assert candidates.a.lags_ms == {"b": 7}
+    candidates.now += 3 * LEASE
+    run_election_step(candidates.a)
+    run_election_step(candidates.a)
+    assert candidates.a.lags_ms == {}
 
 
-@pytest.mark.parametrize(("nodes", "standbys", "turns"), [(1, 1, 5), (0, 1, 17), (1, 0, 100)])
-def test_a_leader_without_input_resigns_if_there_is_a_standby(monkeypatch, nodes, standbys, turns):
+@pytest.mark.parametrize(("nodes", "standbys", "iterations"), [(1, 1, 5), (0, 1, 17), (1, 0, 100)])
+def test_leader_without_input_resigns_for_a_standby(monkeypatch, nodes, standbys, iterations):
     loop = Mock(
         **{
             "stats.counts": {},
@@ -115,11 +122,11 @@ def test_a_leader_without_input_resigns_if_there_is_a_standby(monkeypatch, nodes
             Mock(settings=load({}).settings, _last_iteration_s=0, _election=Mock(lags_ms=standbys)),
             loop,
         )
-    assert loop.run_once.call_count == turns
+    assert loop.run_once.call_count == iterations
 
 
-def test_an_outdated_allowlist_file_restores_no_revoked_key(server):
-    shared, both = SharedAllowlist(server.client()), {"k1": "admin", "k2": "admin"}
+def test_outdated_allowlist_file_restores_no_revoked_key(etcd_server):
+    shared, both = SharedAllowlist(etcd_server.client()), {"k1": "admin", "k2": "admin"}
     shared.merge_file("a", both)
     shared.merge_file("b", both)
     shared.merge_file("a", {"k1": "admin"})

@@ -12,7 +12,15 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from benchmarks.failover import BLOCK, Load, await_standby, command, counters, fail_over, key_of
+from benchmarks.failover import (
+    BLOCK,
+    BackgroundLoad,
+    await_standby,
+    make_cache_key,
+    read_counters,
+    run_cli,
+    time_failover,
+)
 from pinfold import CallFailed, connect
 from pinfold.backends.base import StoreCopied, StoreFull
 from pinfold.backends.metadata.etcd import EtcdStore
@@ -33,13 +41,13 @@ pytestmark = NEEDS_ETCD
 VALUES = {"node.dram": "64MiB", "node.ssd": "0", "etcd.lease": "2s"}
 
 
-def cli(cluster, *arguments):
-    done = command("--config", cluster.config_file, *arguments)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+def run_cluster_command(cluster, *arguments):
+    result = run_cli("--config", cluster.config_file, *arguments)
+    assert result.returncode == 0, result.stderr
+    return result.stdout
 
 
-def admits(cluster, file):
+def is_key_accepted(cluster, file):
     """Return whether node n1 accepts the access key in `file`."""
     try:
         return bool(
@@ -49,11 +57,11 @@ def admits(cluster, file):
         return False
 
 
-def test_a_directory_that_is_elected_while_isolated_resigns():
+def test_directory_elected_while_isolated_resigns():
     options = ClusterOptions(
         ("n1",), values=VALUES | {"directory.node_lease": "6s"}, directories=2, etcd_members=1
     )
-    with ChaosCluster(options) as cluster, Load(cluster) as workload:
+    with ChaosCluster(options) as cluster, BackgroundLoad(cluster) as workload:
         await_standby(cluster)
         leader = cluster.leader()
         [standby] = set(cluster.directories) - {leader}
@@ -63,11 +71,11 @@ def test_a_directory_that_is_elected_while_isolated_resigns():
             cluster.wait_until(lambda: "term started" in log.read_text())
             cluster.resume(leader)
             cluster.wait_until(lambda: "no node or client reaches" in log.read_text())
-            workload.next_put()
+            workload.await_next_put()
             assert cluster.leader() == leader
 
 
-def test_an_isolated_directory_without_live_nodes_resigns():
+def test_isolated_directory_without_live_nodes_resigns():
     values = VALUES | {"directory.node_lease": "600ms", "node.heartbeat": "100ms"}
     with ChaosCluster(
         ClusterOptions(("n1",), values=values, directories=2, etcd_members=1)
@@ -84,24 +92,24 @@ def test_an_isolated_directory_without_live_nodes_resigns():
             cluster.wait_until(lambda: log.read_text().count("term started") > terms)
             cluster.resume("n1")
             cluster.restart(leader)
-            cluster.wait_until(lambda: counters(cluster))
-            cluster.connect(timeout_ms=30_000).put_cache(key_of(1), [BLOCK])
+            cluster.wait_until(lambda: read_counters(cluster))
+            cluster.connect(timeout_ms=30_000).put_cache(make_cache_key(1), [BLOCK])
 
 
-def test_service_and_state_survive_each_kind_of_failure():
+def test_ha_cluster_survives_each_kind_of_failure():
     options = ClusterOptions(
         ("n1", "n2"), values=VALUES, keys=True, directories=2, etcd_members=1, start_ms=90_000
     )
     with ChaosCluster(options) as cluster:
         cluster.connect().drain("n2")
-        cli(cluster, "limits", "batch", "--write", "1MiB/s")
+        run_cluster_command(cluster, "limits", "batch", "--write", "1MiB/s")
         early = make_key(cluster.keys_folder, "admin", "early")
-        with Load(cluster) as workload:
-            cluster.wait_until(lambda: admits(cluster, early))
-            fail_over(cluster, workload, "pause")
-            assert "write 1MiB/s" in cli(cluster, "limits")
+        with BackgroundLoad(cluster) as workload:
+            cluster.wait_until(lambda: is_key_accepted(cluster, early))
+            time_failover(cluster, workload, "pause")
+            assert "write 1MiB/s" in run_cluster_command(cluster, "limits")
             # Revoke the key as if from another host: the directories' own file still lists it.
-            cli(
+            run_cluster_command(
                 cluster,
                 "keys",
                 "remove",
@@ -110,30 +118,30 @@ def test_service_and_state_survive_each_kind_of_failure():
                 "--",
                 read_key(early).pair.public,
             )
-            cluster.wait_until(lambda: not admits(cluster, early))
+            cluster.wait_until(lambda: not is_key_accepted(cluster, early))
 
             await_standby(cluster)
             # Cut the leader off from the nodes and clients, but not from etcd.
             with cluster.partition(cluster.leader(), ["n1", "n2", "writer", "reader", "client"]):
-                workload.next_put()
+                workload.await_next_put()
 
             log = cluster.member(cluster.leader()).log_file
             before = log.read_text().count("standing by")
             cluster.kill("etcd1")
             cluster.wait_until(lambda: log.read_text().count("standing by") > before, 60_000)
             cluster.heal()
-            workload.next_put()
-        assert {name: count for name, count in workload.audit().items() if count} == {}
+            workload.await_next_put()
+        assert {name: count for name, count in workload.count_violations().items() if count} == {}
         assert [line.node for line in cluster.status().nodes if line.draining] == ["n2"]
-        assert not admits(cluster, early)
+        assert not is_key_accepted(cluster, early)
         await_standby(cluster)
         assert re.search(
             r"leader +127.0.0.1:\d+\nstandby +127.0.0.1:\d+, lag .*\netcd +.*/2",
-            cli(cluster, "status"),
+            run_cluster_command(cluster, "status"),
         )
-        flat = dict(cluster.status().counters)
+        counter_values = dict(cluster.status().counters)
         series = {
-            metric.name: [flat.get(key) for _, key in metric.list_series(flat)]
+            metric.name: [counter_values.get(key) for _, key in metric.list_series(counter_values)]
             for metric in METRICS
         }
         assert series["pinfold_leader"] == [1]
@@ -141,10 +149,10 @@ def test_service_and_state_survive_each_kind_of_failure():
         assert 0 < min(series["pinfold_etcd_bytes"]) < max(series["pinfold_etcd_bytes"])
 
 
-def test_metadata_moves_both_ways_with_its_pins_and_is_restored_in_etcd(server, tmp_path):
+def test_metadata_moves_between_lmdb_and_etcd(etcd_server, tmp_path):
     """Metadata moves to etcd and back with its pins, and a backup can be restored in etcd."""
 
-    def run(*arguments):
+    def run_command(*arguments):
         result = CliRunner().invoke(
             root,
             ["--config", str(cluster.config_file), *map(str, arguments), *flag],
@@ -152,40 +160,43 @@ def test_metadata_moves_both_ways_with_its_pins_and_is_restored_in_etcd(server, 
         )
         return str(result.exception or "")
 
-    def restart(*flags):
+    def restart_directory(*flags):
         cluster.directory.arguments = (*cluster.directory.arguments[:3], *flags)
         cluster.restart("directory")
         cluster.wait_ready()
 
-    flag = ("--etcd", server.urls[0])
+    flag = ("--etcd", etcd_server.urls[0])
     with (
         LocalCluster(ClusterOptions(("n1",), values=VALUES)) as cluster,
         connect(cluster.endpoint, timeout_ms=60_000) as cache,
     ):
-        cache.put_cache(key_of(1), [BLOCK], keep_pin=True)
+        cache.put_cache(make_cache_key(1), [BLOCK], keep_pin=True)
         cluster.terminate("directory")
-        assert run("move-metadata", "--to=etcd") == ""
-        assert "already holds" in run("move-metadata", "--to=etcd")
+        assert run_command("move-metadata", "--to=etcd") == ""
+        assert "already holds" in run_command("move-metadata", "--to=etcd")
         with pytest.raises(StoreCopied):
             LmdbStore(cluster.store_folder, RECORD_TYPES)
-        restart(*flag)
-        assert run("backup", tmp_path / "backup") == ""
-        assert "stop the leader" in run("restore", tmp_path / "backup")
-        cache.put_cache(key_of(2), [BLOCK], keep_pin=True)
+        restart_directory(*flag)
+        assert run_command("backup", tmp_path / "backup") == ""
+        assert "stop the leader" in run_command("restore", tmp_path / "backup")
+        cache.put_cache(make_cache_key(2), [BLOCK], keep_pin=True)
         assert cluster.terminate("directory") == 0
-        assert run("move-metadata", "--to=lmdb") == ""
+        assert run_command("move-metadata", "--to=lmdb") == ""
         with pytest.raises(StoreCopied):
-            EtcdStore(server.client("/pinfold/0"), RECORD_TYPES)
-        restart()
-        assert [len(cache.describe(key_of(n)).holds) for n in (1, 2)] == [1, 1]
+            EtcdStore(etcd_server.client("/pinfold/0"), RECORD_TYPES)
+        restart_directory()
+        assert [len(cache.describe(make_cache_key(n)).holds) for n in (1, 2)] == [1, 1]
         cluster.terminate("directory")
-        assert run("restore", tmp_path / "backup") == run("restore") == ""
-        restart(*flag)
+        assert run_command("restore", tmp_path / "backup") == run_command("restore") == ""
+        restart_directory(*flag)
         with connect(cluster.endpoint, timeout_ms=60_000) as fresh:
-            assert [bytes(fresh.get_cache(key_of(n)).data[0]) for n in (1, 2)] == [BLOCK, BLOCK]
+            assert [bytes(fresh.get_cache(make_cache_key(n)).data[0]) for n in (1, 2)] == [
+                BLOCK,
+                BLOCK,
+            ]
 
 
-def test_up_starts_a_local_etcd_survives_a_killed_leader_and_leaves_nothing_behind(tmp_path):
+def test_up_with_local_etcd_survives_killed_leader(tmp_path):
     """`pinfold up` starts a local etcd, survives a killed leader and leaves no etcd running."""
     up = [
         sys.executable,
@@ -209,10 +220,10 @@ def test_up_starts_a_local_etcd_survives_a_killed_leader_and_leaves_nothing_behi
         try:
             ready = json.loads(process.stdout.readline())
             with connect(ready["endpoint"], timeout_ms=60_000) as cache:
-                cache.put_cache(key_of(1), [BLOCK], keep_pin=True)
+                cache.put_cache(make_cache_key(1), [BLOCK], keep_pin=True)
                 os.kill(ready["directory"]["pid"], 9)
-                cache.put_cache(key_of(2), [BLOCK])
-                assert cache.describe(key_of(1)).holds
+                cache.put_cache(make_cache_key(2), [BLOCK])
+                assert cache.describe(make_cache_key(1)).holds
         finally:
             process.kill()
     assert list(ready["directories"]) == ["directory", "directory2"]
@@ -231,17 +242,17 @@ def test_up_starts_a_local_etcd_survives_a_killed_leader_and_leaves_nothing_behi
         ({"directory.store": "memory"}, "cannot be combined"),
     ],
 )
-def test_contradictory_settings_are_refused_before_connecting(server, values, message):
+def test_invalid_etcd_settings_are_refused_early(etcd_server, values, message):
     with pytest.raises(ConfigError, match=message):
-        etcd.connect_etcd(load({"etcd.endpoints": server.urls[0]} | values).settings)
+        etcd.connect_etcd(load({"etcd.endpoints": etcd_server.urls[0]} | values).settings)
 
 
-def test_the_deployment_files_and_generated_keys_configure_a_standby(server, tmp_path):
+def test_deployment_files_and_keys_configure_a_standby(etcd_server, tmp_path):
     folder = Path(__file__).parents[3] / "deploy" / "ha"
     endpoints = "--endpoints=tcp://dir1:7400,tcp://dir2:7400"
     CliRunner().invoke(
         root,
-        ["keys", "cluster", str(tmp_path), endpoints, f"--etcd={server.urls[0]}"],
+        ["keys", "cluster", str(tmp_path), endpoints, f"--etcd={etcd_server.urls[0]}"],
         obj=CliContext(),
     )
     for settings in (load(file=each / "pinfold.toml").settings for each in (folder, tmp_path)):
@@ -255,22 +266,24 @@ def test_the_deployment_files_and_generated_keys_configure_a_standby(server, tmp
 
 
 @pytest.mark.nightly
-def test_at_the_quota_queries_continue_and_writes_resume_after_the_runbook(tmp_path):
+def test_writes_resume_after_etcd_quota_runbook(tmp_path):
     """Queries continue at the quota. The runbook's steps are compact, defrag and disarm."""
-    with EtcdServer(tmp_path, quota=2**21) as own:
-        values = VALUES | {"etcd.endpoints": own.urls[0], "etcd.quota": "2MiB"}
+    with EtcdServer(tmp_path, quota=2**21) as private_server:
+        values = VALUES | {"etcd.endpoints": private_server.urls[0], "etcd.quota": "2MiB"}
         with ChaosCluster(ClusterOptions(("n1",), values=values)) as cluster:
-            cache, filler = cluster.connect(timeout_ms=60_000), own.client()
-            cache.put_cache(key_of(1), [BLOCK], keep_pin=True)
+            cache, filler = cluster.connect(timeout_ms=60_000), private_server.client()
+            cache.put_cache(make_cache_key(1), [BLOCK], keep_pin=True)
             with suppress(StoreFull):
                 while filler.run_transaction([], [filler.make_put(b"filler", bytes(100_000))]):
                     pass
             with pytest.raises(CallFailed, match="etcd has reached its quota"):
-                cache.put_cache(key_of(2), [BLOCK])
-            cluster.wait_until(lambda: "near its quota" in cli(cluster, "status"))
-            own.ctl("compact", "--physical", str(filler.read_view(b"none").revision))
-            own.ctl("defrag")
-            own.ctl("alarm", "disarm")
+                cache.put_cache(make_cache_key(2), [BLOCK])
+            cluster.wait_until(lambda: "near its quota" in run_cluster_command(cluster, "status"))
+            private_server.run_etcdctl(
+                "compact", "--physical", str(filler.read_view(b"none").revision)
+            )
+            private_server.run_etcdctl("defrag")
+            private_server.run_etcdctl("alarm", "disarm")
             cluster.wait_until(lambda: not cluster.status().trouble)
-            cache.put_cache(key_of(2), [BLOCK])
-            assert cache.describe(key_of(1)).holds
+            cache.put_cache(make_cache_key(2), [BLOCK])
+            assert cache.describe(make_cache_key(1)).holds

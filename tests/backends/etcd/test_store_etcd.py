@@ -28,7 +28,7 @@ from tests.support.etcd_server import NEEDS_ETCD, EtcdServer
 
 pytestmark = NEEDS_ETCD
 
-WRITER = """
+WRITER_SCRIPT = """
 import itertools, sys
 from pinfold.backends.metadata import etcd, etcd_journal
 from pinfold.testing.records import KIT_SCHEMA, Small
@@ -41,44 +41,44 @@ for number in itertools.count(1):
 """
 
 
-def intercept(etcd, action):
+def intercept_transaction(etcd, action):
     """Replace the next transaction with `action(send)`."""
     real = etcd.call_once
 
-    def attempt(method, *arguments, **fields):
+    def intercepted_call(method, *arguments, **fields):
         if method != "Txn":
             return real(method, *arguments, **fields)
         del etcd.call_once
         return action(lambda: real(method, 60, **fields))
 
-    etcd.call_once = attempt
+    etcd.call_once = intercepted_call
 
 
 def lose_response(etcd, before, *, retried=True):
     """Make the next transaction time out after `before(send)`, which may send or withhold it."""
 
-    def action(send):
+    def time_out(send):
         before(send)
         etcd.unanswered_requests += 1
         etcd.retry_period_s = 60
         raise base.StoreUnreachable("timed out")
 
     etcd.retry_period_s = 60 if retried else 0
-    intercept(etcd, action)
+    intercept_transaction(etcd, time_out)
 
 
-def claimed(etcd, **options):
+def open_and_claim(etcd, **options):
     """Open a store and claim the next term."""
     store = EtcdStore(etcd, KIT_SCHEMA, **options)
     store.fence(store.term + 1)
     return store
 
 
-def put(store, key, value, data=b""):
+def commit_record(store, key, value, data=b""):
     return store.commit([("small", key, Small(value, "", data))])
 
 
-def fold(store):
+def fold_now(store):
     if store._fold_thread is not None:
         store._fold_thread.join()
     etcd_journal.fold_journal(store.etcd, store._term_revision)
@@ -86,8 +86,8 @@ def fold(store):
 
 class TestEtcdStore(StoreConformance):
     @pytest.fixture(autouse=True)
-    def _place(self, server, tmp_path):
-        self.server, self.folder = server, tmp_path
+    def _use_server(self, etcd_server, tmp_path):
+        self.server, self.folder = etcd_server, tmp_path
 
     def make_store(self, schema):
         return EtcdStore(self.server.client(), schema)
@@ -112,11 +112,11 @@ class TestEtcdStore(StoreConformance):
             other.fence(term)
 
     def inject(self, store, fault):
-        def refuse(send):
+        def raise_store_full(send):
             raise base.StoreFull("quota")
 
         if fault is Fault.REFUSED:
-            intercept(store.etcd, refuse)
+            intercept_transaction(store.etcd, raise_store_full)
         else:
             lose_response(
                 store.etcd, lambda send: fault is Fault.UNKNOWN_DONE and send(), retried=False
@@ -127,12 +127,12 @@ class TestEtcdStore(StoreConformance):
 
         One frozen member is bypassed; two leave the outcome unknown.
         """
-        with EtcdServer(self.folder, members=3) as three, claimed(three.client()) as store:
+        with EtcdServer(self.folder, members=3) as three, open_and_claim(three.client()) as store:
             three.processes[store.etcd._member].send_signal(signal.SIGSTOP)
-            assert put(store, 1, 1) is Outcome.DONE
+            assert commit_record(store, 1, 1) is Outcome.DONE
             three.processes[store.etcd._member].send_signal(signal.SIGSTOP)
             store.etcd.retry_period_s = 1.1
-            assert put(store, 2, 2) is Outcome.UNKNOWN
+            assert commit_record(store, 2, 2) is Outcome.UNKNOWN
 
     def test_a_killed_writer_leaves_whole_commits(self):
         """The writer is a new process, because gRPC does not survive a fork.
@@ -141,80 +141,85 @@ class TestEtcdStore(StoreConformance):
         """
         for kill in range(3):
             with subprocess.Popen(
-                [sys.executable, "-c", WRITER, *self.server.urls], stdout=subprocess.PIPE
+                [sys.executable, "-c", WRITER_SCRIPT, *self.server.urls], stdout=subprocess.PIPE
             ) as writer:
                 done = [writer.stdout.readline() for _ in range(3)]
                 time.sleep(0.003 * kill)
                 writer.kill()
                 done += writer.stdout.readlines()
-            with claimed(self.server.client("killed")) as store:
+            with open_and_claim(self.server.client("killed")) as store:
                 (found,) = {record.value for _, _, record in store.scan()}
             assert found >= int(done[-1])
 
 
 @pytest.mark.parametrize("applied", [False, True])
-def test_a_timed_out_commit_is_applied_once_even_if_the_request_arrives_late(server, applied):
+def test_timed_out_commit_is_applied_exactly_once(etcd_server, applied):
     """This holds even if the original request reaches etcd late."""
     late = []
-    with claimed(server.client()) as store:
+    with open_and_claim(etcd_server.client()) as store:
         lose_response(store.etcd, lambda send: (late.append(send), applied and send()))
-        assert put(store, 1, 1) is put(store, 1, 2) is Outcome.DONE
+        assert commit_record(store, 1, 1) is commit_record(store, 1, 2) is Outcome.DONE
         assert not late[0]().succeeded
         assert store.load()["small"] == {1: Small(2)}
 
 
-def test_a_timed_out_commit_that_a_successor_overtook_is_unknown(server):
-    with claimed(server.client()) as store:
-        lose_response(store.etcd, lambda send: (send(), put(claimed(store.etcd), 2, 2)))
-        assert put(store, 1, 1) is Outcome.UNKNOWN
+def test_timed_out_commit_after_takeover_is_unknown(etcd_server):
+    with open_and_claim(etcd_server.client()) as store:
+        lose_response(
+            store.etcd, lambda send: (send(), commit_record(open_and_claim(store.etcd), 2, 2))
+        )
+        assert commit_record(store, 1, 1) is Outcome.UNKNOWN
 
 
-def test_delayed_folding_requests_change_nothing(server, monkeypatch):
-    with claimed(server.client()) as store:
-        put(store, 1, 1)
+def test_delayed_journal_fold_requests_change_nothing(etcd_server, monkeypatch):
+    with open_and_claim(etcd_server.client()) as store:
+        commit_record(store, 1, 1)
         sent, real = [], store.etcd.run_transaction
         monkeypatch.setattr(
             store.etcd, "run_transaction", lambda *request: sent.append(request) or real(*request)
         )
-        fold(store)
+        fold_now(store)
         monkeypatch.undo()
-        put(store, 1, 2)
-        fold(store)
+        commit_record(store, 1, 2)
+        fold_now(store)
         assert [real(*request) for request in sent] == [0, 0, 0]
         assert store.load()["small"] == {1: Small(2)}
 
 
-def test_records_above_the_request_limit_are_folded_and_removed(server):
-    with claimed(server.client()) as store:
+def test_records_over_request_limit_are_folded_cleanly(etcd_server):
+    with open_and_claim(etcd_server.client()) as store:
         for size in (3_000_000, 900_000, 10):
             data = os.urandom(size)
-            put(store, 1, 1, data)
-            fold(store)
+            commit_record(store, 1, 1, data)
+            fold_now(store)
             assert store.load()["small"] == {1: Small(1, "", data)}
         assert store.etcd.read_view(b"x/") == store.etcd.read_view(b"j/") == {}
 
 
-def test_a_large_range_is_read_whole_in_slices(server, monkeypatch):
+def test_large_key_range_is_read_completely_in_slices(etcd_server, monkeypatch):
     monkeypatch.setattr(etcd_client, "SPLIT_KEYS", 200)
     keys = sorted({b"", b"\xff", b"\xff\xff", *[os.urandom(2) for _ in range(500)]})
     monkeypatch.setattr(etcd_client, "PAGE_KEYS", 10)
-    with claimed(server.client()) as store:
+    with open_and_claim(etcd_server.client()) as store:
         store.commit([("small", key, Small(1)) for key in keys])
-        fold(store)
+        fold_now(store)
         assert [key for _, key, _ in store.scan()] == keys
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-def test_a_standby_catches_up_across_folds_and_reloads_only_after_compaction(server, compacted):
+def test_standby_reloads_only_after_compaction(etcd_server, compacted):
     """Until then the standby catches up incrementally, even across journal folds."""
-    with claimed(server.client()) as leader, EtcdStore(leader.etcd, KIT_SCHEMA) as standby:
-        put(leader, 0, 0)
+    with (
+        open_and_claim(etcd_server.client()) as leader,
+        EtcdStore(leader.etcd, KIT_SCHEMA) as standby,
+    ):
+        commit_record(leader, 0, 0)
         standby.update_replica()
         replica = standby._replica
         for number in (1, 2, 3):
             leader.commit([("small", number - 1, None), ("small", number, Small(number))])
-            fold(leader)
-        put(leader, 4, 4)
+            fold_now(leader)
+        commit_record(leader, 4, 4)
         if compacted:
             leader.etcd.call_with_retry(
                 "Compact", 60, revision=leader.etcd.read_view(b"c/").revision
@@ -225,39 +230,49 @@ def test_a_standby_catches_up_across_folds_and_reloads_only_after_compaction(ser
         assert (loaded is replica) is not compacted
 
 
-def test_history_is_compacted_by_time(tmp_path):
-    with EtcdServer(tmp_path) as own, claimed(own.client(), history_s=0.5) as store:
-        begun = time.monotonic()
+def test_etcd_history_is_compacted_by_age(tmp_path):
+    with (
+        EtcdServer(tmp_path) as private_server,
+        open_and_claim(private_server.client(), history_s=0.5) as store,
+    ):
+        started = time.monotonic()
         revision = store.etcd.read_view(b"c/").revision
-        put(store, 1, 1)
+        commit_record(store, 1, 1)
         with suppress(base.ScanInterrupted):
             while store.etcd.read_view(b"c/", revision=revision):
-                assert time.monotonic() < begun + 30, "never compacted"
+                assert time.monotonic() < started + 30, "never compacted"
                 time.sleep(0.05)
-        assert time.monotonic() - begun >= 0.5
+        assert time.monotonic() - started >= 0.5
 
 
-def test_a_member_that_never_responds_is_bypassed(server):
+def test_unresponsive_etcd_member_is_bypassed(etcd_server):
     with socket.create_server(("127.0.0.1", 0)) as hung:
-        urls = [f"http://127.0.0.1:{hung.getsockname()[1]}", *server.urls]
+        urls = [f"http://127.0.0.1:{hung.getsockname()[1]}", *etcd_server.urls]
         with closing(etcd_client.EtcdClient(urls, "hung")) as etcd:
             with pytest.raises(base.StoreUnreachable):
                 etcd.read_view(b"c/", once_s=0.1)
             assert etcd.read_view(b"c/", once_s=5).revision
 
 
-def test_a_corrupt_journal_is_refused(server):
-    with claimed(server.client()) as store:
-        put(store, 1, 1)
+def test_corrupt_etcd_journal_is_refused(etcd_server):
+    with open_and_claim(etcd_server.client()) as store:
+        commit_record(store, 1, 1)
         ((key, found),) = store.etcd.read_view(b"j/").items()
         store.etcd.run_transaction([], [store.etcd.make_put(key, found.value[:-1])])
         with pytest.raises(base.StoreDamaged, match="commit 1"):
             store.load()
 
 
-def test_at_the_quota_commits_fail_clearly_and_reads_continue(tmp_path):
-    with EtcdServer(tmp_path, quota=600_000) as own, claimed(own.client()) as store:
-        done = next(n for n in range(1_000) if put(store, n, n, bytes(100_000)) is not Outcome.DONE)
+def test_etcd_quota_fails_commits_but_not_reads(tmp_path):
+    with (
+        EtcdServer(tmp_path, quota=600_000) as private_server,
+        open_and_claim(private_server.client()) as store,
+    ):
+        done = next(
+            n
+            for n in range(1_000)
+            if commit_record(store, n, n, bytes(100_000)) is not Outcome.DONE
+        )
         assert isinstance(store.failure, base.StoreFull)
         assert "etcdctl alarm disarm" in str(store.failure)
         assert list(store.load()["small"]) == list(range(done))
@@ -273,41 +288,47 @@ def test_at_the_quota_commits_fail_clearly_and_reads_continue(tmp_path):
             gc.enable()
 
 
-def test_a_restored_etcd_snapshot_is_refused(tmp_path):
-    with EtcdServer(tmp_path) as own, claimed(own.client("p")) as store:
-        own.ctl("snapshot", "save", tmp_path / "snapshot")
-        put(store, 1, 1)
+def test_restored_etcd_snapshot_is_refused(tmp_path):
+    with (
+        EtcdServer(tmp_path) as private_server,
+        open_and_claim(private_server.client("p")) as store,
+    ):
+        private_server.run_etcdctl("snapshot", "save", tmp_path / "snapshot")
+        commit_record(store, 1, 1)
         store.load()
-        own.kill()
+        private_server.kill()
         shutil.rmtree(tmp_path / "etcd1")
         flags = [
             flag
-            for flag in own.commands[0]
+            for flag in private_server.commands[0]
             if flag.startswith(("--name", "--data-dir", "--initial"))
         ]
-        own.ctl(
+        private_server.run_etcdctl(
             "snapshot", "restore", tmp_path / "snapshot", "--initial-cluster-token=restored", *flags
         )
-        own.start()
+        private_server.start()
         with pytest.raises(base.StoreCopied, match="rolled back"):
             store.load()
         with pytest.raises(base.StoreCopied, match="pinfold restore"):
-            EtcdStore(own.client("p"), KIT_SCHEMA)
+            EtcdStore(private_server.client("p"), KIT_SCHEMA)
 
 
-def test_an_interrupted_copy_is_never_served(server, monkeypatch):
-    with claimed(server.client()) as source, claimed(server.client()) as target:
+def test_interrupted_store_copy_is_never_served(etcd_server, monkeypatch):
+    with (
+        open_and_claim(etcd_server.client()) as source,
+        open_and_claim(etcd_server.client()) as target,
+    ):
         monkeypatch.setattr(source, "scan", lambda: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             replace_store(target.etcd, source, RecordCodec(KIT_SCHEMA))
         with pytest.raises(base.StoreDamaged, match="incomplete"):
             EtcdStore(target.etcd, KIT_SCHEMA)
         with pytest.raises(base.StoreFenced):
-            put(target, 1, 1)
+            commit_record(target, 1, 1)
 
 
-def test_an_unknown_ceiling_ends_the_term_on_a_shared_store(server):
-    etcd = server.client()
+def test_unknown_ceiling_write_to_etcd_ends_the_term(etcd_server):
+    etcd = etcd_server.client()
     with CeilingStore(EtcdStore(etcd, RECORD_TYPES), on_error=str, headroom=100) as store:
         store.fence(1)
         store.commit([(META, META, Meta("s", 0, 1, 1, 0, 1))])
@@ -318,7 +339,7 @@ def test_an_unknown_ceiling_ends_the_term_on_a_shared_store(server):
             _ = store.term
 
 
-def test_mutual_tls_and_passwords(tmp_path):
+def test_etcd_accepts_mutual_tls_and_passwords(tmp_path):
     cert, key, password = (str(tmp_path / name) for name in ("cert", "key", "password"))
     request = (
         "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=root -addext "
@@ -327,22 +348,22 @@ def test_mutual_tls_and_passwords(tmp_path):
     subprocess.run(
         ["openssl", *request.split(), "-out", cert, "-keyout", key], check=True, capture_output=True
     )
-    own = EtcdServer(tmp_path)
-    own.urls, own.options = (
-        [own.urls[0].replace("http", "https")],
+    private_server = EtcdServer(tmp_path)
+    private_server.urls, private_server.options = (
+        [private_server.urls[0].replace("http", "https")],
         {"ca_file": cert, "cert_file": cert, "key_file": key},
     )
-    own.commands[0] = [
-        flag.replace("client-urls=http", "client-urls=https") for flag in own.commands[0]
+    private_server.commands[0] = [
+        flag.replace("client-urls=http", "client-urls=https") for flag in private_server.commands[0]
     ]
-    own.commands[0] += [
+    private_server.commands[0] += [
         f"--cert-file={cert}",
         f"--key-file={key}",
         f"--trusted-ca-file={cert}",
         "--client-cert-auth",
     ]
-    own.commands[0] += ["--bcrypt-cost=4"]
-    with own:
+    private_server.commands[0] += ["--bcrypt-cost=4"]
+    with private_server:
         for command in (
             "user add root:r",
             "user add app:secret",
@@ -351,14 +372,18 @@ def test_mutual_tls_and_passwords(tmp_path):
             "user grant-role app app",
             "auth enable",
         ):
-            own.ctl(f"--cacert={cert}", f"--cert={cert}", f"--key={key}", *command.split())
+            private_server.run_etcdctl(
+                f"--cacert={cert}", f"--cert={cert}", f"--key={key}", *command.split()
+            )
         Path(password).write_text("secret\n")
-        with claimed(own.client("/pinfold/0", user="app", password_file=password)) as store:
+        with open_and_claim(
+            private_server.client("/pinfold/0", user="app", password_file=password)
+        ) as store:
             store.etcd._token = "expired.1"
-            assert put(store, 1, 1) is Outcome.DONE
+            assert commit_record(store, 1, 1) is Outcome.DONE
         with pytest.raises(base.StoreDenied, match="permission denied"):
-            claimed(own.client("/other", user="app", password_file=password))
+            open_and_claim(private_server.client("/other", user="app", password_file=password))
         with pytest.raises(base.StoreDenied, match="authentication failed"):
-            claimed(own.client(user="root", password_file=password))
+            open_and_claim(private_server.client(user="root", password_file=password))
         with pytest.raises(base.StoreUnreachable):
-            claimed(own.client(cert_file="", key_file="", retry_period_s=0))
+            open_and_claim(private_server.client(cert_file="", key_file="", retry_period_s=0))

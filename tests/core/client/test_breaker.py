@@ -12,7 +12,7 @@ from pinfold.core.client.pacing import (
 LIMITS = BreakerLimits(failures=3, pause_ms=100, pause_max_ms=350, spacing_ms=10, probe_ms=50)
 
 
-def test_it_opens_after_some_failures_in_a_row() -> None:
+def test_breaker_opens_after_consecutive_failures() -> None:
     breaker = CLOSED
     for now in (100, 200):
         breaker = breaker_after_failure(breaker, now, LIMITS)
@@ -22,14 +22,14 @@ def test_it_opens_after_some_failures_in_a_row() -> None:
     assert breaker_blocked_until(breaker, 300) == 400
 
 
-def test_failures_side_by_side_count_once() -> None:
+def test_breaker_counts_simultaneous_failures_once() -> None:
     breaker = CLOSED
     for now in (100, 101, 105, 109):
         breaker = breaker_after_failure(breaker, now, LIMITS)
     assert breaker.failures == 1
 
 
-def test_after_the_pause_one_probe_passes() -> None:
+def test_half_open_breaker_allows_one_probe() -> None:
     breaker = CLOSED
     for now in (100, 200, 300):
         breaker = breaker_after_failure(breaker, now, LIMITS)
@@ -40,7 +40,7 @@ def test_after_the_pause_one_probe_passes() -> None:
     assert breaker_blocked_until(breaker, 450) == 0  # a lost probe times out, allowing another
 
 
-def test_each_probe_that_fails_doubles_the_pause_up_to_its_limit() -> None:
+def test_failed_probe_doubles_breaker_pause_up_to_limit() -> None:
     breaker = CLOSED
     for now in (100, 200, 300):
         breaker = breaker_after_failure(breaker, now, LIMITS)
@@ -53,12 +53,12 @@ def test_each_probe_that_fails_doubles_the_pause_up_to_its_limit() -> None:
     assert pauses == [200, 350, 350, 350]
 
 
-def test_a_late_failure_of_an_open_breaker_changes_nothing() -> None:
+def test_open_breaker_ignores_late_failure() -> None:
     breaker = CLOSED
     for now in (100, 200, 300):
         breaker = breaker_after_failure(breaker, now, LIMITS)
     assert breaker_after_failure(breaker, 350, LIMITS) == breaker
 
 
-def test_sending_through_a_closed_breaker_changes_nothing() -> None:
+def test_send_leaves_closed_breaker_unchanged() -> None:
     assert breaker_after_send(CLOSED, 5, LIMITS) == CLOSED

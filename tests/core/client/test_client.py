@@ -5,400 +5,426 @@ from typing import Any
 
 import pytest
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
-from pinfold.core import requests as r
+from pinfold.core import answers as answers
+from pinfold.core import commands as commands
+from pinfold.core import requests as requests
 from pinfold.core.client.calls import Call, Calls, Do, Done, Failed, SendApart
 from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.errors import Refusal
 from pinfold.core.ids import GroupId, HoldId, NodeName, SessionId, Tier
-from tests.support.client_harness import CLIENT, COPY, Script, hold_of, put_of, route_of
+from tests.support.client_harness import CLIENT, COPY, ClientHarness, hold_of, make_put, make_route
 
-G = GroupId(b"g" * 16)
-PUT = put_of("p")
-P = PUT.spec.group
-
-
-def referred(command: c.Command, group: GroupId = G) -> a.Referred:
-    return a.Referred(group, hold_of(command), 3)
+GROUP = GroupId(b"g" * 16)
+PUT = make_put("p")
+PUT_GROUP = PUT.spec.group
 
 
-def test_the_first_command_opens_a_session_and_is_number_one() -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
-    s.open(session=7)
-    command = s.body(c.Ref)
+def make_referred(command: commands.Command, group: GroupId = GROUP) -> answers.Referred:
+    return answers.Referred(group, hold_of(command), 3)
+
+
+def test_first_command_opens_session_with_sequence_one() -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.open_session(session=7)
+    command = harness.take_command(commands.Ref)
     assert (command.client, command.session, command.sequence, command.low) == (CLIENT, 7, 1, 1)
-    s.answer(command, referred(command))
-    assert s.replies["x"] == Done(referred(command), 1, 3)
-    assert list(s.client.state.holds) == [hold_of(command)]
+    harness.answer_command(command, make_referred(command))
+    assert harness.replies["x"] == Done(make_referred(command), 1, 3)
+    assert list(harness.client.state.holds) == [hold_of(command)]
 
 
-def test_numbers_are_given_in_the_order_of_the_calls_and_low_is_the_lowest_unanswered() -> None:
+def test_sequence_numbers_follow_call_order() -> None:
     """Numbers follow the call order, and `low` is the lowest unanswered number."""
-    s = Script(batch_max=1)
+    harness = ClientHarness(batch_max=1)
     for call in range(4):
-        s.call(call, Do(c.Ref(G)))
-    s.open()
-    commands = [s.body(c.Ref) for _ in range(4)]
-    assert [command.sequence for command in commands] == [1, 2, 3, 4]
-    s.answer(commands[1], referred(commands[1]))
-    s.answer(commands[0], referred(commands[0]))
-    s.call("next", Do(c.Unpin(HoldId(7, 9, 0))))
-    unpin = s.body(c.Unpin)
+        harness.call(call, Do(commands.Ref(GROUP)))
+    harness.open_session()
+    sent = [harness.take_command(commands.Ref) for _ in range(4)]
+    assert [command.sequence for command in sent] == [1, 2, 3, 4]
+    harness.answer_command(sent[1], make_referred(sent[1]))
+    harness.answer_command(sent[0], make_referred(sent[0]))
+    harness.call("next", Do(commands.Unpin(HoldId(7, 9, 0))))
+    unpin = harness.take_command(commands.Unpin)
     assert (unpin.sequence, unpin.low) == (5, 3)
 
 
-def test_not_more_than_the_window_is_in_flight() -> None:
-    s = Script(window=2, batch_max=1)
+def test_commands_in_flight_stay_within_window() -> None:
+    harness = ClientHarness(window=2, batch_max=1)
     for call in range(4):
-        s.call(call, Do(c.Ref(G)))
-    s.open()
-    first = s.body(c.Ref)
-    assert s.body(c.Ref).sequence == 2
-    assert s.none_sent(c.Ref)
-    s.answer(first, referred(first))
-    assert s.body(c.Ref).sequence == 3
+        harness.call(call, Do(commands.Ref(GROUP)))
+    harness.open_session()
+    first = harness.take_command(commands.Ref)
+    assert harness.take_command(commands.Ref).sequence == 2
+    assert harness.none_sent(commands.Ref)
+    harness.answer_command(first, make_referred(first))
+    assert harness.take_command(commands.Ref).sequence == 3
 
 
-def test_a_number_is_repeated_with_the_same_body_until_it_is_answered() -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)), timeout_ms=60_000)
-    s.open()
-    first = s.body(c.Ref)
-    s.pass_ms(5_000)
-    again = [s.body(c.Ref) for _ in range(3)]
+def test_unanswered_command_is_resent_unchanged() -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)), timeout_ms=60_000)
+    harness.open_session()
+    first = harness.take_command(commands.Ref)
+    harness.advance(5_000)
+    again = [harness.take_command(commands.Ref) for _ in range(3)]
     assert [(command.sequence, command.body) for command in again] == [(1, first.body)] * 3
-    s.answer(first, referred(first))
-    s.sent.clear()
-    s.pass_ms(1_000)
-    assert s.none_sent(c.Ref)
+    harness.answer_command(first, make_referred(first))
+    harness.sent.clear()
+    harness.advance(1_000)
+    assert harness.none_sent(commands.Ref)
 
 
 @pytest.mark.parametrize("reason", ["Early", "WindowFull", "Overloaded"])
-def test_a_refusal_at_the_door_repeats_the_same_number(reason: str) -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
-    s.open()
-    s.refuse(s.body(c.Ref), reason, retry_after_ms=700)
-    s.pass_ms(650)
-    assert s.none_sent(c.Ref)
-    s.pass_ms(100)
-    again = s.body(c.Ref)
+def test_admission_refusal_is_retried_with_same_sequence(reason: str) -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.open_session()
+    harness.refuse_command(harness.take_command(commands.Ref), reason, retry_after_ms=700)
+    harness.advance(650)
+    assert harness.none_sent(commands.Ref)
+    harness.advance(100)
+    again = harness.take_command(commands.Ref)
     assert again.sequence == 1
-    s.answer(again, referred(again))
-    assert isinstance(s.replies["x"], Done)
+    harness.answer_command(again, make_referred(again))
+    assert isinstance(harness.replies["x"], Done)
 
 
-def test_a_command_that_the_store_could_not_take_is_told_at_once_and_its_number_is_ended_when_it_can() -> (
-    None
-):
+def test_unstored_command_fails_and_is_cancelled() -> None:
     """The call fails at once, and `Cancel` is resent until the metadata store accepts it."""
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
-    s.open()
-    s.refuse(s.body(c.Ref), "NotStored", retry_after_ms=700)
-    assert isinstance(failed := s.replies["x"], Failed)
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.open_session()
+    harness.refuse_command(harness.take_command(commands.Ref), "NotStored", retry_after_ms=700)
+    assert isinstance(failed := harness.replies["x"], Failed)
     assert failed.refusal.reason == "NotStored"
-    s.refuse(s.body(c.Cancel), "NotStored", retry_after_ms=700)
-    s.pass_ms(800)
-    assert s.body(c.Cancel).sequence == 1
+    harness.refuse_command(harness.take_command(commands.Cancel), "NotStored", retry_after_ms=700)
+    harness.advance(800)
+    assert harness.take_command(commands.Cancel).sequence == 1
 
 
-def test_a_release_that_the_store_could_not_take_is_repeated() -> None:
-    s = Script()
-    s.call("x", Do(c.Unref(HoldId(SessionId(1), 1, 0))), timeout_ms=60_000)
-    s.open()
-    s.refuse(s.body(c.Unref), "NotStored", retry_after_ms=700)
-    s.pass_ms(800)
-    assert s.body(c.Unref).sequence == 1
-    assert "x" not in s.replies
+def test_unstored_release_is_retried() -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Unref(HoldId(SessionId(1), 1, 0))), timeout_ms=60_000)
+    harness.open_session()
+    harness.refuse_command(harness.take_command(commands.Unref), "NotStored", retry_after_ms=700)
+    harness.advance(800)
+    assert harness.take_command(commands.Unref).sequence == 1
+    assert "x" not in harness.replies
 
 
-def test_a_number_that_came_early_follows_its_predecessor_without_a_pause() -> None:
-    s = Script(batch_max=1)
+def test_early_command_is_resent_right_after_predecessor() -> None:
+    harness = ClientHarness(batch_max=1)
     for call in (1, 2):
-        s.call(call, Do(c.Ref(G)))
-    s.open()
-    first, second = s.body(c.Ref), s.body(c.Ref)
-    s.refuse(second, "Early", retry_after_ms=5_000)
-    s.answer(first, referred(first))
-    assert s.body(c.Ref).sequence == 2
+        harness.call(call, Do(commands.Ref(GROUP)))
+    harness.open_session()
+    first, second = harness.take_command(commands.Ref), harness.take_command(commands.Ref)
+    harness.refuse_command(second, "Early", retry_after_ms=5_000)
+    harness.answer_command(first, make_referred(first))
+    assert harness.take_command(commands.Ref).sequence == 2
 
 
-def test_an_answer_that_comes_twice_is_told_once() -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
-    s.open()
-    command = s.body(c.Ref)
+def test_duplicate_response_completes_call_once() -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.open_session()
+    command = harness.take_command(commands.Ref)
     for _ in range(3):
-        s.answer(command, referred(command))
-    assert list(s.replies) == ["x"]
+        harness.answer_command(command, make_referred(command))
+    assert list(harness.replies) == ["x"]
 
 
-def test_a_stale_low_is_repeated_and_not_told() -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
-    s.open()
-    s.refuse(s.body(c.Ref), "BadRequest", check="low")
-    s.pass_ms(100)
-    command = s.body(c.Ref)
-    s.answer(command, referred(command))
-    assert isinstance(s.replies["x"], Done)
+def test_stale_low_refusal_is_retried_silently() -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.open_session()
+    harness.refuse_command(harness.take_command(commands.Ref), "BadRequest", check="low")
+    harness.advance(100)
+    command = harness.take_command(commands.Ref)
+    harness.answer_command(command, make_referred(command))
+    assert isinstance(harness.replies["x"], Done)
 
 
-def test_a_refusal_is_an_answer() -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
-    s.open()
-    s.refuse(s.body(c.Ref), "UnknownGroup")
-    assert s.replies["x"] == Failed(Refusal("UnknownGroup"), definite=True)
+def test_refused_command_fails_call_definitely() -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.open_session()
+    harness.refuse_command(harness.take_command(commands.Ref), "UnknownGroup")
+    assert harness.replies["x"] == Failed(Refusal("UnknownGroup"), definite=True)
 
 
-def test_a_number_that_may_not_have_been_used_up_is_ended_by_a_cancel() -> None:
+def test_too_large_refusal_cancels_sequence_number() -> None:
     """After `TooLarge`, the client cannot know whether the sequence number was used."""
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
-    s.open()
-    command = s.body(c.Ref)
-    s.refuse(command, "TooLarge")
-    assert s.failed("x") == "TooLarge"
-    cancel = s.body(c.Cancel)
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.open_session()
+    command = harness.take_command(commands.Ref)
+    harness.refuse_command(command, "TooLarge")
+    assert harness.failure_reason("x") == "TooLarge"
+    cancel = harness.take_command(commands.Cancel)
     assert cancel.sequence == command.sequence
-    s.refuse(cancel, "TooLarge")  # the sequence number was used, so the refusal is repeated
-    assert not s.client.state.numbers
+    # The sequence number was used, so the refusal is repeated.
+    harness.refuse_command(cancel, "TooLarge")
+    assert not harness.client.state.numbers
 
 
-def test_an_answer_for_another_group_is_a_conflict_and_the_session_is_given_up() -> None:
-    s = Script(batch_max=1)
-    s.call("x", Do(c.Ref(G)))
-    s.call("y", Do(c.Ref(G)))
-    s.open()
-    command = s.body(c.Ref)
-    s.answer(command, referred(command, GroupId(b"other" + b"." * 11)))
+def test_response_for_wrong_group_abandons_session() -> None:
+    harness = ClientHarness(batch_max=1)
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.call("y", Do(commands.Ref(GROUP)))
+    harness.open_session()
+    command = harness.take_command(commands.Ref)
+    harness.answer_command(command, make_referred(command, GroupId(b"other" + b"." * 11)))
     conflict = Refusal("SequenceConflict", "sequence number 1 was used for another command")
-    assert [s.replies[call] for call in "xy"] == [Failed(conflict, definite=False)] * 2
-    assert s.take(c.CloseSession).session == command.session
-    s.call("z", Do(c.Ref(G)))
-    s.open(8)
-    assert s.body(c.Ref).sequence == 1
+    assert [harness.replies[call] for call in "xy"] == [Failed(conflict, definite=False)] * 2
+    assert harness.take_message(commands.CloseSession).session == command.session
+    harness.call("z", Do(commands.Ref(GROUP)))
+    harness.open_session(8)
+    assert harness.take_command(commands.Ref).sequence == 1
 
 
-def test_at_the_deadline_the_caller_is_told_and_the_number_is_cancelled_until_answered() -> None:
+def test_deadline_fails_call_and_cancels_command() -> None:
     """The caller gets its reply at the deadline, while the `Cancel` is resent until answered."""
-    s = Script()
-    s.call("x", Do(c.Ref(G)), timeout_ms=100)
-    s.open()
-    command = s.body(c.Ref)
-    s.pass_ms(100)
-    assert s.failed("x") == "DeadlineReached"
-    assert s.replies["x"].definite is False
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)), timeout_ms=100)
+    harness.open_session()
+    command = harness.take_command(commands.Ref)
+    harness.advance(100)
+    assert harness.failure_reason("x") == "DeadlineReached"
+    assert harness.replies["x"].definite is False
     for _ in range(3):
-        cancel = s.body(c.Cancel)
+        cancel = harness.take_command(commands.Cancel)
         assert cancel.sequence == command.sequence
-        s.pass_ms(3_000)
-    s.answer(cancel, a.CommandCancelled(9))
-    assert not s.client.state.numbers
-    assert not s.client.state.holds
+        harness.advance(3_000)
+    harness.answer_command(cancel, answers.CommandCancelled(9))
+    assert not harness.client.state.numbers
+    assert not harness.client.state.holds
 
 
-def test_a_cancelled_command_that_took_a_hold_gives_it_back() -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
-    s.open()
-    command = s.body(c.Ref)
-    s.cancel("x")
-    assert s.failed("x") == "DeadlineReached"
-    cancel = s.body(c.Cancel)
-    s.answer(cancel, referred(command))
-    unref = s.body(c.Unref)
-    assert unref.body == c.Unref(hold_of(command))
+def test_cancelled_command_releases_its_hold() -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.open_session()
+    command = harness.take_command(commands.Ref)
+    harness.cancel("x")
+    assert harness.failure_reason("x") == "DeadlineReached"
+    cancel = harness.take_command(commands.Cancel)
+    harness.answer_command(cancel, make_referred(command))
+    unref = harness.take_command(commands.Unref)
+    assert unref.body == commands.Unref(hold_of(command))
     assert unref.sequence == 2
-    s.answer(unref, a.Released(G, hold_of(command), 4))
-    assert not s.client.state.holds
+    harness.answer_command(unref, answers.Released(GROUP, hold_of(command), 4))
+    assert not harness.client.state.holds
 
 
-def test_every_hold_of_a_cancelled_batch_is_given_back() -> None:
-    s = Script()
-    body = c.Batch((c.Ref(G), c.Evict(G), c.Pin(P), c.PinPrefix((P,))))
-    s.call("x", Do(body))
-    s.open()
-    command = s.body(c.Batch)
-    s.cancel("x")
+def test_cancelled_batch_releases_all_holds() -> None:
+    harness = ClientHarness()
+    body = commands.Batch(
+        (
+            commands.Ref(GROUP),
+            commands.Evict(GROUP),
+            commands.Pin(PUT_GROUP),
+            commands.PinPrefix((PUT_GROUP,)),
+        )
+    )
+    harness.call("x", Do(body))
+    harness.open_session()
+    command = harness.take_command(commands.Batch)
+    harness.cancel("x")
     items = (
-        referred(command),
-        a.Refused(Refusal("Referenced"), 3),
-        a.Pinned(P, route_of(PUT), hold_of(command, 2), 3),
-        a.PrefixPinned((route_of(PUT),), hold_of(command, 3), 3),
+        make_referred(command),
+        answers.Refused(Refusal("Referenced"), 3),
+        answers.Pinned(PUT_GROUP, make_route(PUT), hold_of(command, 2), 3),
+        answers.PrefixPinned((make_route(PUT),), hold_of(command, 3), 3),
     )
-    s.answer(command, a.BatchAnswer(items, 3))
-    assert s.body(c.Batch).body.items == (
-        c.Unref(hold_of(command)),
-        c.Unpin(hold_of(command, 2)),
-        c.Unpin(hold_of(command, 3)),
+    harness.answer_command(command, answers.BatchAnswer(items, 3))
+    assert harness.take_command(commands.Batch).body.items == (
+        commands.Unref(hold_of(command)),
+        commands.Unpin(hold_of(command, 2)),
+        commands.Unpin(hold_of(command, 3)),
     )
 
 
-def together(*groups: GroupId, **changes: Any) -> tuple[Script, c.Command]:
+def send_merged_refs(*groups: GroupId, **changes: Any) -> tuple[ClientHarness, commands.Command]:
     """Return a harness that has sent one `Ref` per group as a single batch, and that batch.
 
     The call IDs are 0, 1 and so on.
     """
-    s = Script(**changes)
-    s.step(Calls(tuple([Call(call, Do(c.Ref(group))) for call, group in enumerate(groups)])))
-    s.open()
-    command = s.body(c.Batch)
-    assert command.body.items == tuple([c.Ref(group) for group in groups])
-    return s, command
+    harness = ClientHarness(**changes)
+    harness.step(
+        Calls(tuple([Call(call, Do(commands.Ref(group))) for call, group in enumerate(groups)]))
+    )
+    harness.open_session()
+    command = harness.take_command(commands.Batch)
+    assert command.body.items == tuple([commands.Ref(group) for group in groups])
+    return harness, command
 
 
-H = GroupId(b"h" * 16)
+OTHER_GROUP = GroupId(b"h" * 16)
 
 
-def both(command: c.Command) -> a.BatchAnswer:
-    return a.BatchAnswer(
-        (a.Referred(G, hold_of(command), 3), a.Referred(H, hold_of(command, 1), 3)), 3
+def make_two_refs_answer(command: commands.Command) -> answers.BatchAnswer:
+    return answers.BatchAnswer(
+        (
+            answers.Referred(GROUP, hold_of(command), 3),
+            answers.Referred(OTHER_GROUP, hold_of(command, 1), 3),
+        ),
+        3,
     )
 
 
-def test_commands_that_wait_together_share_a_number_and_each_call_gets_its_part_of_the_answer() -> (
-    None
-):
-    s, command = together(G, H)
-    s.answer(
+def test_merged_calls_each_get_their_own_result() -> None:
+    harness, command = send_merged_refs(GROUP, OTHER_GROUP)
+    harness.answer_command(
         command,
-        a.BatchAnswer(
-            (a.Refused(Refusal("UnknownGroup"), 3), a.Referred(H, hold_of(command, 1), 3)), 3
+        answers.BatchAnswer(
+            (
+                answers.Refused(Refusal("UnknownGroup"), 3),
+                answers.Referred(OTHER_GROUP, hold_of(command, 1), 3),
+            ),
+            3,
         ),
     )
-    assert s.failed(0) == "UnknownGroup"
-    assert s.replies[1].value.hold == hold_of(command, 1)
-    assert list(s.client.state.holds) == [hold_of(command, 1)]
+    assert harness.failure_reason(0) == "UnknownGroup"
+    assert harness.replies[1].value.hold == hold_of(command, 1)
+    assert list(harness.client.state.holds) == [hold_of(command, 1)]
 
 
-def test_a_call_that_leaves_does_not_cancel_what_others_wait_for() -> None:
-    s, command = together(G, H)
-    s.cancel(0)
-    assert s.none_sent(c.Cancel)
-    s.answer(command, both(command))
-    assert s.replies[1].value.hold == hold_of(command, 1)
-    assert s.body(c.Unref).body.hold == hold_of(command)
+def test_cancelling_one_merged_call_keeps_the_others() -> None:
+    harness, command = send_merged_refs(GROUP, OTHER_GROUP)
+    harness.cancel(0)
+    assert harness.none_sent(commands.Cancel)
+    harness.answer_command(command, make_two_refs_answer(command))
+    assert harness.replies[1].value.hold == hold_of(command, 1)
+    assert harness.take_command(commands.Unref).body.hold == hold_of(command)
 
 
-def test_a_number_that_all_its_calls_have_left_is_cancelled() -> None:
-    s, command = together(G, H)
-    s.cancel(0)
-    s.cancel(1)
-    s.answer(s.body(c.Cancel), both(command))
-    assert s.body(c.Batch).body.items == (c.Unref(hold_of(command)), c.Unref(hold_of(command, 1)))
+def test_batch_is_cancelled_when_all_its_calls_are() -> None:
+    harness, command = send_merged_refs(GROUP, OTHER_GROUP)
+    harness.cancel(0)
+    harness.cancel(1)
+    harness.answer_command(harness.take_command(commands.Cancel), make_two_refs_answer(command))
+    assert harness.take_command(commands.Batch).body.items == (
+        commands.Unref(hold_of(command)),
+        commands.Unref(hold_of(command, 1)),
+    )
 
 
-def test_what_gives_back_does_not_share_a_number_with_what_takes() -> None:
-    s = Script()
-    for call, body in enumerate((c.Ref(G), c.Unref(HoldId(1, 1, 0)), c.Unref(HoldId(1, 2, 0)))):
-        s.call(call, Do(body))
-    s.open()
-    assert s.body(c.Ref).sequence == 1
-    assert len(s.body(c.Batch).body.items) == 2
+def test_releases_are_not_batched_with_acquisitions() -> None:
+    harness = ClientHarness()
+    for call, body in enumerate(
+        (commands.Ref(GROUP), commands.Unref(HoldId(1, 1, 0)), commands.Unref(HoldId(1, 2, 0)))
+    ):
+        harness.call(call, Do(body))
+    harness.open_session()
+    assert harness.take_command(commands.Ref).sequence == 1
+    assert len(harness.take_command(commands.Batch).body.items) == 2
 
 
-def test_a_batch_of_the_callers_own_has_a_number_of_its_own() -> None:
-    s = Script()
-    own = c.Batch((c.Ref(G), c.Ref(H)))
-    for call, body in enumerate((c.Ref(G), own, c.Ref(H))):
-        s.call(call, Do(body))
-    s.open()
-    assert [s.take(c.Command).body for _ in range(3)] == [c.Ref(G), own, c.Ref(H)]
+def test_explicit_batch_is_not_merged_with_other_calls() -> None:
+    harness = ClientHarness()
+    caller_batch = commands.Batch((commands.Ref(GROUP), commands.Ref(OTHER_GROUP)))
+    for call, body in enumerate((commands.Ref(GROUP), caller_batch, commands.Ref(OTHER_GROUP))):
+        harness.call(call, Do(body))
+    harness.open_session()
+    assert [harness.take_message(commands.Command).body for _ in range(3)] == [
+        commands.Ref(GROUP),
+        caller_batch,
+        commands.Ref(OTHER_GROUP),
+    ]
 
 
-def test_of_commands_that_cannot_travel_together_each_is_sent_by_itself() -> None:
+def test_unsendable_batch_is_split_into_single_commands() -> None:
     """If the transport cannot send a merged batch, each command is resent on its own."""
-    s, command = together(G, H)
-    s.step(SendApart(command.sequence))
-    assert s.body(c.Cancel).sequence == command.sequence
-    assert [s.body(c.Ref).body.group for _ in range(2)] == [G, H]
+    harness, command = send_merged_refs(GROUP, OTHER_GROUP)
+    harness.step(SendApart(command.sequence))
+    assert harness.take_command(commands.Cancel).sequence == command.sequence
+    assert [harness.take_command(commands.Ref).body.group for _ in range(2)] == [GROUP, OTHER_GROUP]
 
 
-def test_cancelled_before_it_had_a_number_means_that_it_surely_did_not_happen() -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
-    s.cancel("x")
-    assert s.replies["x"] == Failed(Refusal("Cancelled"), definite=True)
-    s.open()
-    assert s.none_sent(c.Ref)
-    assert s.none_sent(c.Cancel)
+def test_cancel_before_send_is_definite_failure() -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.cancel("x")
+    assert harness.replies["x"] == Failed(Refusal("Cancelled"), definite=True)
+    harness.open_session()
+    assert harness.none_sent(commands.Ref)
+    assert harness.none_sent(commands.Cancel)
 
 
-def test_the_deadline_of_what_had_no_number_is_definite() -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)), timeout_ms=50)
-    s.pass_ms(50)
-    assert s.failed("x") == "DeadlineReached"
-    assert s.replies["x"].definite is True
+def test_deadline_before_send_is_definite_failure() -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)), timeout_ms=50)
+    harness.advance(50)
+    assert harness.failure_reason("x") == "DeadlineReached"
+    assert harness.replies["x"].definite is True
 
 
-def test_a_release_goes_on_after_its_deadline() -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
-    s.open()
-    command = s.body(c.Ref)
-    s.answer(command, referred(command))
-    s.call("y", Do(c.Unref(hold_of(command))), timeout_ms=50)
-    s.pass_ms(2_000)
-    assert s.failed("y") == "DeadlineReached"
-    unref = [s.body(c.Unref) for _ in range(2)][-1]
-    s.answer(unref, a.Released(G, hold_of(command), 4))
-    assert not s.client.state.holds
+def test_release_is_retried_after_its_deadline() -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.open_session()
+    command = harness.take_command(commands.Ref)
+    harness.answer_command(command, make_referred(command))
+    harness.call("y", Do(commands.Unref(hold_of(command))), timeout_ms=50)
+    harness.advance(2_000)
+    assert harness.failure_reason("y") == "DeadlineReached"
+    unref = [harness.take_command(commands.Unref) for _ in range(2)][-1]
+    harness.answer_command(unref, answers.Released(GROUP, hold_of(command), 4))
+    assert not harness.client.state.holds
 
 
-def test_a_release_without_a_number_goes_on_too() -> None:
-    s = Script(window=1)
-    s.call("x", Do(c.Ref(G)))
-    s.open()
-    command = s.body(c.Ref)
-    s.answer(command, referred(command))
-    s.call("y", Do(c.Ref(G)))
-    s.call("z", Do(c.Unref(hold_of(command))), timeout_ms=50)
-    s.pass_ms(50)
-    assert (s.failed("z"), s.replies["z"].definite) == ("DeadlineReached", False)
-    second = s.body(c.Ref)
-    s.answer(second, referred(second))
-    assert s.body(c.Unref).body.hold == hold_of(command)
+def test_queued_release_is_sent_after_its_deadline() -> None:
+    harness = ClientHarness(window=1)
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.open_session()
+    command = harness.take_command(commands.Ref)
+    harness.answer_command(command, make_referred(command))
+    harness.call("y", Do(commands.Ref(GROUP)))
+    harness.call("z", Do(commands.Unref(hold_of(command))), timeout_ms=50)
+    harness.advance(50)
+    assert (harness.failure_reason("z"), harness.replies["z"].definite) == (
+        "DeadlineReached",
+        False,
+    )
+    second = harness.take_command(commands.Ref)
+    harness.answer_command(second, make_referred(second))
+    assert harness.take_command(commands.Unref).body.hold == hold_of(command)
 
 
-def test_cancelling_what_has_been_answered_changes_nothing() -> None:
-    s = Script()
-    s.cancel("never")
-    assert not s.replies
+def test_cancelling_unknown_call_does_nothing() -> None:
+    harness = ClientHarness()
+    harness.cancel("never")
+    assert not harness.replies
 
 
-def test_a_number_without_an_answer_for_too_long_ends_the_session() -> None:
-    s = Script(background_ms=5_000, breaker=BreakerLimits(failures=10**6))
-    s.call("x", Do(c.Ref(G)), timeout_ms=100)
-    s.open()
-    s.pass_ms(100)
-    s.sent.clear()
-    s.pass_ms(8_000)
-    s.take(c.CloseSession)
-    assert not s.client.state.numbers
-    s.call("y", Do(c.Ref(G)))
-    s.take(c.OpenSession)
+def test_long_unanswered_command_ends_session() -> None:
+    harness = ClientHarness(background_ms=5_000, breaker=BreakerLimits(failures=10**6))
+    harness.call("x", Do(commands.Ref(GROUP)), timeout_ms=100)
+    harness.open_session()
+    harness.advance(100)
+    harness.sent.clear()
+    harness.advance(8_000)
+    harness.take_message(commands.CloseSession)
+    assert not harness.client.state.numbers
+    harness.call("y", Do(commands.Ref(GROUP)))
+    harness.take_message(commands.OpenSession)
 
 
 @pytest.mark.parametrize(
     "answer",
     [
-        r.CopiesListed(NodeName("n1"), "1", (), False),
-        r.Guarded(NodeName("n1"), "1", COPY, 3, Tier.DRAM, (0,)),
-        r.LetGo(NodeName("n1"), "1", 3),
+        requests.CopiesListed(NodeName("n1"), "1", (), False),
+        requests.Guarded(NodeName("n1"), "1", COPY, 3, Tier.DRAM, (0,)),
+        requests.LetGo(NodeName("n1"), "1", 3),
     ],
     ids=lambda answer: type(answer).__name__,
 )
-def test_an_answer_to_what_was_never_asked_is_dropped(answer: r.NodeAnswer) -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
-    before = pickle.dumps(s.client.state)
-    s.sent.clear()
-    s.step(answer)
-    assert (s.sent, s.replies) == ([], {})
-    assert pickle.dumps(s.client.state) == before
+def test_unsolicited_node_response_is_dropped(answer: requests.NodeAnswer) -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
+    before = pickle.dumps(harness.client.state)
+    harness.sent.clear()
+    harness.step(answer)
+    assert (harness.sent, harness.replies) == ([], {})
+    assert pickle.dumps(harness.client.state) == before

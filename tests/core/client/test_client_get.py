@@ -4,95 +4,106 @@ from typing import Any
 
 import pytest
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
-from pinfold.core import requests as r
+from pinfold.core import answers as answers
+from pinfold.core import commands as commands
+from pinfold.core import requests as requests
 from pinfold.core.client.calls import Call, Calls, CloseSessionOp, Do, Done, GetGroup, ReadRoute
 from pinfold.core.client.pacing import BreakerLimits
 from pinfold.core.client.state import Degradation
 from pinfold.core.errors import Refusal
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, MovePolicy, NodeName, Peer, Reason, SessionId, State
-from tests.support.client_harness import Script, blocks_of, hold_of, pinned, put_of, route_of
+from tests.support.client_harness import (
+    ClientHarness,
+    hold_of,
+    make_blocks,
+    make_pinned,
+    make_put,
+    make_route,
+)
 
-PUT = put_of("g", blocks=3)
-G = PUT.spec.group
+PUT = make_put("g", blocks=3)
+GROUP = PUT.spec.group
 
 
-def begun(op: GetGroup | None = None, **changes: Any) -> Script:
+def start_routed_get(op: GetGroup | None = None, **changes: Any) -> ClientHarness:
     """Start a get, and answer its route lookup."""
-    s = Script(**changes)
-    s.call("x", op or GetGroup(G))
-    s.routed(PUT)
-    return s
+    harness = ClientHarness(**changes)
+    harness.call("x", op or GetGroup(GROUP))
+    harness.answer_locate(PUT)
+    return harness
 
 
-def pinning(op: GetGroup | None = None, **changes: Any) -> tuple[Script, c.Command]:
+def start_pinning_get(
+    op: GetGroup | None = None, **changes: Any
+) -> tuple[ClientHarness, commands.Command]:
     """Start a get that pins the group, and return the harness and the `Pin` command."""
-    s = Script(**changes)
-    s.call("x", op or GetGroup(G, keep_pin=True))
-    s.open()
-    return s, s.body(c.Pin)
+    harness = ClientHarness(**changes)
+    harness.call("x", op or GetGroup(GROUP, keep_pin=True))
+    harness.open_session()
+    return harness, harness.take_command(commands.Pin)
 
 
-def released(s: Script) -> None:
+def expect_unpin(harness: ClientHarness) -> None:
     """Answer the `Unpin` that the client must have sent, and assert that no hold remains."""
-    unpin = s.body(c.Unpin)
-    s.answer(unpin, a.Released(G, unpin.body.hold, 7))
-    assert not s.client.state.holds
-    assert not s.client.state.releases
+    unpin = harness.take_command(commands.Unpin)
+    harness.answer_command(unpin, answers.Released(GROUP, unpin.body.hold, 7))
+    assert not harness.client.state.holds
+    assert not harness.client.state.releases
 
 
-def test_a_read_asks_for_a_route_and_takes_no_pin() -> None:
-    s = Script()
-    s.call("x", GetGroup(G))
-    query = s.routed(PUT)
-    assert (query.groups, query.prefix, query.touch) == ((G,), False, False)
-    read = s.take(r.Read)
+def test_get_looks_up_route_without_pinning() -> None:
+    harness = ClientHarness()
+    harness.call("x", GetGroup(GROUP))
+    query = harness.answer_locate(PUT)
+    assert (query.groups, query.prefix, query.touch) == ((GROUP,), False, False)
+    read = harness.take_message(requests.Read)
     assert read.blocks == (0, 1, 2)
-    s.step(blocks_of(read, PUT))
-    got = s.replies["x"].value
+    harness.step(make_blocks(read, PUT))
+    got = harness.replies["x"].value
     assert (got.blocks, got.checksums, got.data, got.hold) == (
         (0, 1, 2),
         PUT.checksums,
         PUT.data,
         None,
     )
-    assert s.none_sent(c.OpenSession)
-    s.call("y", GetGroup(G))  # the route is now cached
-    assert s.none_sent(c.Locate)
-    s.step(blocks_of(s.take(r.Read), PUT))
-    assert isinstance(s.replies["y"], Done)
+    assert harness.none_sent(commands.OpenSession)
+    harness.call("y", GetGroup(GROUP))  # the route is now cached
+    assert harness.none_sent(commands.Locate)
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    assert isinstance(harness.replies["y"], Done)
 
 
-def test_bytes_that_are_behind_others_on_a_busy_network_are_waited_for_and_not_for_ever() -> None:
+def test_read_retry_waits_while_node_is_responding() -> None:
     """A read is retried only after the node's other responses stop.
 
     Earlier retries would lengthen the queue on a saturated link, until every read times out.
     """
-    s = begun()
-    waiting = s.take(r.Read)
+    harness = start_routed_get()
+    waiting = harness.take_message(requests.Read)
     for number in range(9):
-        s.call(number, GetGroup(G))
-        s.step(blocks_of(s.take(r.Read), PUT))
-        s.pass_ms(500)
-        assert s.none_sent(r.Read)
-    s.pass_ms(1_500)
-    assert s.take(r.Read) == waiting
+        harness.call(number, GetGroup(GROUP))
+        harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+        harness.advance(500)
+        assert harness.none_sent(requests.Read)
+    harness.advance(1_500)
+    assert harness.take_message(requests.Read) == waiting
 
 
-def test_reads_that_begin_together_ask_for_their_routes_together() -> None:
-    s, other, missing = Script(), put_of("h"), put_of("m")
-    wanted = (G, other.spec.group, missing.spec.group, G)
-    s.step(Calls(tuple([Call(number, GetGroup(group)) for number, group in enumerate(wanted)])))
-    assert s.routed(PUT, other).groups == wanted[:3]
-    assert s.none_sent(c.Locate)
-    reads = [message for _, message in s.sent if isinstance(message, r.Read)]
+def test_concurrent_gets_share_one_route_lookup() -> None:
+    harness, other, missing = ClientHarness(), make_put("h"), make_put("m")
+    wanted = (GROUP, other.spec.group, missing.spec.group, GROUP)
+    harness.step(
+        Calls(tuple([Call(number, GetGroup(group)) for number, group in enumerate(wanted)]))
+    )
+    assert harness.answer_locate(PUT, other).groups == wanted[:3]
+    assert harness.none_sent(commands.Locate)
+    reads = [message for _, message in harness.sent if isinstance(message, requests.Read)]
     assert len(reads) == 3
-    assert s.failed(2) == "UnknownGroup"
+    assert harness.failure_reason(2) == "UnknownGroup"
     for read, put in zip(reads, (PUT, other, PUT), strict=True):
-        s.step(blocks_of(read, put))
-    assert [s.replies[number].value.data for number in (0, 1, 3)] == [
+        harness.step(make_blocks(read, put))
+    assert [harness.replies[number].value.data for number in (0, 1, 3)] == [
         PUT.data,
         other.data,
         PUT.data,
@@ -108,48 +119,51 @@ def test_reads_that_begin_together_ask_for_their_routes_together() -> None:
         (State.LOCAL, "Unreadable"),
     ],
 )
-def test_what_is_not_there_is_refused_with_its_reason(state: int, reason: str) -> None:
-    s = Script()
-    s.call("x", GetGroup(G))
-    s.tell(s.take(c.Locate).token, a.Located((), (a.Missing(G, state, Reason.NONE),)))
-    assert s.failed("x") == reason
+def test_get_of_unavailable_group_fails_with_reason(state: int, reason: str) -> None:
+    harness = ClientHarness()
+    harness.call("x", GetGroup(GROUP))
+    harness.answer_query(
+        harness.take_message(commands.Locate).token,
+        answers.Located((), (answers.Missing(GROUP, state, Reason.NONE),)),
+    )
+    assert harness.failure_reason("x") == reason
 
 
-def test_a_pin_that_is_kept_is_the_callers() -> None:
-    s, pin = pinning()
-    assert pin.body == c.Pin(G)
-    s.answer(pin, pinned(pin, PUT))
-    s.step(blocks_of(s.take(r.Read), PUT))
-    assert s.replies["x"].value.hold == hold_of(pin)
-    assert list(s.client.state.holds) == [hold_of(pin)]
-    assert s.none_sent(c.Unpin)
+def test_get_with_keep_pin_returns_hold_to_caller() -> None:
+    harness, pin = start_pinning_get()
+    assert pin.body == commands.Pin(GROUP)
+    harness.answer_command(pin, make_pinned(pin, PUT))
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    assert harness.replies["x"].value.hold == hold_of(pin)
+    assert list(harness.client.state.holds) == [hold_of(pin)]
+    assert harness.none_sent(commands.Unpin)
 
 
-def test_only_the_blocks_that_are_asked_for_are_read_in_their_order() -> None:
-    s = begun(GetGroup(G, blocks=(2, 0)))
-    read = s.take(r.Read)
+def test_get_reads_requested_blocks_in_given_order() -> None:
+    harness = start_routed_get(GetGroup(GROUP, blocks=(2, 0)))
+    read = harness.take_message(requests.Read)
     assert read.blocks == (2, 0)
-    s.step(blocks_of(read, PUT))
-    assert s.replies["x"].value.data == (PUT.data[2], PUT.data[0])
+    harness.step(make_blocks(read, PUT))
+    assert harness.replies["x"].value.data == (PUT.data[2], PUT.data[0])
 
 
-def test_chunks_are_pipelined_and_put_together_in_order() -> None:
-    s = begun(read_chunk_bytes=4, read_window=2)
-    first, second = s.take(r.Read), s.take(r.Read)
+def test_read_chunks_are_pipelined_and_reassembled() -> None:
+    harness = start_routed_get(read_chunk_bytes=4, read_window=2)
+    first, second = harness.take_message(requests.Read), harness.take_message(requests.Read)
     assert (first.blocks, second.blocks) == ((0,), (1,))
-    assert s.none_sent(r.Read)
-    s.step(blocks_of(second, PUT))
-    third = s.take(r.Read)
-    s.step(blocks_of(third, PUT))
-    s.step(blocks_of(first, PUT))
-    assert s.replies["x"].value.data == PUT.data
+    assert harness.none_sent(requests.Read)
+    harness.step(make_blocks(second, PUT))
+    third = harness.take_message(requests.Read)
+    harness.step(make_blocks(third, PUT))
+    harness.step(make_blocks(first, PUT))
+    assert harness.replies["x"].value.data == PUT.data
 
 
-def test_payloads_may_be_left_out() -> None:
-    s = begun()
-    read = s.take(r.Read)
-    s.step(
-        r.Blocks(
+def test_get_accepts_response_without_payload() -> None:
+    harness = start_routed_get()
+    read = harness.take_message(requests.Read)
+    harness.step(
+        requests.Blocks(
             NodeName("n1"),
             read.token,
             read.copy,
@@ -161,79 +175,81 @@ def test_payloads_may_be_left_out() -> None:
             (),
         )
     )
-    assert s.replies["x"].value.data == ()
+    assert harness.replies["x"].value.data == ()
 
 
 @pytest.mark.parametrize("reason", ["StaleCopy", "Freeing", "NotVerified", "Corrupt", "TierFailed"])
-def test_after_a_stale_route_the_directory_is_asked_again(reason: str) -> None:
-    s = begun()
-    assert G in s.client.state.routes
-    s.deny(s.take(r.Read), reason)
-    assert G not in s.client.state.routes
-    s.pass_ms(50)
-    s.routed(PUT, copy=CopyId(0, 8, 0))
-    s.step(blocks_of(s.take(r.Read), PUT))
-    assert s.replies["x"].value.route.copy == CopyId(0, 8, 0)
+def test_stale_route_triggers_new_lookup(reason: str) -> None:
+    harness = start_routed_get()
+    assert GROUP in harness.client.state.routes
+    harness.refuse_at_node(harness.take_message(requests.Read), reason)
+    assert GROUP not in harness.client.state.routes
+    harness.advance(50)
+    harness.answer_locate(PUT, copy=CopyId(0, 8, 0))
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    assert harness.replies["x"].value.route.copy == CopyId(0, 8, 0)
 
 
-def test_a_stale_route_releases_the_pin() -> None:
-    s, pin = pinning()
-    s.answer(pin, pinned(pin, PUT))
-    s.deny(s.take(r.Read), "StaleCopy")
-    unpin, again = s.body(c.Unpin), s.body(c.Pin)
-    s.answer(unpin, a.Released(G, unpin.body.hold, 7))
-    s.answer(again, pinned(again, PUT, copy=CopyId(0, 8, 0)))
-    s.step(blocks_of(s.take(r.Read), PUT))
-    assert list(s.client.state.holds) == [s.replies["x"].value.hold]
+def test_stale_route_releases_pin() -> None:
+    harness, pin = start_pinning_get()
+    harness.answer_command(pin, make_pinned(pin, PUT))
+    harness.refuse_at_node(harness.take_message(requests.Read), "StaleCopy")
+    unpin, again = harness.take_command(commands.Unpin), harness.take_command(commands.Pin)
+    harness.answer_command(unpin, answers.Released(GROUP, unpin.body.hold, 7))
+    harness.answer_command(again, make_pinned(again, PUT, copy=CopyId(0, 8, 0)))
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    assert list(harness.client.state.holds) == [harness.replies["x"].value.hold]
 
 
-def test_a_group_that_was_rotten_is_not_called_unknown() -> None:
-    s = begun()
-    s.deny(s.take(r.Read), "Corrupt", detail="block 2")
-    s.pass_ms(50)
-    s.routed()
-    assert s.replies["x"].refusal == Refusal("Corrupt", "block 2")
-    assert s.client.state.counters["rotten_reads"] == 1
+def test_corrupt_group_is_not_reported_as_unknown() -> None:
+    harness = start_routed_get()
+    harness.refuse_at_node(harness.take_message(requests.Read), "Corrupt", detail="block 2")
+    harness.advance(50)
+    harness.answer_locate()
+    assert harness.replies["x"].refusal == Refusal("Corrupt", "block 2")
+    assert harness.client.state.counters["rotten_reads"] == 1
 
 
-def test_stale_routes_cost_a_bounded_number_of_attempts() -> None:
-    s = begun(route_attempts=3)
+def test_stale_route_retries_are_bounded() -> None:
+    harness = start_routed_get(route_attempts=3)
     for attempt in range(3):
-        s.deny(s.take(r.Read), "StaleCopy")
+        harness.refuse_at_node(harness.take_message(requests.Read), "StaleCopy")
         if attempt < 2:
-            s.routed(PUT)
-    assert s.failed("x") == "AttemptsUsed"
-    assert s.replies["x"].definite is True
+            harness.answer_locate(PUT)
+    assert harness.failure_reason("x") == "AttemptsUsed"
+    assert harness.replies["x"].definite is True
 
 
-def test_a_node_that_does_not_answer_costs_an_attempt_and_the_pin_is_released() -> None:
-    s, pin = pinning(node_attempts=2, route_attempts=1)
-    s.answer(pin, pinned(pin, PUT))
+def test_unresponsive_node_fails_get_and_releases_pin() -> None:
+    harness, pin = start_pinning_get(node_attempts=2, route_attempts=1)
+    harness.answer_command(pin, make_pinned(pin, PUT))
     for _ in range(2):
-        s.take(r.Read)
-        s.pass_ms(1_100)
-    assert s.failed("x") == "Unreachable"
-    released(s)
+        harness.take_message(requests.Read)
+        harness.advance(1_100)
+    assert harness.failure_reason("x") == "Unreachable"
+    expect_unpin(harness)
 
 
-def test_a_node_with_an_open_breaker_is_not_asked() -> None:
-    s = begun(node_attempts=1, route_attempts=1, breaker=BreakerLimits(failures=1, pause_ms=60_000))
-    s.take(r.Read)
-    s.pass_ms(1_100)
-    assert s.failed("x") == "Unreachable"
-    s.call("y", GetGroup(G))
-    s.routed(PUT)
-    assert s.failed("y") == "BreakerOpen"
-    assert s.none_sent(r.Read)
+def test_get_skips_node_with_open_breaker() -> None:
+    harness = start_routed_get(
+        node_attempts=1, route_attempts=1, breaker=BreakerLimits(failures=1, pause_ms=60_000)
+    )
+    harness.take_message(requests.Read)
+    harness.advance(1_100)
+    assert harness.failure_reason("x") == "Unreachable"
+    harness.call("y", GetGroup(GROUP))
+    harness.answer_locate(PUT)
+    assert harness.failure_reason("y") == "BreakerOpen"
+    assert harness.none_sent(requests.Read)
 
 
-def test_an_overloaded_node_is_asked_again_without_costing_an_attempt() -> None:
-    s = begun(route_attempts=1)
+def test_overloaded_node_is_retried_without_using_attempt() -> None:
+    harness = start_routed_get(route_attempts=1)
     for _ in range(2):
-        s.deny(s.take(r.Read), "Overloaded")
-        s.pass_ms(100)
-    s.step(blocks_of(s.take(r.Read), PUT))
-    assert isinstance(s.replies["x"], Done)
+        harness.refuse_at_node(harness.take_message(requests.Read), "Overloaded")
+        harness.advance(100)
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    assert isinstance(harness.replies["x"], Done)
 
 
 @pytest.mark.parametrize(
@@ -247,252 +263,274 @@ def test_an_overloaded_node_is_asked_again_without_costing_an_attempt() -> None:
     ],
     ids=["copy", "blocks", "checksums", "sizes", "data"],
 )
-def test_an_answer_with_other_blocks_than_were_asked_for_is_never_given_to_the_caller(
-    wrong: dict[str, Any],
-) -> None:
-    s = begun(route_attempts=1)
-    answer = blocks_of(s.take(r.Read), PUT)
+def test_mismatched_blocks_never_reach_caller(wrong: dict[str, Any]) -> None:
+    harness = start_routed_get(route_attempts=1)
+    answer = make_blocks(harness.take_message(requests.Read), PUT)
     for name, value in wrong.items():
         setattr(answer, name, value)
-    s.step(answer)
-    assert s.failed("x") == "AttemptsUsed"
+    harness.step(answer)
+    assert harness.failure_reason("x") == "AttemptsUsed"
 
 
-def test_checksums_and_sizes_are_compared_with_the_records_manifest_by_whoever_knows_an_id_alone() -> (
-    None
-):
+def test_get_verifies_blocks_against_manifest() -> None:
     """A caller that knows only the group ID relies on the record's manifest for verification."""
-    s = begun(route_attempts=1)
-    answer = blocks_of(s.take(r.Read), PUT)
+    harness = start_routed_get(route_attempts=1)
+    answer = make_blocks(harness.take_message(requests.Read), PUT)
     answer.checksums = (1, 2, 4)
-    s.step(answer)
-    assert "ManifestMismatch" in s.replies["x"].refusal.detail
-    s.call("y", GetGroup(G))
-    s.routed(PUT)
-    s.step(blocks_of(s.take(r.Read), PUT))
-    assert isinstance(s.replies["y"], Done)
-    s.call("z", ReadRoute(route_of(PUT)))
-    answer = blocks_of(s.take(r.Read), PUT)
+    harness.step(answer)
+    assert "ManifestMismatch" in harness.replies["x"].refusal.detail
+    harness.call("y", GetGroup(GROUP))
+    harness.answer_locate(PUT)
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    assert isinstance(harness.replies["y"], Done)
+    harness.call("z", ReadRoute(make_route(PUT)))
+    answer = make_blocks(harness.take_message(requests.Read), PUT)
     short = (*PUT.data[:2], PUT.data[2][:3])
-    s.step(evolve(answer, data=short))
-    assert s.failed("z") == "ManifestMismatch"
+    harness.step(evolve(answer, data=short))
+    assert harness.failure_reason("z") == "ManifestMismatch"
 
 
 @pytest.mark.parametrize("policy", [MovePolicy.WAIT, MovePolicy.TARGET])
-def test_a_patient_reader_waits_until_the_move_is_over_and_pins_again(policy: MovePolicy) -> None:
-    s, pin = pinning(GetGroup(G, policy))
-    s.refuse(pin, "MoveInProgress")
-    query = s.take(c.Await)
-    assert (query.want, query.group) == ("settled", G)
-    s.tell(query.token, a.Awaited(G, "settled", 1, 9, Reason.NONE), revision=9)
-    s.pass_ms(30)
-    again = s.body(c.Pin)
+def test_waiting_get_pins_again_after_move(policy: MovePolicy) -> None:
+    harness, pin = start_pinning_get(GetGroup(GROUP, policy))
+    harness.refuse_command(pin, "MoveInProgress")
+    query = harness.take_message(commands.Await)
+    assert (query.want, query.group) == ("settled", GROUP)
+    harness.answer_query(
+        query.token, answers.Awaited(GROUP, "settled", 1, 9, Reason.NONE), revision=9
+    )
+    harness.advance(30)
+    again = harness.take_command(commands.Pin)
     assert again.sequence == 2  # a retry after a response needs a new sequence number
-    s.answer(again, pinned(again, PUT))
-    s.step(blocks_of(s.take(r.Read), PUT))
-    assert isinstance(s.replies["x"], Done)
+    harness.answer_command(again, make_pinned(again, PUT))
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    assert isinstance(harness.replies["x"], Done)
 
 
-def test_a_patient_reader_waits_for_the_writer_an_impatient_one_does_not() -> None:
-    s, pin = pinning(GetGroup(G, MovePolicy.WAIT))
-    s.refuse(pin, "NotSealed")
-    assert s.take(c.Await).want == "readable"
-    s, pin = pinning()
-    s.refuse(pin, "NotSealed")
-    assert s.failed("x") == "NotSealed"
+def test_only_wait_policy_waits_for_unsealed_group() -> None:
+    harness, pin = start_pinning_get(GetGroup(GROUP, MovePolicy.WAIT))
+    harness.refuse_command(pin, "NotSealed")
+    assert harness.take_message(commands.Await).want == "readable"
+    harness, pin = start_pinning_get()
+    harness.refuse_command(pin, "NotSealed")
+    assert harness.failure_reason("x") == "NotSealed"
 
 
-def test_the_deadline_ends_the_waiting() -> None:
-    s = Script()
-    s.call("x", GetGroup(G, MovePolicy.WAIT), timeout_ms=500)
-    s.open()
-    s.refuse(s.body(c.Pin), "MoveInProgress")
-    s.pass_ms(500)
-    assert s.failed("x") == "DeadlineReached"
-    assert s.replies["x"].definite is True
+def test_deadline_ends_wait_for_move() -> None:
+    harness = ClientHarness()
+    harness.call("x", GetGroup(GROUP, MovePolicy.WAIT), timeout_ms=500)
+    harness.open_session()
+    harness.refuse_command(harness.take_command(commands.Pin), "MoveInProgress")
+    harness.advance(500)
+    assert harness.failure_reason("x") == "DeadlineReached"
+    assert harness.replies["x"].definite is True
 
 
-def test_a_group_in_a_store_is_brought_to_the_near_node_first() -> None:
-    s = Script()
-    s.call("x", GetGroup(G, near=NodeName("n1")))
-    s.routed(PUT, address=Peer(""))
-    s.open()
-    replicate = s.body(c.Replicate)  # the store keeps its copy
-    assert replicate.body == c.Replicate(G, NodeName("n1"))
-    s.answer(replicate, a.ReplicaAccepted(G, CopyId(0, 8, 0), 8))
-    query = s.take(c.Await)
+def test_get_replicates_stored_group_to_near_node() -> None:
+    harness = ClientHarness()
+    harness.call("x", GetGroup(GROUP, near=NodeName("n1")))
+    harness.answer_locate(PUT, address=Peer(""))
+    harness.open_session()
+    replicate = harness.take_command(commands.Replicate)  # the store keeps its copy
+    assert replicate.body == commands.Replicate(GROUP, NodeName("n1"))
+    harness.answer_command(replicate, answers.ReplicaAccepted(GROUP, CopyId(0, 8, 0), 8))
+    query = harness.take_message(commands.Await)
     assert (query.want, query.copy) == ("readable", CopyId(0, 8, 0))
-    s.tell(query.token, a.Awaited(G, "readable", 1, 9, Reason.NONE), revision=9)
-    s.pass_ms(30)
-    s.routed(PUT, copy=CopyId(0, 8, 0), revision=9)
-    s.step(blocks_of(s.take(r.Read), PUT))
-    assert isinstance(s.replies["x"], Done)
+    harness.answer_query(
+        query.token, answers.Awaited(GROUP, "readable", 1, 9, Reason.NONE), revision=9
+    )
+    harness.advance(30)
+    harness.answer_locate(PUT, copy=CopyId(0, 8, 0), revision=9)
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    assert isinstance(harness.replies["x"], Done)
 
 
 @pytest.mark.parametrize("outcome", ["readable", "gone"])
-def test_only_failed_loads_from_a_store_use_up_the_attempts(outcome: str) -> None:
-    s = Script()
-    s.call("x", GetGroup(G))
-    s.routed(PUT, address=Peer(""))
-    s.open()
-    for revision in range(8, 7 + s.client.config.route_attempts):
-        s.answer(s.body(c.Replicate), a.ReplicaAccepted(G, CopyId(0, revision, 0), revision))
-        s.tell(
-            s.take(c.Await).token,
-            a.Awaited(G, outcome, 1, revision, Reason.NONE),
+def test_only_failed_store_loads_use_attempts(outcome: str) -> None:
+    harness = ClientHarness()
+    harness.call("x", GetGroup(GROUP))
+    harness.answer_locate(PUT, address=Peer(""))
+    harness.open_session()
+    for revision in range(8, 7 + harness.client.config.route_attempts):
+        harness.answer_command(
+            harness.take_command(commands.Replicate),
+            answers.ReplicaAccepted(GROUP, CopyId(0, revision, 0), revision),
+        )
+        harness.answer_query(
+            harness.take_message(commands.Await).token,
+            answers.Awaited(GROUP, outcome, 1, revision, Reason.NONE),
             revision=revision,
         )
         if outcome == "gone":
-            s.pass_ms(100)
-        s.routed(PUT, address=Peer(""), revision=revision)
+            harness.advance(100)
+        harness.answer_locate(PUT, address=Peer(""), revision=revision)
     if outcome == "gone":
-        assert s.failed("x") == "AttemptsUsed"
+        assert harness.failure_reason("x") == "AttemptsUsed"
     else:
-        assert s.body(c.Replicate).body.group == G
+        assert harness.take_command(commands.Replicate).body.group == GROUP
 
 
-def test_a_pin_on_a_group_in_a_store_is_released_before_it_is_brought() -> None:
-    s, pin = pinning()
-    s.answer(pin, pinned(pin, PUT, address=Peer("")))
-    assert s.body(c.Unpin).sequence < s.body(c.Replicate).sequence
+def test_pin_on_store_copy_is_released_before_load() -> None:
+    harness, pin = start_pinning_get()
+    harness.answer_command(pin, make_pinned(pin, PUT, address=Peer("")))
+    assert (
+        harness.take_command(commands.Unpin).sequence
+        < harness.take_command(commands.Replicate).sequence
+    )
 
 
-def test_while_the_near_node_has_no_room_only_the_deadline_ends_the_wait() -> None:
+def test_store_load_keeps_retrying_while_node_is_full() -> None:
     """`NoSpace` from the preferred node uses no attempt, so only the deadline ends the wait."""
-    s = Script(route_attempts=2)
-    s.call("x", GetGroup(G, near=NodeName("n1")))
+    harness = ClientHarness(route_attempts=2)
+    harness.call("x", GetGroup(GROUP, near=NodeName("n1")))
     for attempt in range(6):
-        s.routed(PUT, address=Peer(""))
+        harness.answer_locate(PUT, address=Peer(""))
         if not attempt:
-            s.open()
-        s.refuse(s.body(c.Replicate), "NoSpace", retry_after_ms=20)
-        s.pass_ms(1_000)
-    assert "x" not in s.replies
+            harness.open_session()
+        harness.refuse_command(
+            harness.take_command(commands.Replicate), "NoSpace", retry_after_ms=20
+        )
+        harness.advance(1_000)
+    assert "x" not in harness.replies
 
 
-def test_a_group_in_a_store_comes_where_the_directory_chooses_if_no_node_is_near() -> None:
-    s = Script()
-    s.call("x", GetGroup(G))
-    s.routed(PUT, address=Peer(""))
-    s.open()
-    replicate = s.body(c.Replicate)
-    assert replicate.body == c.Replicate(G, NodeName(""))
-    s.refuse(replicate, "NodeNotReady")
-    s.pass_ms(1_000)
-    s.routed(PUT)
-    s.step(blocks_of(s.take(r.Read), PUT))
-    assert s.replies["x"].value.data == PUT.data, "NodeNotReady must be retried, as it is for a put"
+def test_directory_picks_load_target_without_near_node() -> None:
+    harness = ClientHarness()
+    harness.call("x", GetGroup(GROUP))
+    harness.answer_locate(PUT, address=Peer(""))
+    harness.open_session()
+    replicate = harness.take_command(commands.Replicate)
+    assert replicate.body == commands.Replicate(GROUP, NodeName(""))
+    harness.refuse_command(replicate, "NodeNotReady")
+    harness.advance(1_000)
+    harness.answer_locate(PUT)
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    assert harness.replies["x"].value.data == PUT.data, (
+        "NodeNotReady must be retried, as it is for a put"
+    )
 
 
-def test_a_cancelled_read_releases_its_pin() -> None:
-    s, pin = pinning()
-    s.answer(pin, pinned(pin, PUT))
-    s.cancel("x")
-    assert s.failed("x") == "Cancelled"
-    assert not s.client.state.exchanges
-    released(s)
+def test_cancelled_get_releases_pin() -> None:
+    harness, pin = start_pinning_get()
+    harness.answer_command(pin, make_pinned(pin, PUT))
+    harness.cancel("x")
+    assert harness.failure_reason("x") == "Cancelled"
+    assert not harness.client.state.exchanges
+    expect_unpin(harness)
 
 
-def test_a_pin_that_arrives_after_the_cancel_is_released() -> None:
-    s, pin = pinning()
-    s.cancel("x")
-    assert s.failed("x") == "DeadlineReached"
-    s.answer(s.body(c.Cancel), pinned(pin, PUT))
-    released(s)
+def test_pin_granted_after_cancel_is_released() -> None:
+    harness, pin = start_pinning_get()
+    harness.cancel("x")
+    assert harness.failure_reason("x") == "DeadlineReached"
+    harness.answer_command(harness.take_command(commands.Cancel), make_pinned(pin, PUT))
+    expect_unpin(harness)
 
 
 @pytest.mark.parametrize("has_pin", [True, False])
-def test_a_read_that_loses_its_session_begins_anew_in_the_next(has_pin: bool) -> None:
-    s, pin = pinning()
+def test_get_restarts_in_new_session_after_expiry(has_pin: bool) -> None:
+    harness, pin = start_pinning_get()
     if has_pin:
-        s.answer(pin, pinned(pin, PUT))
-        s.pass_ms(3_000)
-        s.tell(s.take(c.KeepAlive).token, a.Refused(Refusal("SessionEnded"), 9), revision=9)
+        harness.answer_command(pin, make_pinned(pin, PUT))
+        harness.advance(3_000)
+        harness.answer_query(
+            harness.take_message(commands.KeepAlive).token,
+            answers.Refused(Refusal("SessionEnded"), 9),
+            revision=9,
+        )
     else:
-        s.refuse(pin, "SessionEnded")
-    assert not s.client.state.holds
-    s.pass_ms(100)
-    s.open(session=8)
-    again = s.body(c.Pin)
-    s.answer(again, pinned(again, PUT))
-    s.step(blocks_of(s.take(r.Read), PUT))
-    assert s.replies["x"].value.hold == hold_of(again)
+        harness.refuse_command(pin, "SessionEnded")
+    assert not harness.client.state.holds
+    harness.advance(100)
+    harness.open_session(session=8)
+    again = harness.take_command(commands.Pin)
+    harness.answer_command(again, make_pinned(again, PUT))
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    assert harness.replies["x"].value.hold == hold_of(again)
     assert hold_of(again).session == 8
-    assert s.none_sent(c.Unpin)
+    assert harness.none_sent(commands.Unpin)
 
 
-def test_a_session_that_was_closed_by_the_caller_is_not_followed_by_another() -> None:
-    s, pin = pinning()
-    s.answer(pin, pinned(pin, PUT))
-    s.call("bye", CloseSessionOp())
-    s.tell(s.take(c.CloseSession).token, a.SessionClosed(SessionId(7), 1))
-    assert s.failed("x") == "SessionEnded"
+def test_closing_session_fails_pending_get() -> None:
+    harness, pin = start_pinning_get()
+    harness.answer_command(pin, make_pinned(pin, PUT))
+    harness.call("bye", CloseSessionOp())
+    harness.answer_query(
+        harness.take_message(commands.CloseSession).token, answers.SessionClosed(SessionId(7), 1)
+    )
+    assert harness.failure_reason("x") == "SessionEnded"
 
 
-def cached(**changes: Any) -> Script:
+def start_with_cached_route(**changes: Any) -> ClientHarness:
     """Return a harness that has read the group once, so that its route is cached."""
-    s = begun(**changes)
-    s.step(blocks_of(s.take(r.Read), PUT))
-    s.replies.clear()
-    s.sent.clear()
-    return s
+    harness = start_routed_get(**changes)
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    harness.replies.clear()
+    harness.sent.clear()
+    return harness
 
 
-SHY = BreakerLimits(failures=1, pause_ms=60_000)
+ONE_FAILURE_BREAKER = BreakerLimits(failures=1, pause_ms=60_000)
 
 
-def without_directory(s: Script) -> None:
+def open_directory_breaker(harness: ClientHarness) -> None:
     """Let one call time out, so that the directory's circuit breaker opens."""
-    s.call("silence", Do(c.ReleaseRequest("r")), timeout_ms=400)
-    s.pass_ms(400)
-    s.sent.clear()
+    harness.call("silence", Do(commands.ReleaseRequest("r")), timeout_ms=400)
+    harness.advance(400)
+    harness.sent.clear()
 
 
-def test_without_a_directory_known_routes_are_read_on() -> None:
-    s = cached(breaker=SHY)
-    without_directory(s)
-    s.call("put", PUT)
-    assert s.failed("put") == "BreakerOpen"
-    s.call("y", GetGroup(G))
-    s.step(blocks_of(s.take(r.Read), PUT))
-    assert s.replies["y"].value.data == PUT.data
-    s.call("z", GetGroup(G, keep_pin=True))
-    assert s.failed("z") == "BreakerOpen"
+def test_cached_routes_serve_gets_without_directory() -> None:
+    harness = start_with_cached_route(breaker=ONE_FAILURE_BREAKER)
+    open_directory_breaker(harness)
+    harness.call("put", PUT)
+    assert harness.failure_reason("put") == "BreakerOpen"
+    harness.call("y", GetGroup(GROUP))
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    assert harness.replies["y"].value.data == PUT.data
+    harness.call("z", GetGroup(GROUP, keep_pin=True))
+    assert harness.failure_reason("z") == "BreakerOpen"
 
 
-def test_local_only_reads_by_the_cached_route_at_the_near_node() -> None:
-    s = cached(degradation=Degradation.LOCAL_ONLY, near=NodeName("n1"), breaker=SHY)
-    without_directory(s)
-    s.call("y", GetGroup(G))
-    s.step(blocks_of(s.take(r.Read), PUT))
-    assert s.replies["y"].value.data == PUT.data
+def test_local_only_mode_reads_from_near_node() -> None:
+    harness = start_with_cached_route(
+        degradation=Degradation.LOCAL_ONLY, near=NodeName("n1"), breaker=ONE_FAILURE_BREAKER
+    )
+    open_directory_breaker(harness)
+    harness.call("y", GetGroup(GROUP))
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    assert harness.replies["y"].value.data == PUT.data
 
 
 @pytest.mark.parametrize(
     ("near", "op"),
     [
-        ("n2", GetGroup(G)),
+        ("n2", GetGroup(GROUP)),
         ("n1", GetGroup(GroupId(b"unknown." * 2))),
-        ("n1", GetGroup(G, keep_pin=True)),
+        ("n1", GetGroup(GROUP, keep_pin=True)),
     ],
     ids=["other node", "unknown", "pin wanted"],
 )
-def test_local_only_refuses_what_is_not_there(near: str, op: GetGroup) -> None:
-    s = cached(degradation=Degradation.LOCAL_ONLY, near=NodeName(near), breaker=SHY)
-    without_directory(s)
-    s.call("y", op)
-    assert s.failed("y") == "Degraded"
-    s.call("z", Do(c.Evict(G)))
-    assert s.failed("z") == "Degraded"
+def test_local_only_mode_refuses_nonlocal_calls(near: str, op: GetGroup) -> None:
+    harness = start_with_cached_route(
+        degradation=Degradation.LOCAL_ONLY, near=NodeName(near), breaker=ONE_FAILURE_BREAKER
+    )
+    open_directory_breaker(harness)
+    harness.call("y", op)
+    assert harness.failure_reason("y") == "Degraded"
+    harness.call("z", Do(commands.Evict(GROUP)))
+    assert harness.failure_reason("z") == "Degraded"
 
 
-def test_local_only_stops_waiting_for_a_pin_when_the_directory_goes_silent() -> None:
-    s = cached(degradation=Degradation.LOCAL_ONLY, near=NodeName("n1"), breaker=SHY)
-    s.call("y", GetGroup(G, MovePolicy.WAIT))
-    s.open()
-    pin = s.body(c.Pin)
-    s.pass_ms(300)
-    s.step(blocks_of(s.take(r.Read), PUT))
-    assert isinstance(s.replies["y"], Done)
-    s.answer(pin, pinned(pin, PUT))  # the pin was granted after all
-    released(s)
+def test_local_only_mode_skips_pin_if_directory_is_silent() -> None:
+    harness = start_with_cached_route(
+        degradation=Degradation.LOCAL_ONLY, near=NodeName("n1"), breaker=ONE_FAILURE_BREAKER
+    )
+    harness.call("y", GetGroup(GROUP, MovePolicy.WAIT))
+    harness.open_session()
+    pin = harness.take_command(commands.Pin)
+    harness.advance(300)
+    harness.step(make_blocks(harness.take_message(requests.Read), PUT))
+    assert isinstance(harness.replies["y"], Done)
+    harness.answer_command(pin, make_pinned(pin, PUT))  # the pin was granted after all
+    expect_unpin(harness)

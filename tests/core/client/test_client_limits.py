@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from pinfold.core import answers as a
-from pinfold.core import commands as c
-from pinfold.core import requests as r
+from pinfold.core import answers as answers
+from pinfold.core import commands as commands
+from pinfold.core import requests as requests
 from pinfold.core.client import Client
 from pinfold.core.client.calls import Ask, AskNode, Do, Done, Failed, GetGroup
 from pinfold.core.client.pacing import BreakerLimits
@@ -22,256 +22,258 @@ from tests.support.client_harness import (
     CLIENT,
     DIRECTORY,
     NODE,
-    Script,
+    ClientHarness,
     hold_of,
-    pinned,
-    put_of,
-    route_of,
+    make_pinned,
+    make_put,
+    make_route,
 )
 
-G = GroupId(b"g" * 16)
-PUT = put_of("p")
-P = PUT.spec.group
+GROUP = GroupId(b"g" * 16)
+PUT = make_put("p")
+PUT_GROUP = PUT.spec.group
 
 
-def referred(command: c.Command, group: GroupId = G) -> a.Referred:
-    return a.Referred(group, hold_of(command), 3)
+def make_referred(command: commands.Command, group: GroupId = GROUP) -> answers.Referred:
+    return answers.Referred(group, hold_of(command), 3)
 
 
-def test_a_query_is_filled_in_asked_and_answered() -> None:
-    s = Script()
-    s.call("q", Ask(c.Locate(Peer(""), "", (P,))))
-    query = s.take(c.Locate)
-    assert (query.client, query.groups) == (CLIENT, (P,))
-    answer = a.Located((route_of(PUT),), ())
-    s.tell(query.token, answer, revision=5)
-    assert s.replies["q"] == Done(answer, 1, 5)
-    assert s.client.state.routes[P].route == route_of(PUT)
+def test_locate_query_is_sent_and_its_route_cached() -> None:
+    harness = ClientHarness()
+    harness.call("q", Ask(commands.Locate(Peer(""), "", (PUT_GROUP,))))
+    query = harness.take_message(commands.Locate)
+    assert (query.client, query.groups) == (CLIENT, (PUT_GROUP,))
+    answer = answers.Located((make_route(PUT),), ())
+    harness.answer_query(query.token, answer, revision=5)
+    assert harness.replies["q"] == Done(answer, 1, 5)
+    assert harness.client.state.routes[PUT_GROUP].route == make_route(PUT)
 
 
-def test_an_answer_older_than_one_that_was_used_is_asked_again() -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
-    s.open()
-    command = s.body(c.Ref)
-    s.call("q", Ask(c.Locate(Peer(""), "", (P,))))
-    query = s.take(c.Locate)
-    s.answer(command, a.Referred(G, hold_of(command), revision=10))
-    s.tell(query.token, a.Located((), ()), revision=9)
-    assert "q" not in s.replies
-    s.pass_ms(100)
-    again = s.take(c.Locate)
-    s.tell(again.token, a.Located((), ()), revision=10)
-    assert s.replies["q"].revision == 10
+def test_query_is_retried_after_outdated_response() -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.open_session()
+    command = harness.take_command(commands.Ref)
+    harness.call("q", Ask(commands.Locate(Peer(""), "", (PUT_GROUP,))))
+    query = harness.take_message(commands.Locate)
+    harness.answer_command(command, answers.Referred(GROUP, hold_of(command), revision=10))
+    harness.answer_query(query.token, answers.Located((), ()), revision=9)
+    assert "q" not in harness.replies
+    harness.advance(100)
+    again = harness.take_message(commands.Locate)
+    harness.answer_query(again.token, answers.Located((), ()), revision=10)
+    assert harness.replies["q"].revision == 10
 
 
-def test_an_older_term_is_older_whatever_its_revision() -> None:
-    s = Script()
-    s.call("p", Ask(c.Status(Peer(""), "")))
-    status = a.StatusReport((), 0, 0, 0, 0, "store", ())
-    s.tell(s.take(c.Status).token, status, revision=5, term=3)
-    s.call("q", Ask(c.Status(Peer(""), "")))
-    s.tell(s.take(c.Status).token, status, revision=50, term=2)
-    assert "q" not in s.replies
-    assert s.client.state.counters["old_answers"] == 1
+def test_response_from_older_term_is_ignored() -> None:
+    harness = ClientHarness()
+    harness.call("p", Ask(commands.Status(Peer(""), "")))
+    status = answers.StatusReport((), 0, 0, 0, 0, "store", ())
+    harness.answer_query(harness.take_message(commands.Status).token, status, revision=5, term=3)
+    harness.call("q", Ask(commands.Status(Peer(""), "")))
+    harness.answer_query(harness.take_message(commands.Status).token, status, revision=50, term=2)
+    assert "q" not in harness.replies
+    assert harness.client.state.counters["old_answers"] == 1
 
 
-def test_a_query_that_is_not_answered_fails_definitely_for_it_changes_nothing() -> None:
+def test_query_timeout_is_definite_failure() -> None:
     """A query changes nothing, so its timeout is a definite failure."""
-    s = Script()
-    s.call("q", Ask(c.Status(Peer(""), "")), timeout_ms=400)
-    s.pass_ms(400)
-    assert s.failed("q") == "DeadlineReached"
-    assert s.replies["q"].definite is True
+    harness = ClientHarness()
+    harness.call("q", Ask(commands.Status(Peer(""), "")), timeout_ms=400)
+    harness.advance(400)
+    assert harness.failure_reason("q") == "DeadlineReached"
+    assert harness.replies["q"].definite is True
 
 
-def test_an_await_is_asked_in_slices_until_it_ends() -> None:
-    s = Script(await_slice_ms=1_000)
-    s.call("w", Ask(c.Await(Peer(""), "", "readable", G)), timeout_ms=10_000)
-    timeout = a.Awaited(G, "timeout", 0, 0, Reason.NONE)
+def test_await_is_resent_in_slices_until_done() -> None:
+    harness = ClientHarness(await_slice_ms=1_000)
+    harness.call("w", Ask(commands.Await(Peer(""), "", "readable", GROUP)), timeout_ms=10_000)
+    timeout = answers.Awaited(GROUP, "timeout", 0, 0, Reason.NONE)
     for _ in range(3):
-        query = s.take(c.Await)
+        query = harness.take_message(commands.Await)
         assert query.timeout_ms == 1_000
-        s.pass_ms(1_000)
-        s.tell(query.token, timeout)
-    query = s.take(c.Await)
-    s.tell(query.token, a.Awaited(G, "readable", 1, 2, Reason.NONE))
-    assert s.replies["w"].value.outcome == "readable"
+        harness.advance(1_000)
+        harness.answer_query(query.token, timeout)
+    query = harness.take_message(commands.Await)
+    harness.answer_query(query.token, answers.Awaited(GROUP, "readable", 1, 2, Reason.NONE))
+    assert harness.replies["w"].value.outcome == "readable"
 
 
-def test_an_await_with_a_time_of_its_own_answers_timeout_and_does_not_fail() -> None:
-    s = Script()
-    s.call("w", Ask(c.Await(Peer(""), "", "gone", G, timeout_ms=500)))
-    query = s.take(c.Await)
+def test_await_with_own_timeout_returns_timeout_outcome() -> None:
+    harness = ClientHarness()
+    harness.call("w", Ask(commands.Await(Peer(""), "", "gone", GROUP, timeout_ms=500)))
+    query = harness.take_message(commands.Await)
     assert query.timeout_ms == 500
-    s.pass_ms(500)
-    s.tell(query.token, a.Awaited(G, "timeout", 0, 0, Reason.NONE))
-    assert s.replies["w"].value.outcome == "timeout"
+    harness.advance(500)
+    harness.answer_query(query.token, answers.Awaited(GROUP, "timeout", 0, 0, Reason.NONE))
+    assert harness.replies["w"].value.outcome == "timeout"
 
 
-def test_a_question_to_a_node() -> None:
-    s = Script()
-    s.call("n", AskNode(NODE, r.NodeStat(Peer(""), "")))
-    stat = s.take(r.NodeStat)
-    answer = r.NodeStatus(NodeName("n1"), stat.token, "b", 1, 1, 1, (), 0, (), ())
-    s.step(answer)
-    assert s.replies["n"] == Done(answer)
+def test_node_query_returns_node_response() -> None:
+    harness = ClientHarness()
+    harness.call("n", AskNode(NODE, requests.NodeStat(Peer(""), "")))
+    stat = harness.take_message(requests.NodeStat)
+    answer = requests.NodeStatus(NodeName("n1"), stat.token, "b", 1, 1, 1, (), 0, (), ())
+    harness.step(answer)
+    assert harness.replies["n"] == Done(answer)
 
 
-def test_at_the_limit_of_calls_a_call_is_refused_but_not_one_that_gives_back() -> None:
-    s = Script(calls_max=2)
+def test_call_limit_refuses_new_calls_but_not_releases() -> None:
+    harness = ClientHarness(calls_max=2)
     for call in range(3):
-        s.call(call, Do(c.Ref(G)))
-    assert s.replies[2] == Failed(Refusal("Overloaded", check="calls_max"), definite=True)
-    s.call("back", Do(c.Unref(HoldId(1, 1, 0))))
-    assert "back" not in s.replies
+        harness.call(call, Do(commands.Ref(GROUP)))
+    assert harness.replies[2] == Failed(Refusal("Overloaded", check="calls_max"), definite=True)
+    harness.call("back", Do(commands.Unref(HoldId(1, 1, 0))))
+    assert "back" not in harness.replies
 
 
-def test_at_the_limit_of_the_queue_or_of_holds_a_command_is_refused() -> None:
-    s = Script(queue_max=1)
-    s.call(1, Do(c.Ref(G)))
-    s.call(2, Do(c.Ref(G)))
-    assert s.replies[2].refusal.check == "queue_max"
-    s = Script(holds_max=1)
-    s.call(1, Do(c.Ref(G)))
-    s.open()
-    command = s.body(c.Ref)
-    s.answer(command, referred(command))
-    s.call(2, Do(c.Ref(G)))
-    assert s.replies[2].refusal.check == "holds_max"
+def test_queue_and_hold_limits_refuse_commands() -> None:
+    harness = ClientHarness(queue_max=1)
+    harness.call(1, Do(commands.Ref(GROUP)))
+    harness.call(2, Do(commands.Ref(GROUP)))
+    assert harness.replies[2].refusal.check == "queue_max"
+    harness = ClientHarness(holds_max=1)
+    harness.call(1, Do(commands.Ref(GROUP)))
+    harness.open_session()
+    command = harness.take_command(commands.Ref)
+    harness.answer_command(command, make_referred(command))
+    harness.call(2, Do(commands.Ref(GROUP)))
+    assert harness.replies[2].refusal.check == "holds_max"
 
 
-def test_the_rate_limit_refuses_and_says_when_to_come_again() -> None:
-    s = Script(calls_per_s=10, calls_burst=2)
+def test_rate_limit_refuses_with_retry_delay() -> None:
+    harness = ClientHarness(calls_per_s=10, calls_burst=2)
     for call in range(3):
-        s.call(call, Do(c.Ref(G)))
-    assert s.replies[2] == Failed(Refusal("RateLimited", retry_after_ms=100), definite=True)
-    s.pass_ms(100)
-    s.call("later", Do(c.Ref(G)))
-    assert "later" not in s.replies
+        harness.call(call, Do(commands.Ref(GROUP)))
+    assert harness.replies[2] == Failed(Refusal("RateLimited", retry_after_ms=100), definite=True)
+    harness.advance(100)
+    harness.call("later", Do(commands.Ref(GROUP)))
+    assert "later" not in harness.replies
 
 
-def test_a_call_id_in_use_is_the_callers_bug() -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
+def test_duplicate_call_id_raises_value_error() -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
     with pytest.raises(ValueError, match="in use"):
-        s.call("x", Do(c.Ref(G)))
+        harness.call("x", Do(commands.Ref(GROUP)))
 
 
-@pytest.mark.parametrize("body", [c.Cancel(), c.Batch(()), c.Batch((c.Cancel(),))])
-def test_a_cancel_is_the_machines_own_and_an_empty_batch_is_nothing(body: c.Body | c.Batch) -> None:
-    s = Script()
-    s.call("x", Do(body))
-    assert s.failed("x") == "BadRequest"
+@pytest.mark.parametrize(
+    "body", [commands.Cancel(), commands.Batch(()), commands.Batch((commands.Cancel(),))]
+)
+def test_explicit_cancel_and_empty_batch_are_refused(body: commands.Body | commands.Batch) -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(body))
+    assert harness.failure_reason("x") == "BadRequest"
 
 
 BREAKER = BreakerLimits(failures=3, pause_ms=500, spacing_ms=1, probe_ms=300)
 
 
-def test_a_silent_directory_opens_its_breaker_and_new_calls_are_refused_at_once() -> None:
-    s = Script(breaker=BREAKER)
-    s.call("x", Do(c.Ref(G)), timeout_ms=60_000)
-    while not s.client.state.counters.get("breakers_opened"):
-        s.pass_ms(50)
-    s.call("y", Do(c.Ref(G)))
-    reply = s.replies["y"]
+def test_silent_directory_opens_breaker_and_calls_fail_fast() -> None:
+    harness = ClientHarness(breaker=BREAKER)
+    harness.call("x", Do(commands.Ref(GROUP)), timeout_ms=60_000)
+    while not harness.client.state.counters.get("breakers_opened"):
+        harness.advance(50)
+    harness.call("y", Do(commands.Ref(GROUP)))
+    reply = harness.replies["y"]
     assert (reply.refusal.reason, reply.definite) == ("BreakerOpen", True)
     assert 0 < reply.refusal.retry_after_ms <= 500
-    s.sent.clear()
-    s.pass_ms(400)
-    assert not s.sent
-    s.pass_ms(200)
-    s.open()  # answers the breaker's probe
-    command = s.body(c.Ref)
-    s.answer(command, referred(command))
-    assert isinstance(s.replies["x"], Done)
-    assert not s.client.state.breakers
+    harness.sent.clear()
+    harness.advance(400)
+    assert not harness.sent
+    harness.advance(200)
+    harness.open_session()  # answers the breaker's probe
+    command = harness.take_command(commands.Ref)
+    harness.answer_command(command, make_referred(command))
+    assert isinstance(harness.replies["x"], Done)
+    assert not harness.client.state.breakers
 
 
-@pytest.mark.parametrize("patient", [True, False])
-def test_what_gives_back_is_taken_while_the_breaker_is_open_and_sent_when_it_lets_it_through(
-    patient: bool,
-) -> None:
+@pytest.mark.parametrize("caller_waits", [True, False])
+def test_release_is_queued_while_breaker_is_open(caller_waits: bool) -> None:
     """A release must be accepted even while the breaker is open.
 
     It is sent once the breaker allows it, whether or not the caller is still waiting.
     """
-    s = Script(breaker=BREAKER)
-    s.call("x", Do(c.Ref(G)))
-    s.open()
-    command = s.body(c.Ref)
-    s.answer(command, referred(command))
+    harness = ClientHarness(breaker=BREAKER)
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.open_session()
+    command = harness.take_command(commands.Ref)
+    harness.answer_command(command, make_referred(command))
     hold = hold_of(command)
     for _ in range(3):
-        s.step(PeerUnreachable(DIRECTORY))
-        s.pass_ms(5)
-    s.call("y", Do(c.Ref(G)))
-    assert s.failed("y") == "BreakerOpen"
-    s.sent.clear()
-    s.call("z", Do(c.Unref(hold)), timeout_ms=60_000 if patient else 100)
-    assert s.none_sent(c.Command)
-    s.pass_ms(150)
-    assert ("z" in s.replies) is not patient
-    s.pass_ms(1_000)
-    release = s.body(c.Unref)
-    assert release.body == c.Unref(hold)
-    s.answer(release, a.Released(G, hold, 4))
-    assert isinstance(s.replies["z"], Done if patient else Failed)
-    assert not s.client.state.holds
+        harness.step(PeerUnreachable(DIRECTORY))
+        harness.advance(5)
+    harness.call("y", Do(commands.Ref(GROUP)))
+    assert harness.failure_reason("y") == "BreakerOpen"
+    harness.sent.clear()
+    harness.call("z", Do(commands.Unref(hold)), timeout_ms=60_000 if caller_waits else 100)
+    assert harness.none_sent(commands.Command)
+    harness.advance(150)
+    assert ("z" in harness.replies) is not caller_waits
+    harness.advance(1_000)
+    release = harness.take_command(commands.Unref)
+    assert release.body == commands.Unref(hold)
+    harness.answer_command(release, answers.Released(GROUP, hold, 4))
+    assert isinstance(harness.replies["z"], Done if caller_waits else Failed)
+    assert not harness.client.state.holds
 
 
-def test_the_wires_word_counts_as_a_failure_and_is_no_proof() -> None:
+def test_unreachable_event_counts_as_breaker_failure() -> None:
     """`PeerUnreachable` opens the breaker, but the pending call can still succeed."""
-    s = Script(breaker=BREAKER)
-    s.call("x", Do(c.Ref(G)))
+    harness = ClientHarness(breaker=BREAKER)
+    harness.call("x", Do(commands.Ref(GROUP)))
     for _ in range(3):
-        s.step(PeerUnreachable(DIRECTORY))
-        s.pass_ms(5)
-    s.call("y", Do(c.Ref(G)))
-    assert s.failed("y") == "BreakerOpen"
-    s.pass_ms(1_000)
-    s.open()
-    command = s.body(c.Ref)
-    s.answer(command, referred(command))
-    assert isinstance(s.replies["x"], Done)
+        harness.step(PeerUnreachable(DIRECTORY))
+        harness.advance(5)
+    harness.call("y", Do(commands.Ref(GROUP)))
+    assert harness.failure_reason("y") == "BreakerOpen"
+    harness.advance(1_000)
+    harness.open_session()
+    command = harness.take_command(commands.Ref)
+    harness.answer_command(command, make_referred(command))
+    assert isinstance(harness.replies["x"], Done)
 
 
-def test_what_waits_for_a_peer_that_was_away_is_sent_when_it_is_back() -> None:
-    s = Script(breaker=BREAKER)
-    s.call("x", Do(c.Ref(G)))
-    s.call("ask", Ask(c.Status(CLIENT, "")))
+def test_pending_requests_are_resent_when_peer_returns() -> None:
+    harness = ClientHarness(breaker=BREAKER)
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.call("ask", Ask(commands.Status(CLIENT, "")))
     for _ in range(9):
-        s.step(PeerUnreachable(DIRECTORY))
-        s.pass_ms(60)
-        s.sent.clear()
-    s.step(PeerReturned(DIRECTORY))
-    s.open()
-    s.take(c.Status)
-    s.body(c.Ref)
-    s.step(PeerUnreachable(DIRECTORY))
-    s.sent.clear()
-    s.step(PeerReturned(DIRECTORY))
-    s.body(c.Ref)
+        harness.step(PeerUnreachable(DIRECTORY))
+        harness.advance(60)
+        harness.sent.clear()
+    harness.step(PeerReturned(DIRECTORY))
+    harness.open_session()
+    harness.take_message(commands.Status)
+    harness.take_command(commands.Ref)
+    harness.step(PeerUnreachable(DIRECTORY))
+    harness.sent.clear()
+    harness.step(PeerReturned(DIRECTORY))
+    harness.take_command(commands.Ref)
 
 
-def test_the_next_address_of_a_directory_is_tried_when_one_does_not_answer() -> None:
-    s = Script()
+def test_client_tries_next_directory_address_on_timeout() -> None:
+    harness = ClientHarness()
     two = (DIRECTORY, Peer("directory/other"))
-    s.client = Client(s.client.config.__class__(CLIENT, two, "boot"))
-    s.call("x", Do(c.Ref(G)))
-    s.pass_ms(1_000)
-    assert [target for target, _ in s.sent][:2] == list(two)
+    harness.client = Client(harness.client.config.__class__(CLIENT, two, "boot"))
+    harness.call("x", Do(commands.Ref(GROUP)))
+    harness.advance(1_000)
+    assert [target for target, _ in harness.sent][:2] == list(two)
 
 
-def test_retries_of_all_calls_together_stay_within_the_budget() -> None:
-    s = Script(batch_max=1, retries_per_s=1, retries_burst=5, breaker=BreakerLimits(failures=10**6))
+def test_total_retries_stay_within_budget() -> None:
+    harness = ClientHarness(
+        batch_max=1, retries_per_s=1, retries_burst=5, breaker=BreakerLimits(failures=10**6)
+    )
     for call in range(10):
-        s.call(call, Do(c.Ref(G)), timeout_ms=60_000)
-    s.open()
-    s.pass_ms(10_000)
-    refs = [m for _, m in s.sent if isinstance(m, c.Command)]
+        harness.call(call, Do(commands.Ref(GROUP)), timeout_ms=60_000)
+    harness.open_session()
+    harness.advance(10_000)
+    refs = [message for _, message in harness.sent if isinstance(message, commands.Command)]
     assert 10 + 10 <= len(refs) <= 10 + 5 + 10 + 1
-    assert s.client.state.counters["retries"] <= 16
+    assert harness.client.state.counters["retries"] <= 16
 
 
 @pytest.mark.parametrize(
@@ -283,64 +285,77 @@ def test_retries_of_all_calls_together_stay_within_the_budget() -> None:
         (Degradation.LOCAL_ONLY, "Degraded", ""),
     ],
 )
-def test_degradation_is_a_policy(mode: Degradation, reason: str, action: str) -> None:
-    s = Script(breaker=BREAKER, degradation=mode)
-    s.call("x", Do(c.Ref(G)), timeout_ms=60_000)
-    while not s.client.state.counters.get("breakers_opened"):
-        s.pass_ms(50)
-    s.call("y", GetGroup(G))
-    assert (s.failed("y"), s.replies["y"].action) == (reason, action)
+def test_degradation_mode_selects_refusal_and_action(
+    mode: Degradation, reason: str, action: str
+) -> None:
+    harness = ClientHarness(breaker=BREAKER, degradation=mode)
+    harness.call("x", Do(commands.Ref(GROUP)), timeout_ms=60_000)
+    while not harness.client.state.counters.get("breakers_opened"):
+        harness.advance(50)
+    harness.call("y", GetGroup(GROUP))
+    assert (harness.failure_reason("y"), harness.replies["y"].action) == (reason, action)
 
 
-def test_recompute_is_advised_where_the_group_moves_and_the_caller_prefers_it() -> None:
-    s = Script()
-    s.call("x", GetGroup(G, MovePolicy.RECOMPUTE))
-    s.open()
-    s.refuse(s.body(c.Pin), "Recompute")
-    assert (s.failed("x"), s.replies["x"].action) == ("Recompute", "recompute")
+def test_recompute_policy_advises_recompute_during_move() -> None:
+    harness = ClientHarness()
+    harness.call("x", GetGroup(GROUP, MovePolicy.RECOMPUTE))
+    harness.open_session()
+    harness.refuse_command(harness.take_command(commands.Pin), "Recompute")
+    assert (harness.failure_reason("x"), harness.replies["x"].action) == ("Recompute", "recompute")
 
 
-def test_routes_are_bounded_and_the_least_recently_used_goes() -> None:
-    s = Script(routes_max=2)
-    puts = [put_of(name) for name in ("a", "b", "c")]
+def test_route_cache_evicts_least_recently_used() -> None:
+    harness = ClientHarness(routes_max=2)
+    puts = [make_put(name) for name in ("a", "b", "c")]
     for index, put in enumerate(puts):
-        s.call(index, Do(c.Pin(put.spec.group)))
+        harness.call(index, Do(commands.Pin(put.spec.group)))
         if index == 0:
-            s.open()
-        command = s.body(c.Pin)
-        s.answer(command, pinned(command, put))
-    assert list(s.client.state.routes) == [put.spec.group for put in puts[1:]]
+            harness.open_session()
+        command = harness.take_command(commands.Pin)
+        harness.answer_command(command, make_pinned(command, put))
+    assert list(harness.client.state.routes) == [put.spec.group for put in puts[1:]]
 
 
 @pytest.mark.parametrize("newest", [(1, 9), (2, 1)])
-def test_an_older_route_does_not_replace_a_newer_one(newest: tuple[int, int]) -> None:
+def test_older_route_does_not_replace_newer_route(newest: tuple[int, int]) -> None:
     """Revisions are compared only within a term."""
     term, revision = newest
-    s = Script(batch_max=1)
+    harness = ClientHarness(batch_max=1)
     for call in (1, 2):
-        s.call(call, Do(c.Pin(P)))
-    s.open()
-    first, second = s.body(c.Pin), s.body(c.Pin)
-    newer, older = route_of(PUT, CopyId(0, 9, 0)), route_of(PUT, CopyId(0, 5, 0))
-    s.answer(second, a.Pinned(P, newer, hold_of(second), revision), term=term)
-    s.answer(first, a.Pinned(P, older, hold_of(first), 5), term=1)
-    assert s.client.state.routes[P].route == newer
+        harness.call(call, Do(commands.Pin(PUT_GROUP)))
+    harness.open_session()
+    first, second = harness.take_command(commands.Pin), harness.take_command(commands.Pin)
+    newer, older = make_route(PUT, CopyId(0, 9, 0)), make_route(PUT, CopyId(0, 5, 0))
+    harness.answer_command(
+        second, answers.Pinned(PUT_GROUP, newer, hold_of(second), revision), term=term
+    )
+    harness.answer_command(first, answers.Pinned(PUT_GROUP, older, hold_of(first), 5), term=1)
+    assert harness.client.state.routes[PUT_GROUP].route == newer
 
 
-def test_a_route_that_leads_nowhere_still_says_what_is_too_old_to_be_read_nearby() -> None:
+def test_dropped_route_still_rules_out_older_copies() -> None:
     """The dropped route's revision remains the lower bound for reading a local copy."""
-    s = Script()
-    s.call("q", GetGroup(P))
-    s.tell(s.take(c.Locate).token, a.Located((route_of(PUT, CopyId(0, 9, 0)),), ()), revision=9)
-    s.deny(s.take(r.Read), "StaleCopy")
-    s.tell(s.take(c.Locate).token, a.Located((), (a.Missing(P, -1, Reason.NONE),)), revision=10)
-    assert s.failed("q") == "UnknownGroup"
+    harness = ClientHarness()
+    harness.call("q", GetGroup(PUT_GROUP))
+    harness.answer_query(
+        harness.take_message(commands.Locate).token,
+        answers.Located((make_route(PUT, CopyId(0, 9, 0)),), ()),
+        revision=9,
+    )
+    harness.refuse_at_node(harness.take_message(requests.Read), "StaleCopy")
+    harness.answer_query(
+        harness.take_message(commands.Locate).token,
+        answers.Located((), (answers.Missing(PUT_GROUP, -1, Reason.NONE),)),
+        revision=10,
+    )
+    assert harness.failure_reason("q") == "UnknownGroup"
     assert [
-        is_copy_current(s.client.state, P, CopyId(0, revision, 0)) for revision in (8, 9, 10)
+        is_copy_current(harness.client.state, PUT_GROUP, CopyId(0, revision, 0))
+        for revision in (8, 9, 10)
     ] == [False, True, True]
 
 
-class Watched(OrderedDict[Any, Any]):
+class ObservedDict(OrderedDict[Any, Any]):
     """An ordered dictionary that calls `watcher` before each `get` and after each change."""
 
     watcher: Callable[[], object] = staticmethod(lambda: None)
@@ -367,50 +382,54 @@ class Watched(OrderedDict[Any, Any]):
         return found
 
 
-@pytest.mark.parametrize("look", range(5))
-def test_who_asks_in_the_middle_of_a_step_what_may_be_read_nearby_does_not_get_less(
-    look: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("interleaving", range(5))
+def test_stale_copy_is_rejected_during_concurrent_step(
+    interleaving: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another thread may call `is_copy_current` during a step, and must never accept an old copy.
 
     If `interleaving` is 0, the check runs after each change that the step makes. Otherwise the step
     runs before that lookup of the check.
     """
-    old, moved = CopyId(0, 5, 0), a.MoveAccepted(P, CopyId(0, 12, 0), 12, False, 12)
-    s = Script()
-    s.client.state.routes, s.client.state.left = Watched(), Watched()
-    s.call("q", Ask(c.Locate(Peer(""), "", (P,))))
-    s.tell(s.take(c.Locate).token, a.Located((route_of(PUT, CopyId(0, 9, 0)),), ()), revision=9)
-    turn = StepContext(s.client.state, s.client.config, 0)
-    steps = [lambda: update_route_cache(turn, c.Move(P, NodeName("n2")), moved, 1)]
-    steps.append(lambda: cache_route(turn, route_of(PUT, moved.move), NodeName(""), 1, 13))
-    looks = 0
+    old, moved = CopyId(0, 5, 0), answers.MoveAccepted(PUT_GROUP, CopyId(0, 12, 0), 12, False, 12)
+    harness = ClientHarness()
+    harness.client.state.routes, harness.client.state.left = ObservedDict(), ObservedDict()
+    harness.call("q", Ask(commands.Locate(Peer(""), "", (PUT_GROUP,))))
+    harness.answer_query(
+        harness.take_message(commands.Locate).token,
+        answers.Located((make_route(PUT, CopyId(0, 9, 0)),), ()),
+        revision=9,
+    )
+    ctx = StepContext(harness.client.state, harness.client.config, 0)
+    steps = [lambda: update_route_cache(ctx, commands.Move(PUT_GROUP, NodeName("n2")), moved, 1)]
+    steps.append(lambda: cache_route(ctx, make_route(PUT, moved.move), NodeName(""), 1, 13))
+    accesses = 0
 
-    def watch() -> None:
-        nonlocal looks
-        looks += 1
-        if look == 0:
-            monkeypatch.setattr(Watched, "watcher", staticmethod(lambda: None))
-            assert not is_copy_current(s.client.state, P, old)
-            monkeypatch.setattr(Watched, "watcher", staticmethod(watch))
-        elif looks == look:
-            monkeypatch.setattr(Watched, "watcher", staticmethod(lambda: None))
+    def on_table_access() -> None:
+        nonlocal accesses
+        accesses += 1
+        if interleaving == 0:
+            monkeypatch.setattr(ObservedDict, "watcher", staticmethod(lambda: None))
+            assert not is_copy_current(harness.client.state, PUT_GROUP, old)
+            monkeypatch.setattr(ObservedDict, "watcher", staticmethod(on_table_access))
+        elif accesses == interleaving:
+            monkeypatch.setattr(ObservedDict, "watcher", staticmethod(lambda: None))
             step()
 
     for step in steps:
-        looks = 0
-        monkeypatch.setattr(Watched, "watcher", staticmethod(watch))
-        if look == 0:
+        accesses = 0
+        monkeypatch.setattr(ObservedDict, "watcher", staticmethod(on_table_access))
+        if interleaving == 0:
             step()
         else:
-            assert not is_copy_current(s.client.state, P, old)
+            assert not is_copy_current(harness.client.state, PUT_GROUP, old)
 
 
-def test_a_copy_of_the_machine_goes_its_own_way() -> None:
-    s = Script()
-    s.call("x", Do(c.Ref(G)))
-    other = s.client.copy()
-    assert other.state == s.client.state
-    s.open()
-    assert other.state != s.client.state
+def test_copied_client_has_independent_state() -> None:
+    harness = ClientHarness()
+    harness.call("x", Do(commands.Ref(GROUP)))
+    other = harness.client.copy()
+    assert other.state == harness.client.state
+    harness.open_session()
+    assert other.state != harness.client.state
     assert not other.state.session.id

@@ -4,7 +4,7 @@ from pinfold.core.client import pacing
 from pinfold.core.prng import random_below
 
 
-def test_a_drawn_number_is_in_its_range_and_reaches_both_ends() -> None:
+def test_random_below_covers_exactly_its_range() -> None:
     seed, found = 0, set()
     for _ in range(1_000):
         seed, value = random_below(seed, 7)
@@ -12,7 +12,7 @@ def test_a_drawn_number_is_in_its_range_and_reaches_both_ends() -> None:
     assert sorted(found) == list(range(7))
 
 
-def test_the_bound_of_the_pause_grows_and_is_capped_and_the_pause_is_never_nought() -> None:
+def test_backoff_is_positive_and_grows_up_to_cap() -> None:
     longest = []
     for attempt in range(12):
         seed, pauses = 3, []
@@ -25,11 +25,11 @@ def test_the_bound_of_the_pause_grows_and_is_capped_and_the_pause_is_never_nough
     assert longest[7:] > [1_900] * 5
 
 
-def test_a_huge_attempt_is_still_capped() -> None:
+def test_backoff_is_capped_for_huge_attempt_count() -> None:
     assert pacing.compute_backoff_ms(1, 10**9, 20, 2_000)[1] <= 2_000
 
 
-def test_a_bucket_gives_its_burst_then_its_rate() -> None:
+def test_token_bucket_allows_burst_then_steady_rate() -> None:
     bucket = pacing.make_full_bucket(3)
     for _ in range(3):
         bucket, wait = pacing.take_token(bucket, 0, 10, 3)
@@ -40,15 +40,15 @@ def test_a_bucket_gives_its_burst_then_its_rate() -> None:
     assert wait == 0
 
 
-def test_a_bucket_never_holds_more_than_its_burst() -> None:
+def test_token_bucket_never_exceeds_burst() -> None:
     assert pacing.bucket_level(pacing.make_full_bucket(3), 10**9, 10, 3) == 3_000
 
 
-def test_a_bucket_that_does_not_fill_says_to_wait_for_long() -> None:
+def test_zero_rate_token_bucket_waits_forever() -> None:
     _, wait = pacing.take_token(pacing.TokenBucket(0), 0, 0, 3)
     assert wait == pacing.NEVER_MS
 
 
-def test_a_clock_that_goes_back_fills_nothing() -> None:
+def test_token_bucket_ignores_clock_going_backward() -> None:
     bucket = pacing.TokenBucket(500, 1_000)
     assert pacing.bucket_level(bucket, 0, 10, 3) == 500

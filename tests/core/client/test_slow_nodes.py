@@ -8,37 +8,37 @@ from pinfold.core.client.state import ClientConfig, make_initial_state
 
 
 @pytest.fixture
-def turn():
+def ctx():
     config = ClientConfig("client", ("directory",), "boot")
-    turn = StepContext(make_initial_state(config), config, 0)
+    context = StepContext(make_initial_state(config), config, 0)
     for node in ("n1", "n2", "n3"):
-        write(turn, node, [1])
-    return turn
+        record_writes(context, node, [1])
+    return context
 
 
-def write(turn, node, durations, size=256 << 10):
+def record_writes(ctx, node, durations, size=256 << 10):
     """Record one batch of writes that finish in sequence, and return the nodes to avoid."""
-    began = turn.now
+    began = ctx.now
     for ms in durations:
-        turn.now += ms
-        slow_nodes.record_write(turn, node, size, began)
-    return slow_nodes.nodes_to_avoid(turn)
+        ctx.now += ms
+        slow_nodes.record_write(ctx, node, size, began)
+    return slow_nodes.nodes_to_avoid(ctx)
 
 
-def test_a_slow_node_is_avoided_and_tested_again_later(turn):
-    assert write(turn, "n1", [200] * 3) == ("n1",)
-    turn.now += slow_nodes.AVOID_MS
-    assert slow_nodes.nodes_to_avoid(turn) == ()
-    assert write(turn, "n1", [200]) == ("n1",)
-    assert write(turn, "n1", [1]) == ()
+def test_slow_node_is_avoided_and_retried_later(ctx):
+    assert record_writes(ctx, "n1", [200] * 3) == ("n1",)
+    ctx.now += slow_nodes.AVOID_MS
+    assert slow_nodes.nodes_to_avoid(ctx) == ()
+    assert record_writes(ctx, "n1", [200]) == ("n1",)
+    assert record_writes(ctx, "n1", [1]) == ()
 
 
-def test_stalls_long_batches_and_large_chunks_are_not_slow(turn):
-    assert write(turn, "n1", [900, 900, 1, 900]) == ()
-    assert write(turn, "n1", [5] * 500) == ()
-    assert write(turn, "n1", [400] * 5, size=32 << 20) == ()
+def test_stalls_and_large_writes_do_not_mark_node_slow(ctx):
+    assert record_writes(ctx, "n1", [900, 900, 1, 900]) == ()
+    assert record_writes(ctx, "n1", [5] * 500) == ()
+    assert record_writes(ctx, "n1", [400] * 5, size=32 << 20) == ()
 
 
-def test_no_node_is_avoided_if_most_are_slow(turn):
-    write(turn, "n1", [200] * 3)
-    assert write(turn, "n2", [200] * 3) == ()
+def test_no_node_is_avoided_if_most_are_slow(ctx):
+    record_writes(ctx, "n1", [200] * 3)
+    assert record_writes(ctx, "n2", [200] * 3) == ()

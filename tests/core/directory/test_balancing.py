@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from pinfold.client import calls
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.client.calls import Ask, Do, Done, GetGroup
 from pinfold.core.client.routes import is_copy_current
 from pinfold.core.directory import invariants
@@ -19,11 +19,11 @@ NODES = ("n1", "n2", "n3", "n4")
 HOT = range(6)
 
 
-def ids(chain):
+def group_ids_of(chain):
     return tuple(map(group_id, make_keys(chain)))
 
 
-def full_cluster(chain=HOT, size=60, **settings):
+def make_full_cluster(chain=HOT, size=60, **settings):
     cluster = EngineCluster(dict.fromkeys(NODES, size), **settings)
     for number in range(size // 2):
         cluster.serve_request([(number, at) for at in range(10)])
@@ -32,90 +32,93 @@ def full_cluster(chain=HOT, size=60, **settings):
     return cluster
 
 
-def read(cluster, chain, seconds, per_s=10, **options):
+def read_chain(cluster, chain, seconds, per_s=10, **options):
     """Read `chain` repeatedly, and return the number of reads that each node served."""
     served = Counter()
     for _ in range(seconds * per_s):
         served.update(
             cluster.call(ENGINE, GetGroup(group, request="r", **options)).value.route.node
-            for group in ids(chain)
+            for group in group_ids_of(chain)
         )
         cluster.advance(1_000 // per_s)
     return served
 
 
 @pytest.fixture
-def heated():
+def hot_cluster():
     """A full cluster whose hot chain has been replicated to every node."""
-    cluster = full_cluster(balance_mib_per_s=4)
-    read(cluster, HOT, 4)
+    cluster = make_full_cluster(balance_mib_per_s=4)
+    read_chain(cluster, HOT, 4)
     assert cluster.nodes_of(HOT) == [set(NODES)] * len(HOT)
     return cluster
 
 
 @pytest.mark.parametrize("keep_pin", [False, True])
-def test_a_hot_chain_is_served_by_all_nodes(keep_pin):
-    cluster = full_cluster()
-    read(cluster, HOT, 5, 50)
-    served = read(cluster, HOT, 1, 50, keep_pin=keep_pin)
+def test_hot_chain_is_served_by_all_nodes(keep_pin):
+    cluster = make_full_cluster()
+    read_chain(cluster, HOT, 5, 50)
+    served = read_chain(cluster, HOT, 1, 50, keep_pin=keep_pin)
     assert max(served.values()) <= 0.4 * served.total()
     invariants.check_all(cluster.state, cluster.config.directory)
 
 
 @pytest.mark.parametrize("settings", [{}, {"balance_mib_per_s": 0}])
-def test_light_load_or_the_setting_leaves_a_chain_alone(settings):
-    cluster = full_cluster(**settings)
-    assert set(read(cluster, HOT, 6)) == {"n1"}
+def test_light_load_or_disabled_balancing_adds_no_replica(settings):
+    cluster = make_full_cluster(**settings)
+    assert set(read_chain(cluster, HOT, 6)) == {"n1"}
 
 
 def test_shared_memory_reads_are_listed_but_cause_no_load():
-    cluster = full_cluster()
+    cluster = make_full_cluster()
     for _ in range(20):
         cluster.tell(
             "node/n1",
-            HaveRead(ENGINE, tuple((cluster.state.copies[group][0].id, 500) for group in ids(HOT))),
+            HaveRead(
+                ENGINE,
+                tuple((cluster.state.copies[group][0].id, 500) for group in group_ids_of(HOT)),
+            ),
         )
         cluster.advance(500)
-    [chain] = cluster.call(ENGINE, Ask(c.Status("", ""))).value.hottest
-    assert (chain.head, chain.groups, chain.nodes) == (ids(HOT)[0], len(HOT), ("n1",))
+    [chain] = cluster.call(ENGINE, Ask(commands.Status("", ""))).value.hottest
+    assert (chain.head, chain.groups, chain.nodes) == (group_ids_of(HOT)[0], len(HOT), ("n1",))
     assert 900 < chain.reads_per_s <= 1_000
 
 
-def test_a_tenant_sees_only_its_own_hot_chains(heated):
-    turns = [
-        StepContext(heated.state, heated.config.directory, 0, tenant=tenant)
+def test_tenant_sees_only_its_own_hot_chains(hot_cluster):
+    contexts = [
+        StepContext(hot_cluster.state, hot_cluster.config.directory, 0, tenant=tenant)
         for tenant in ("tenant", "other")
     ]
-    assert [len(read_rates.list_hottest_chains(turn)) for turn in turns] == [1, 0]
+    assert [len(read_rates.list_hottest_chains(ctx)) for ctx in contexts] == [1, 0]
 
 
-def test_replicas_made_in_one_step_have_distinct_revisions(heated):
+def test_replicas_made_in_one_step_have_distinct_revisions(hot_cluster):
     """The proofs distinguish copy IDs by revision alone."""
-    copies = heated.state.group_of
+    copies = hot_cluster.state.group_of
     assert {copy.ordinal for copy in copies} == {0, 1}
     assert len({copy.revision for copy in copies}) == len(copies)
 
 
-def test_replicas_stay_within_the_budget():
-    cluster = full_cluster(range(20), balance_mib_per_s=4)
-    read(cluster, range(20), 10, 4)
+def test_hot_replicas_use_at_most_tenth_of_capacity():
+    cluster = make_full_cluster(range(20), balance_mib_per_s=4)
+    read_chain(cluster, range(20), 10, 4)
     assert (
         sum(map(len, cluster.nodes_of(range(20)))) - 20
         == sum(node.capacity for node in cluster.state.nodes.values()) // 10
     )
 
 
-def test_a_full_tenant_spends_a_tenth_of_its_quota_on_replicas():
-    cluster = full_cluster(balance_mib_per_s=4, quotas=(("tenant", 60),))
-    read(cluster, HOT, 8)
+def test_hot_replicas_use_at_most_tenth_of_tenant_quota():
+    cluster = make_full_cluster(balance_mib_per_s=4, quotas=(("tenant", 60),))
+    read_chain(cluster, HOT, 8)
     assert list(map(len, cluster.nodes_of(HOT))) == [2] * len(HOT)
 
 
 @pytest.mark.parametrize("restart", [False, True])
 def test_only_automatic_replicas_are_dropped_when_cool(restart):
-    cluster = full_cluster(balance_mib_per_s=4)
-    cluster.call(ENGINE, Do(c.Replicate(ids(HOT)[0], "n2")))
-    read(cluster, HOT, 25, 5)
+    cluster = make_full_cluster(balance_mib_per_s=4)
+    cluster.call(ENGINE, Do(commands.Replicate(group_ids_of(HOT)[0], "n2")))
+    read_chain(cluster, HOT, 25, 5)
     assert cluster.state.counters["hot_replicas"] == 17
     assert "hot_replicas_dropped" not in cluster.state.counters
     if restart:
@@ -126,37 +129,37 @@ def test_only_automatic_replicas_are_dropped_when_cool(restart):
     assert not cluster.state.hot
     assert not cluster.state.read_rates
     cluster.crash_directory()
-    assert set(read(cluster, HOT, 1)) == {"n1", "n2"}, (
+    assert set(read_chain(cluster, HOT, 1)) == {"n1", "n2"}, (
         "a stale route falls back to its other copies"
     )
 
 
-def test_replicas_stand_in_for_a_lost_owner(heated):
-    heated.crash_node("n1")
-    assert "n1" not in read(heated, HOT, 1)
-    heated.advance(35_000)
-    assert heated.usable_prefix_length(HOT) == len(HOT)
+def test_hot_replicas_serve_reads_after_owner_crash(hot_cluster):
+    hot_cluster.crash_node("n1")
+    assert "n1" not in read_chain(hot_cluster, HOT, 1)
+    hot_cluster.advance(35_000)
+    assert hot_cluster.usable_prefix_length(HOT) == len(HOT)
 
 
-def test_near_and_shared_memory_readers_keep_their_node(heated):
-    assert set(read(heated, HOT, 2, near="n3")) == {"n3"}
-    group = ids(HOT)[0]
+def test_near_and_shared_memory_readers_keep_their_node(hot_cluster):
+    assert set(read_chain(hot_cluster, HOT, 2, near="n3")) == {"n3"}
+    group = group_ids_of(HOT)[0]
     assert all(
-        is_copy_current(heated.members[ENGINE].machine.state, group, copy.id)
-        for copy in heated.state.copies[group]
+        is_copy_current(hot_cluster.members[ENGINE].machine.state, group, copy.id)
+        for copy in hot_cluster.state.copies[group]
     )
 
 
-def test_an_overloaded_node_sheds_whole_unpinned_chains():
-    cluster = full_cluster(size=100, balance_mib_per_s=8)
+def test_overloaded_node_sheds_whole_unpinned_chains():
+    cluster = make_full_cluster(size=100, balance_mib_per_s=8)
     chains = [[f"{name}/{at}" for at in range(3)] for name in range(16)]
     for chain in chains:
         cluster.serve_request(chain, node="n1")
     for chain in chains[::8]:
-        cluster.call(ENGINE, Do(c.Pin(ids(chain)[1])))
+        cluster.call(ENGINE, Do(commands.Pin(group_ids_of(chain)[1])))
     chunks = [chunk for chain in chains for chunk in chain]
-    read(cluster, chunks, 15, 2)
-    moves, served = cluster.state.counters["balance_moves"], read(cluster, chunks, 8, 2)
+    read_chain(cluster, chunks, 15, 2)
+    moves, served = cluster.state.counters["balance_moves"], read_chain(cluster, chunks, 8, 2)
     assert max(served.values()) <= 0.4 * served.total()
     assert cluster.state.counters["balance_moves"] == moves
     assert all(len(set.union(*cluster.nodes_of(chain))) == 1 for chain in chains)
@@ -164,8 +167,8 @@ def test_an_overloaded_node_sheds_whole_unpinned_chains():
 
 
 @pytest.mark.parametrize("copies", [2, 4])
-def test_a_put_returns_with_its_copies_readable(copies):
-    cluster = full_cluster()
+def test_put_returns_once_all_copies_are_readable(copies):
+    cluster = make_full_cluster()
     cluster.serve_request(range(10, 50), copies=copies)
     assert not cluster.failed_stores
     assert cluster.state.counters["refused_NoSpace"] <= 2 * 40 * (copies - 1), (
@@ -175,19 +178,19 @@ def test_a_put_returns_with_its_copies_readable(copies):
 
 
 @pytest.mark.parametrize(("copies", "restart"), [(4, False), (4, True), (2, True)])
-def test_the_copies_of_a_put_outlast_automatic_replicas(heated, copies, restart):
-    assert not heated.call(
+def test_requested_copies_outlast_automatic_replicas(hot_cluster, copies, restart):
+    assert not hot_cluster.call(
         ENGINE, calls.make_put_request(make_keys(HOT)[0], [b"x"], copies=copies).op
     ).value.created
     if restart:
-        heated.crash_directory()
-        heated.start_directory()
-    heated.advance(35_000)
-    first, second, *_ = heated.nodes_of(HOT)
+        hot_cluster.crash_directory()
+        hot_cluster.start_directory()
+    hot_cluster.advance(35_000)
+    first, second, *_ = hot_cluster.nodes_of(HOT)
     assert (len(first), second) == (copies, {"n1"})
 
 
-def test_too_few_nodes_fail_at_once_and_release_the_pin():
+def test_put_with_too_few_nodes_fails_and_releases_pin():
     cluster, [key] = EngineCluster({"n1": 20, "n2": 20}), make_keys("a")
     failed = cluster.call(ENGINE, calls.make_put_request(key, [b"x"], copies=3, keep_pin=True).op)
     assert (failed.refusal.check, failed.definite) == ("enough_nodes", False)
@@ -202,7 +205,7 @@ def test_too_few_nodes_fail_at_once_and_release_the_pin():
         calls.make_put_request(key, [b"x"], copies=0)
 
 
-def test_copies_that_exceed_the_quota_do_not_evict_the_first():
+def test_copies_over_quota_do_not_evict_first_copy():
     cluster = EngineCluster(dict.fromkeys(NODES, 20), quotas=(("tenant", 2),))
     failed = cluster.call(ENGINE, calls.make_put_request(make_keys("a")[0], [b"x"], copies=3).op)
     cluster.advance(100)

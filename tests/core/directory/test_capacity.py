@@ -4,37 +4,39 @@ from __future__ import annotations
 
 import pytest
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders
 from pinfold.core.answers import Refused
 from pinfold.core.directory.policy.policies import BUSY_INCOMING_COPIES
 from pinfold.core.ids import NodeName, Reason, Role, State
-from tests.support.directory_harness import N1, N2, STORE, World, id_of, spec_of
+from tests.support.directory_harness import N1, N2, STORE, DirectoryHarness, group_id_of, make_spec
 
 
-def gone(world: World, names: str) -> str:
+def evicted_names(world: DirectoryHarness, names: str) -> str:
     """Return those of the one-letter group `names` that are no longer LOCAL."""
-    return "".join(name for name in names if not world.is_in(name, State.LOCAL))
+    return "".join(name for name in names if not world.is_in_state(name, State.LOCAL))
 
 
-def test_above_the_high_mark_the_coldest_go_until_the_low_mark() -> None:
-    world = World(N1, capacity=20, high=900, low=700)
+def test_coldest_groups_are_evicted_down_to_low_watermark() -> None:
+    world = DirectoryHarness(N1, capacity=20, high=900, low=700)
     names = "ABCDEFGHIJKLMNOPQRS"
     for name in names[:18]:
         world.put(name)
     world.tick()
-    assert gone(world, names[:18]) == "", (
+    assert evicted_names(world, names[:18]) == "", (
         "usage equal to the high watermark must not trigger eviction"
     )
-    world.do(c.Pin(id_of("A")))
+    world.execute(commands.Pin(group_id_of("A")))
     world.put("S")
     world.tick()
-    assert gone(world, names) == "BCDEF", "19 in use, 14 at the low watermark; A was used last"
+    assert evicted_names(world, names) == "BCDEF", (
+        "19 in use, 14 at the low watermark; A was used last"
+    )
 
 
-def test_the_step_that_crosses_the_high_mark_asks_for_a_tick_at_once() -> None:
+def test_crossing_high_watermark_requests_immediate_tick() -> None:
     """Eviction runs in a `Tick`, so without the alarm it would wait for an unrelated timer."""
-    world = World(N1, capacity=20, high=900, low=500)
+    world = DirectoryHarness(N1, capacity=20, high=900, low=500)
     for number in range(9):
         world.tick()
         world.create(f"g{number}", blocks=2)
@@ -44,63 +46,65 @@ def test_the_step_that_crosses_the_high_mark_asks_for_a_tick_at_once() -> None:
     assert world.ready.alarm == world.now
 
 
-def test_what_is_on_its_way_out_is_not_asked_for_twice() -> None:
+def test_space_being_released_counts_toward_eviction_goal() -> None:
     """FREEING copies still count as used, so each `Tick` could otherwise evict as much again."""
-    world = World(N1, capacity=10, high=800, low=500)
+    world = DirectoryHarness(N1, capacity=10, high=800, low=500)
     for name in "ABCDEFGHI":
         world.put(name)
     for _ in range(4):
         world.tick(100)
-    assert gone(world, "ABCDEFGHI") == "ABCD"
-    world = World(N1, N2, capacity=10, high=800, low=500)
+    assert evicted_names(world, "ABCDEFGHI") == "ABCD"
+    world = DirectoryHarness(N1, N2, capacity=10, high=800, low=500)
     for name in "ABCDEFGHI":
         world.put(name)
     for name in "GHI":
-        world.moved(name)
+        world.move_and_commit(name)
     world.advance(1_000)
-    assert gone(world, "ABCDEF") == "", "G, H and I were RETIRING, then FREEING"
+    assert evicted_names(world, "ABCDEF") == "", "G, H and I were RETIRING, then FREEING"
 
 
-def test_a_pinned_retiring_copy_is_no_promise_of_room() -> None:
+def test_pinned_retiring_copy_is_not_counted_as_free_soon() -> None:
     """The pin may last long, so other groups must be evicted for the waiting client."""
-    world = World(N1, N2, capacity=2, high=1000, low=1000)
+    world = DirectoryHarness(N1, N2, capacity=2, high=1000, low=1000)
     world.put("A", N1)
     world.pin("A")
-    world.moved("A", N2, allow_pinned=True)
+    world.move_and_commit("A", N2, allow_pinned=True)
     other = world.put("B", N1)
     world.put("C", N2)
-    world.refused(c.Create(spec_of("D"), N1), "NoSpace")
+    world.expect_refusal(commands.Create(make_spec("D"), N1), "NoSpace")
     world.tick()
-    assert world.role(other) is Role.FREEING
+    assert world.role_of(other) is Role.FREEING
 
 
-def test_held_groups_never_go_and_the_next_hold_that_ends_asks_for_another_look() -> None:
-    world = World(N1, capacity=4, high=700, low=500)
+def test_eviction_blocked_by_holds_resumes_after_release() -> None:
+    world = DirectoryHarness(N1, capacity=4, high=700, low=500)
     pins = {name: (world.put(name), world.pin(name))[1] for name in "ABC"}
     world.put("D")
     world.ref("D")
     world.tick()
-    assert gone(world, "ABCD") == ""
+    assert evicted_names(world, "ABCD") == ""
     assert world.state.eviction_blocked
     assert world.ready.alarm == world.now + world.config.repair_ms, "blocked eviction must not poll"
-    world.do(c.Unpin(pins["B"]))
+    world.execute(commands.Unpin(pins["B"]))
     assert world.ready.alarm == world.now
     world.tick()
-    assert gone(world, "ABCD") == "B"
+    assert evicted_names(world, "ABCD") == "B"
 
 
-def test_leaves_go_first_and_a_parent_may_follow_its_last_child() -> None:
-    world = World(N1, capacity=6, high=900, low=900)
+def test_leaf_groups_are_evicted_before_their_parents() -> None:
+    world = DirectoryHarness(N1, capacity=6, high=900, low=900)
     for name, parent in (("A", ""), ("B", "A"), ("C", ""), ("D", ""), ("E", "B"), ("F", "")):
-        world.put(name, parent=id_of(parent) if parent else None)
+        world.put(name, parent=group_id_of(parent) if parent else None)
     world.tick()
-    assert gone(world, "ABCDEF") == "C", "A is colder, but B needs it; B is colder, but E needs it"
+    assert evicted_names(world, "ABCDEF") == "C", (
+        "A is colder, but B needs it; B is colder, but E needs it"
+    )
     for name in "DF":
-        world.do(c.Unpin(world.pin(name)))
-    world.refused(c.Create(spec_of("G", 4), N1), "NoSpace")
+        world.execute(commands.Unpin(world.pin(name)))
+    world.expect_refusal(commands.Create(make_spec("G", 4), N1), "NoSpace")
     world.tick()
-    freed = [world.group(name).spec.key.prefix for name in "EBA" if gone(world, name)]
-    victims = [order.copy for order in world.orders(orders.Free)]
+    freed = [world.get_group(name).spec.key.prefix for name in "EBA" if evicted_names(world, name)]
+    victims = [order.copy for order in world.sent_orders(orders.Free)]
     assert freed == ["E", "B", "A"]
     assert [world.state.groups[world.state.group_of[copy]].spec.key.prefix for copy in victims] == [
         "C",
@@ -110,215 +114,225 @@ def test_leaves_go_first_and_a_parent_may_follow_its_last_child() -> None:
     ]
 
 
-def test_pressure_from_a_refused_create_evicts_only_what_is_needed() -> None:
-    world = World(N1, capacity=6, high=1000, low=1000)
+def test_refused_create_evicts_only_needed_space() -> None:
+    world = DirectoryHarness(N1, capacity=6, high=1000, low=1000)
     for name in "ABCDEF":
         world.put(name)
     world.tick()
-    assert gone(world, "ABCDEF") == ""
-    world.refused(c.Create(spec_of("G", 2), N1), "NoSpace")
+    assert evicted_names(world, "ABCDEF") == ""
+    world.expect_refusal(commands.Create(make_spec("G", 2), N1), "NoSpace")
     world.tick()
-    assert gone(world, "ABCDEF") == "AB"
+    assert evicted_names(world, "ABCDEF") == "AB"
 
 
-def test_a_node_that_has_come_back_empty_does_not_get_all_new_groups_at_once() -> None:
-    world = World(N1, N2)
+def test_empty_node_does_not_receive_all_new_groups() -> None:
+    world = DirectoryHarness(N1, N2)
     world.put("old", node=N1, blocks=50)
     places = [
-        world.copy(world.create(f"G{index}", node=NodeName("")).copy).node
+        world.get_copy(world.create(f"G{index}", node=NodeName("")).copy).node
         for index in range(BUSY_INCOMING_COPIES + 2)
     ]
     assert places == [N2] * BUSY_INCOMING_COPIES + [N1] * 2
 
 
-def test_what_never_fits_makes_nobody_go() -> None:
-    world = World(N1, capacity=4, high=1000, low=1000)
+def test_oversized_group_evicts_nothing() -> None:
+    world = DirectoryHarness(N1, capacity=4, high=1000, low=1000)
     world.put("A")
-    refusal = world.refused(c.Create(spec_of("B", 9), N1), "TooLarge")
+    refusal = world.expect_refusal(commands.Create(make_spec("B", 9), N1), "TooLarge")
     assert refusal.check == "group_slots"
     world.tick()
-    assert gone(world, "A") == ""
+    assert evicted_names(world, "A") == ""
 
 
 @pytest.mark.parametrize(
     ("policy", "victim"), [("lru", "B"), ("fifo", "A"), ("lfu", "C"), ("ttl", "D"), ("cost", "E")]
 )
-def test_each_policy_by_its_name_picks_its_own_victim(policy: str, victim: str) -> None:
-    world = World(N1, capacity=6, high=950, low=900, eviction=policy)
+def test_each_eviction_policy_picks_its_expected_victim(policy: str, victim: str) -> None:
+    world = DirectoryHarness(N1, capacity=6, high=950, low=900, eviction=policy)
     for name in "ABC":
         world.put(name, recompute_cost=50)
     world.put("D", recompute_cost=50, ttl_ms=100)
     world.put("E", blocks=2)
     for name in "BBCADDAEE":
         blocks = 2 if name == "E" else 1
-        world.do(c.Unpin(world.pin(name, blocks=blocks)))
+        world.execute(commands.Unpin(world.pin(name, blocks=blocks)))
     world.tick(200)
-    went = [name for name in "ABCDE" if not world.is_in(name, State.LOCAL, 2 if name == "E" else 1)]
-    assert went == [victim]
+    evicted = [
+        name
+        for name in "ABCDE"
+        if not world.is_in_state(name, State.LOCAL, 2 if name == "E" else 1)
+    ]
+    assert evicted == [victim]
 
 
-def test_victims_go_to_the_store_instead_where_that_is_configured() -> None:
-    world = World(N1, capacity=4, stores=1, spill=True, high=700, low=500)
+def test_victims_spill_to_shared_store_when_enabled() -> None:
+    world = DirectoryHarness(N1, capacity=4, stores=1, spill=True, high=700, low=500)
     copies = {name: world.put(name) for name in "ABC"}
     world.tick()
-    assert [order.source_copy for order in world.orders(orders.Spill, N1)] == [copies["A"]]
-    world.done(world.group("A").target)
-    assert world.is_in("A", State.REMOTE)
+    assert [order.source_copy for order in world.sent_orders(orders.Spill, N1)] == [copies["A"]]
+    world.report_copy_done(world.get_group("A").target)
+    assert world.is_in_state("A", State.REMOTE)
     world.put("D")
     world.advance(600)
     world.tick()
-    assert names_in(world, State.LOCAL) == "BCD", "the store is full, and no client needs space"
-    world.refused(c.Create(spec_of("E", 2), N1), "NoSpace")
+    assert names_in_state(world, State.LOCAL) == "BCD", (
+        "the store is full, and no client needs space"
+    )
+    world.expect_refusal(commands.Create(make_spec("E", 2), N1), "NoSpace")
     world.tick()
-    assert names_in(world, State.EVICTING) == "AB", (
+    assert names_in_state(world, State.EVICTING) == "AB", (
         "A is evicted from the store, and B to free space for E"
     )
 
 
-def names_in(world: World, state: State) -> str:
-    return "".join(name for name in "ABCDEFGHIJ" if world.is_in(name, state))
+def names_in_state(world: DirectoryHarness, state: State) -> str:
+    return "".join(name for name in "ABCDEFGHIJ" if world.is_in_state(name, state))
 
 
-def test_a_node_gets_no_more_spills_at_once_than_it_may_and_other_victims_wait() -> None:
-    world = World(N1, capacity=10, stores=10, spill=True, high=900, low=300, spill_moves_max=2)
+def test_victims_beyond_spill_limit_wait() -> None:
+    world = DirectoryHarness(
+        N1, capacity=10, stores=10, spill=True, high=900, low=300, spill_moves_max=2
+    )
     for name in "ABCDEFGHIJ":
         world.put(name)
     world.tick()
-    assert (names_in(world, State.MIGRATING_OUT), names_in(world, State.LOCAL)) == (
+    assert (names_in_state(world, State.MIGRATING_OUT), names_in_state(world, State.LOCAL)) == (
         "AB",
         "CDEFGHIJ",
     )
     world.advance(600)
-    assert (names_in(world, State.MIGRATING_OUT), names_in(world, State.LOCAL)) == (
+    assert (names_in_state(world, State.MIGRATING_OUT), names_in_state(world, State.LOCAL)) == (
         "AB",
         "CDEFGHIJ",
     ), "victims beyond the spill limit must wait"
     for name in "AB":
-        [copy] = [copy.id for copy in world.state.copies[id_of(name)] if copy.node == N1]
-        world.done(world.group(name).target)
+        [copy] = [copy.id for copy in world.state.copies[group_id_of(name)] if copy.node == N1]
+        world.report_copy_done(world.get_group(name).target)
         world.advance(600)
-        world.freed(copy)
-    assert names_in(world, State.REMOTE) == "AB"
-    assert names_in(world, State.EVICTING) == ""
+        world.report_freed(copy)
+    assert names_in_state(world, State.REMOTE) == "AB"
+    assert names_in_state(world, State.EVICTING) == ""
 
 
-def test_where_somebody_waits_for_room_victims_beyond_the_spills_are_evicted() -> None:
-    world = World(N1, capacity=10, stores=10, spill=True, high=1000, low=900, spill_moves_max=2)
+def test_victims_beyond_spill_limit_are_evicted_for_create() -> None:
+    world = DirectoryHarness(
+        N1, capacity=10, stores=10, spill=True, high=1000, low=900, spill_moves_max=2
+    )
     for name in "ABCDEFGHIJ":
         world.put(name)
-    world.refused(c.Create(spec_of("K", 5), N1), "NoSpace")
+    world.expect_refusal(commands.Create(make_spec("K", 5), N1), "NoSpace")
     world.tick()
-    assert names_in(world, State.MIGRATING_OUT) == "AB"
-    assert names_in(world, State.EVICTING) == "CDE"
+    assert names_in_state(world, State.MIGRATING_OUT) == "AB"
+    assert names_in_state(world, State.EVICTING) == "CDE"
 
 
-def test_a_full_store_makes_room_by_eviction() -> None:
-    world = World(N1, stores=2, high=900, low=500)
+def test_full_shared_store_evicts_groups() -> None:
+    world = DirectoryHarness(N1, stores=2, high=900, low=500)
     for name in "AB":
         world.put(name)
-        world.moved(name, STORE)
+        world.move_and_commit(name, STORE)
     world.tick()
-    assert world.group("A").state is State.EVICTING
-    assert world.group("A").reason is Reason.EVICTED
-    assert world.is_in("B", State.REMOTE)
+    assert world.get_group("A").state is State.EVICTING
+    assert world.get_group("A").reason is Reason.EVICTED
+    assert world.is_in_state("B", State.REMOTE)
 
 
-def test_whoever_can_not_get_enough_room_costs_nobody_a_group() -> None:
-    world = World(N1, capacity=6, high=1000, low=1000)
+def test_nothing_is_evicted_unless_enough_can_be_freed() -> None:
+    world = DirectoryHarness(N1, capacity=6, high=1000, low=1000)
     for name in "ABCDEF":
         world.put(name)
     pins = [world.pin(name) for name in "ABCD"]
-    world.refused(c.Create(spec_of("G", 3), N1), "NoSpace")
+    world.expect_refusal(commands.Create(make_spec("G", 3), N1), "NoSpace")
     world.tick()
-    assert gone(world, "ABCDEF") == ""
+    assert evicted_names(world, "ABCDEF") == ""
     assert world.state.counters["room_in_vain"] == 1
-    world.do(c.Unpin(pins[2]))
-    world.refused(c.Create(spec_of("G", 3), N1), "NoSpace")
+    world.execute(commands.Unpin(pins[2]))
+    world.expect_refusal(commands.Create(make_spec("G", 3), N1), "NoSpace")
     world.tick()
-    assert gone(world, "ABCDEF") == "CEF"
+    assert evicted_names(world, "ABCDEF") == "CEF"
     assert world.state.counters["room_in_vain"] == 1, "the retry must find enough to evict"
 
 
-def test_room_is_made_at_the_node_that_has_it_to_give() -> None:
+def test_eviction_picks_node_that_can_free_enough() -> None:
     """This holds even if the client prefers the other node and that node is less full."""
-    for wish in (N1, N2, ""):
-        world = World(N1, N2, capacity=4, high=1000, low=1000)
+    for preferred in (N1, N2, ""):
+        world = DirectoryHarness(N1, N2, capacity=4, high=1000, low=1000)
         for name in "ABC":
             world.put(name, N1)
             world.pin(name)
         for name in "DEFG":
             world.put(name, N2)
-        world.refused(c.Create(spec_of("H", 2), NodeName(wish)), "NoSpace")
+        world.expect_refusal(commands.Create(make_spec("H", 2), NodeName(preferred)), "NoSpace")
         world.tick()
-        assert gone(world, "ABCDEFG") == "DE"
+        assert evicted_names(world, "ABCDEFG") == "DE"
 
 
-def test_a_cold_replica_is_freed_at_once_and_its_group_stays() -> None:
-    world = World(N1, N2, capacity=2, high=1000, low=1000)
+def test_cold_replica_is_freed_without_evicting_its_group() -> None:
+    world = DirectoryHarness(N1, N2, capacity=2, high=1000, low=1000)
     world.put("A", N1)
     for name in "BC":
         world.put(name, N2)
-    world.do(c.Replicate(id_of("B"), N1))
-    [spare] = [copy.id for copy in world.state.copies[id_of("B")] if copy.node == N1]
-    world.done(spare)
-    world.do(c.Unpin(world.pin("A")))
-    world.refused(c.Move(id_of("C"), N1), "NoSpace")
+    world.execute(commands.Replicate(group_id_of("B"), N1))
+    [replica] = [copy.id for copy in world.state.copies[group_id_of("B")] if copy.node == N1]
+    world.report_copy_done(replica)
+    world.execute(commands.Unpin(world.pin("A")))
+    world.expect_refusal(commands.Move(group_id_of("C"), N1), "NoSpace")
     world.tick()
-    assert world.role(spare) is Role.FREEING
-    assert gone(world, "ABC") == ""
+    assert world.role_of(replica) is Role.FREEING
+    assert evicted_names(world, "ABC") == ""
 
 
-def test_a_replica_that_is_the_last_to_be_read_is_no_room_for_anybody() -> None:
+def test_last_readable_replica_is_not_evictable() -> None:
     """The replica's owner is unreachable, so freeing the replica could lose the group.
 
     Counting the replica as evictable would evict other groups without freeing enough space.
     """
-    world = World(N1, N2, capacity=2, high=1000, low=1000)
+    world = DirectoryHarness(N1, N2, capacity=2, high=1000, low=1000)
     world.put("A", N1)
     world.put("B", N2)
-    world.do(c.Replicate(id_of("B"), N1))
-    [spare] = [copy.id for copy in world.state.copies[id_of("B")] if copy.node == N1]
-    world.done(spare)
-    world.lapse(N2)
-    world.refused(c.Create(spec_of("C", 2), N1), "NoSpace")
+    world.execute(commands.Replicate(group_id_of("B"), N1))
+    [replica] = [copy.id for copy in world.state.copies[group_id_of("B")] if copy.node == N1]
+    world.report_copy_done(replica)
+    world.expire_node_lease(N2)
+    world.expect_refusal(commands.Create(make_spec("C", 2), N1), "NoSpace")
     world.tick()
-    assert world.role(spare) is Role.REPLICA
-    assert gone(world, "AB") == ""
+    assert world.role_of(replica) is Role.REPLICA
+    assert evicted_names(world, "AB") == ""
 
 
-def test_a_tick_takes_a_bite_and_the_next_goes_on_at_once() -> None:
+def test_eviction_runs_in_bounded_batches_on_successive_ticks() -> None:
     """No request waits for more than one batch, however large the node is.
 
     Held groups at the front of the eviction order do not delay the eviction of the others.
     """
-    world = World(N1, capacity=40, high=900, low=500, housekeeping_items=2)
+    world = DirectoryHarness(N1, capacity=40, high=900, low=500, housekeeping_items=2)
     names = [f"g{number:02}" for number in range(38)]
     for name in names:
         world.put(name)
     for name in names[:10]:
         world.pin(name)
     for name in names[10:]:
-        world.do(c.Unpin(world.pin(name)))
-    left = []
+        world.execute(commands.Unpin(world.pin(name)))
+    remaining = []
     world.tick()
     while world.state.evicting_to_low:
         assert world.ready.alarm == world.now
-        left.append(len([name for name in names if world.is_in(name, State.LOCAL)]))
+        remaining.append(len([name for name in names if world.is_in_state(name, State.LOCAL)]))
         world.tick()
-    left.append(len([name for name in names if world.is_in(name, State.LOCAL)]))
-    assert left == [*range(36, 18, -2)], "held groups cost no tick"
-    assert all(world.is_in(name, State.LOCAL) for name in names[:10])
+    remaining.append(len([name for name in names if world.is_in_state(name, State.LOCAL)]))
+    assert remaining == [*range(36, 18, -2)], "held groups cost no tick"
+    assert all(world.is_in_state(name, State.LOCAL) for name in names[:10])
 
 
-def test_full_nodes_take_new_groups_in_turn() -> None:
+def test_full_nodes_share_new_groups_evenly() -> None:
     """A node that has just evicted must not count as emptier than other full nodes.
 
     Otherwise the other nodes would keep their unused groups forever.
     """
-    world = World(N1, N2, capacity=20, high=900, low=700)
-    where = []
+    world = DirectoryHarness(N1, N2, capacity=20, high=900, low=700)
+    placements = []
     for number in range(80):
-        where.append(world.copy(world.put(f"g{number}", NodeName(""))).node)
+        placements.append(world.get_copy(world.put(f"g{number}", NodeName(""))).node)
         world.tick()
         for copy in [
             copy
@@ -326,18 +340,18 @@ def test_full_nodes_take_new_groups_in_turn() -> None:
             for copy in copies
             if copy.role is Role.FREEING
         ]:
-            world.freed(copy.id)
-    late = where[40:]
-    assert 15 <= late.count(N1) <= 25
-    assert not any(world.is_in(f"g{number}", State.LOCAL) for number in range(20)), (
+            world.report_freed(copy.id)
+    placements_when_full = placements[40:]
+    assert 15 <= placements_when_full.count(N1) <= 25
+    assert not any(world.is_in_state(f"g{number}", State.LOCAL) for number in range(20)), (
         "both nodes must evict their old groups"
     )
 
 
 @pytest.mark.parametrize("end", ["others evict", "its node is lost"])
-def test_a_place_that_needs_no_more_bites_asks_for_no_more_ticks(end: str) -> None:
+def test_obsolete_eviction_stops_requesting_ticks(end: str) -> None:
     """Otherwise the directory would busy-poll forever, with no visible cause."""
-    world = World(N1, capacity=40, high=900, low=500, housekeeping_items=2)
+    world = DirectoryHarness(N1, capacity=40, high=900, low=500, housekeeping_items=2)
     names = [f"g{number:02}" for number in range(38)]
     for name in names:
         world.put(name)
@@ -345,7 +359,7 @@ def test_a_place_that_needs_no_more_bites_asks_for_no_more_ticks(end: str) -> No
     assert world.state.evicting_to_low == {N1: True}
     if end == "others evict":
         for name in names[10:]:
-            world.do(c.Evict(id_of(name)))
+            world.execute(commands.Evict(group_id_of(name)))
         world.tick()
     else:
         world.advance(world.config.node_lease_ms + 1)
@@ -357,8 +371,8 @@ def test_a_place_that_needs_no_more_bites_asks_for_no_more_ticks(end: str) -> No
     assert world.ready.alarm > world.now
 
 
-def test_a_place_that_waits_for_its_spills_asks_for_no_ticks_meanwhile() -> None:
-    world = World(
+def test_node_waiting_for_spills_requests_no_ticks() -> None:
+    world = DirectoryHarness(
         N1,
         capacity=40,
         stores=40,
@@ -378,56 +392,56 @@ def test_a_place_that_waits_for_its_spills_asks_for_no_ticks_meanwhile() -> None
     assert world.ready.alarm > world.now
 
 
-def test_nobody_looks_again_at_what_has_not_changed() -> None:
+def test_pinned_groups_are_not_reexamined_until_released() -> None:
     """Repeated creates on a full node of pinned groups must not rescan those groups."""
-    world = World(N1, capacity=40, high=1000, low=1000, housekeeping_items=2)
+    world = DirectoryHarness(N1, capacity=40, high=1000, low=1000, housekeeping_items=2)
     pins = []
     for number in range(40):
         world.put(f"g{number}")
         pins.append(world.pin(f"g{number}"))
     for _ in range(6):
-        world.refused(c.Create(spec_of("more"), N1), "NoSpace")
+        world.expect_refusal(commands.Create(make_spec("more"), N1), "NoSpace")
         world.tick()
     assert (world.state.eviction_order, world.state.unranked) == ({}, {}), (
         "there is nothing to examine"
     )
-    world.do(c.Unpin(pins[30]))
-    assert list(world.state.unranked) == [id_of("g30")]
+    world.execute(commands.Unpin(pins[30]))
+    assert list(world.state.unranked) == [group_id_of("g30")]
 
 
-def test_relief_looks_again_until_it_has_what_it_needs() -> None:
-    world = World(N1, capacity=2, high=1000, low=1000)
+def test_eviction_succeeds_on_retry_after_unpin() -> None:
+    world = DirectoryHarness(N1, capacity=2, high=1000, low=1000)
     world.put("A", blocks=2)
     pin = world.pin("A", blocks=2)
-    answer = world.do(c.Create(spec_of("B"), N1))
+    answer = world.execute(commands.Create(make_spec("B"), N1))
     assert isinstance(answer, Refused)
     world.tick()
-    assert world.is_in("A", State.LOCAL, 2)
-    world.do(c.Unpin(pin))
-    world.refused(c.Create(spec_of("B"), N1), "NoSpace")
+    assert world.is_in_state("A", State.LOCAL, 2)
+    world.execute(commands.Unpin(pin))
+    world.expect_refusal(commands.Create(make_spec("B"), N1), "NoSpace")
     world.tick()
-    assert world.is_in("A", State.EVICTING, 2)
+    assert world.is_in_state("A", State.EVICTING, 2)
 
 
-def test_where_records_are_short_the_longest_unused_group_goes_and_what_is_held_stays() -> None:
-    world = World(N1, N2, groups_max=4)
+def test_record_limit_evicts_least_recently_used_unheld_group() -> None:
+    world = DirectoryHarness(N1, N2, groups_max=4)
     copies = {name: world.put(name) for name in "ABCD"}
     world.pin("A")
-    world.refused(c.Create(spec_of("E"), N1), "TooManyRecords")
+    world.expect_refusal(commands.Create(make_spec("E"), N1), "TooManyRecords")
     world.tick()
-    assert gone(world, "ABCD") == "B"
-    world.freed(copies["B"])
+    assert evicted_names(world, "ABCD") == "B"
+    world.report_freed(copies["B"])
     world.tick()
     world.create("E")
 
 
-def test_where_records_are_short_those_of_a_node_that_is_away_keep_nobody_from_the_others() -> None:
-    world = World(N1, N2, groups_max=8)
+def test_record_limit_eviction_skips_unreachable_node() -> None:
+    world = DirectoryHarness(N1, N2, groups_max=8)
     for name in "ABCDE":
         world.put(name, N1)
-    world.lapse(N1)
+    world.expire_node_lease(N1)
     for name in "FGH":
         world.put(name, N2)
-    world.refused(c.Create(spec_of("I"), N2), "TooManyRecords")
+    world.expect_refusal(commands.Create(make_spec("I"), N2), "TooManyRecords")
     world.tick()
-    assert gone(world, "ABCDEFGH") == "F"
+    assert evicted_names(world, "ABCDEFGH") == "F"

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from tests.support.check_walk import SHAPES, SPOILERS, walk
+from tests.support.check_walk import SHAPES, VARIATIONS, check_all_combinations
 
 
-def test_no_event_in_any_shape_breaks_an_invariant_and_a_no_changes_nothing() -> None:
+def test_events_in_every_record_shape_keep_invariants() -> None:
     """The walk also checks that a refused event changes nothing."""
-    assert walk() > 60 * len(SHAPES) * len(SPOILERS)
+    assert check_all_combinations() > 60 * len(SHAPES) * len(VARIATIONS)

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders
 from pinfold.core.answers import Awaited, Exists, Joined, Refused, Told
 from pinfold.core.commands import Spec
@@ -20,264 +20,267 @@ from tests.support.directory_harness import (
     N1,
     N2,
     OTHER_MANIFEST,
-    World,
-    id_of,
-    spec_of,
+    DirectoryHarness,
+    group_id_of,
+    make_spec,
 )
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> DirectoryHarness:
+    return DirectoryHarness()
 
 
-def told(world: World, token: str) -> list[Any]:
+def responses_for(world: DirectoryHarness, token: str) -> list[Any]:
     return [
-        r.message.answer
-        for r in world.ready.reply
-        if isinstance(r.message, Told) and r.message.token == token
+        reply.message.answer
+        for reply in world.ready.reply
+        if isinstance(reply.message, Told) and reply.message.token == token
     ]
 
 
-def test_create_reserves_room_orders_a_reservation_and_pins_for_the_writer(world: World) -> None:
+def test_create_reserves_space_and_pins_for_writer(world: DirectoryHarness) -> None:
     created = world.create("A", blocks=3)
     assert (created.node, created.address) == (N1, "node/n1")
     assert world.state.used == {N1: 3}
-    (order,) = world.orders(orders.Reserve, N1)
-    assert (order.copy, order.spec, order.writer) == (created.copy, spec_of("A", 3), CLIENT)
+    (order,) = world.sent_orders(orders.Reserve, N1)
+    assert (order.copy, order.spec, order.writer) == (created.copy, make_spec("A", 3), CLIENT)
     assert world.state.holds[created.hold].copy == created.copy
-    assert created.copy.revision == created.epoch == world.group("A", 3).epoch
+    assert created.copy.revision == created.epoch == world.get_group("A", 3).epoch
 
 
-def test_nothing_can_be_read_before_the_seal(world: World) -> None:
+def test_group_is_unreadable_before_seal(world: DirectoryHarness) -> None:
     created = world.create("A")
-    world.refused(c.Pin(id_of("A")), "NotSealed")
-    world.refused(c.Pin(id_of("A"), created.copy), "NotSealed")
-    world.refused(c.Ref(id_of("A")), "NotSealed")
-    world.refused(c.Move(id_of("A"), N2), "NotSealed")
-    world.refused(c.Evict(id_of("A")), "NotSealed")
-    assert world.query(c.Locate(CLIENT, "l", (id_of("A"),))).missing[0].state == State.WRITING
+    world.expect_refusal(commands.Pin(group_id_of("A")), "NotSealed")
+    world.expect_refusal(commands.Pin(group_id_of("A"), created.copy), "NotSealed")
+    world.expect_refusal(commands.Ref(group_id_of("A")), "NotSealed")
+    world.expect_refusal(commands.Move(group_id_of("A"), N2), "NotSealed")
+    world.expect_refusal(commands.Evict(group_id_of("A")), "NotSealed")
+    assert (
+        world.run_query(commands.Locate(CLIENT, "l", (group_id_of("A"),))).missing[0].state
+        == State.WRITING
+    )
 
 
-def test_only_the_nodes_seal_makes_a_group_readable_and_gives_it_its_manifest(world: World) -> None:
+def test_seal_makes_group_readable_and_sets_manifest(world: DirectoryHarness) -> None:
     created = world.create("A")
-    world.sealed(created.copy)
-    group = world.group("A")
+    world.report_sealed(created.copy)
+    group = world.get_group("A")
     assert (group.state, group.manifest) == (State.LOCAL, MANIFEST)
-    assert world.role(created.copy) is Role.AUTHORITATIVE
+    assert world.role_of(created.copy) is Role.AUTHORITATIVE
     assert group.epoch > created.epoch
 
 
-def test_a_wish_for_a_node_that_nobody_is_is_refused_and_one_for_a_dead_node_goes_elsewhere(
-    world: World,
-) -> None:
-    world.refused(c.Create(spec_of("A"), NodeName("nope")), "UnknownNode")
-    world.lapse(N1)
-    assert world.do(c.Create(spec_of("A"), N1)).node == N2
+def test_create_refuses_unknown_node_and_skips_expired_one(world: DirectoryHarness) -> None:
+    world.expect_refusal(commands.Create(make_spec("A"), NodeName("nope")), "UnknownNode")
+    world.expire_node_lease(N1)
+    assert world.execute(commands.Create(make_spec("A"), N1)).node == N2
 
 
-def test_a_second_create_joins_the_writer_and_takes_no_room(world: World) -> None:
+def test_second_create_joins_writer_without_using_space(world: DirectoryHarness) -> None:
     created = world.create("A")
-    joined = world.do(c.Create(spec_of("A"), N2), world.open())
-    assert joined == Joined(id_of("A"), created.copy, world.state.meta.revision)
+    joined = world.execute(commands.Create(make_spec("A"), N2), world.open_session())
+    assert joined == Joined(group_id_of("A"), created.copy, world.state.meta.revision)
     assert world.state.used == {N1: 1}
     assert len(world.state.holds) == 1
 
 
-def test_create_of_what_exists_pins_it(world: World) -> None:
+def test_create_of_existing_group_pins_it(world: DirectoryHarness) -> None:
     copy = world.put("A")
-    exists = world.do(c.Create(spec_of("A"), N2))
+    exists = world.execute(commands.Create(make_spec("A"), N2))
     assert isinstance(exists, Exists)
     assert exists.route.copy == copy
     assert world.state.holds[exists.hold].copy == copy
 
 
-def test_the_writers_pin_closes_the_gap_between_seal_and_first_use(world: World) -> None:
+def test_writer_pin_prevents_eviction_after_seal(world: DirectoryHarness) -> None:
     created = world.create("A")
-    world.sealed(created.copy)
-    world.refused(c.Evict(id_of("A")), "Pinned")
-    world.do(c.Unpin(created.hold))
-    assert not isinstance(world.do(c.Evict(id_of("A"))), Refused)
+    world.report_sealed(created.copy)
+    world.expect_refusal(commands.Evict(group_id_of("A")), "Pinned")
+    world.execute(commands.Unpin(created.hold))
+    assert not isinstance(world.execute(commands.Evict(group_id_of("A"))), Refused)
 
 
-def test_create_joins_a_move_that_brings_the_only_copy(world: World) -> None:
+def test_create_joins_move_that_delivers_only_copy(world: DirectoryHarness) -> None:
     copy = world.put("A")
-    move = world.move("A")
-    world.lost(copy)
-    assert world.is_in("A", State.MIGRATING_OUT)
-    joined = world.do(c.Create(spec_of("A"), N1))
-    assert joined == Joined(id_of("A"), move, world.state.meta.revision)
+    move = world.start_move("A")
+    world.report_copy_lost(copy)
+    assert world.is_in_state("A", State.MIGRATING_OUT)
+    joined = world.execute(commands.Create(make_spec("A"), N1))
+    assert joined == Joined(group_id_of("A"), move, world.state.meta.revision)
 
 
-def test_the_writers_session_ends_the_write(world: World) -> None:
-    other = world.open()
+def test_closing_writer_session_aborts_write(world: DirectoryHarness) -> None:
+    other = world.open_session()
     created = world.create("A", session=other)
-    world.step(c.Await(CLIENT, "wait", "readable", id_of("A"), timeout_ms=5_000))
-    world.step(c.CloseSession(CLIENT, "close", other))
-    assert told(world, "wait") == [
-        Awaited(id_of("A"), "gone", int(State.EVICTING), world.group("A").epoch, Reason.WRITE_ENDED)
+    world.step(commands.Await(CLIENT, "wait", "readable", group_id_of("A"), timeout_ms=5_000))
+    world.step(commands.CloseSession(CLIENT, "close", other))
+    assert responses_for(world, "wait") == [
+        Awaited(
+            group_id_of("A"),
+            "gone",
+            int(State.EVICTING),
+            world.get_group("A").epoch,
+            Reason.WRITE_ENDED,
+        )
     ]
-    assert world.role(created.copy) is Role.FREEING
-    assert [order.copy for order in world.orders(orders.Free, N1)] == [created.copy]
+    assert world.role_of(created.copy) is Role.FREEING
+    assert [order.copy for order in world.sent_orders(orders.Free, N1)] == [created.copy]
     assert world.state.used == {N1: 1}, "the bytes still count"
 
 
-def test_the_deadline_ends_the_write_and_tells_the_writer_by_its_hold(world: World) -> None:
-    created = world.do(c.Create(spec_of("A"), N1, write_ms=1_000))
+def test_deadline_aborts_write_and_loses_writer_hold(world: DirectoryHarness) -> None:
+    created = world.execute(commands.Create(make_spec("A"), N1, write_ms=1_000))
     world.advance(1_500)
-    assert world.is_in("A", State.EVICTING)
-    assert world.group("A").reason is Reason.WRITE_ENDED
-    world.refused(c.Unpin(created.hold), "HoldLost")
+    assert world.is_in_state("A", State.EVICTING)
+    assert world.get_group("A").reason is Reason.WRITE_ENDED
+    world.expect_refusal(commands.Unpin(created.hold), "HoldLost")
 
 
-def test_a_failed_write_ends_the_write(world: World) -> None:
+def test_copy_failure_aborts_write(world: DirectoryHarness) -> None:
     created = world.create("A")
-    world.failed(created.copy, Reason.NO_SPACE)
-    assert world.is_in("A", State.EVICTING)
+    world.report_copy_failed(created.copy, Reason.NO_SPACE)
+    assert world.is_in_state("A", State.EVICTING)
 
 
-def test_a_write_may_not_ask_for_more_time_than_the_named_limit(world: World) -> None:
-    created = world.do(c.Create(spec_of("A"), N1, write_ms=10**9))
-    assert world.copy(created.copy).due == world.state.meta.clock_ms + world.config.write_ms
+def test_write_deadline_is_capped_at_write_ms(world: DirectoryHarness) -> None:
+    created = world.execute(commands.Create(make_spec("A"), N1, write_ms=10**9))
+    assert world.get_copy(created.copy).due == world.state.meta.clock_ms + world.config.write_ms
 
 
 @pytest.mark.parametrize("unpinned", ["before the seal", "after it"])
-def test_an_evict_waits_for_the_end_of_the_write(world: World, unpinned: str) -> None:
+def test_deferred_eviction_waits_for_write_to_end(world: DirectoryHarness, unpinned: str) -> None:
     created = world.create("A")
-    world.refused(c.Evict(id_of("A")), "NotSealed")
-    assert world.do(c.Evict(id_of("A"), wait=True)).waiting
+    world.expect_refusal(commands.Evict(group_id_of("A")), "NotSealed")
+    assert world.execute(commands.Evict(group_id_of("A"), wait=True)).waiting
     if unpinned == "before the seal":
-        world.do(c.Unpin(created.hold))
-    ready = world.sealed(created.copy)
-    world.refused(c.Pin(id_of("A")), "Leaving")
+        world.execute(commands.Unpin(created.hold))
+    ready = world.report_sealed(created.copy)
+    world.expect_refusal(commands.Pin(group_id_of("A")), "Leaving")
     if unpinned == "after it":
-        ready = world.step(world.command(c.Unpin(created.hold)))
+        ready = world.step(world.next_command(commands.Unpin(created.hold)))
     assert ready.alarm == world.now, "this step must schedule the deferred eviction"
     world.tick()
-    assert world.is_in("A", State.EVICTING)
+    assert world.is_in_state("A", State.EVICTING)
 
 
-def test_a_late_seal_of_an_ended_write_is_refused(world: World) -> None:
+def test_late_seal_of_aborted_write_is_ignored(world: DirectoryHarness) -> None:
     created = world.create("A")
-    world.failed(created.copy)
-    world.sealed(created.copy)
-    assert world.is_in("A", State.EVICTING)
-    assert world.counter("stale_facts") == 1
-    world.freed(created.copy)
-    world.report(N1, Sealed(created.copy, MANIFEST))
-    assert world.is_in("A", State.EVICTED)
-    assert world.orders(orders.Free, N1)[-1].copy == created.copy, "an unknown copy is freed"
+    world.report_copy_failed(created.copy)
+    world.report_sealed(created.copy)
+    assert world.is_in_state("A", State.EVICTING)
+    assert world.get_counter("stale_facts") == 1
+    world.report_freed(created.copy)
+    world.send_report(N1, Sealed(created.copy, MANIFEST))
+    assert world.is_in_state("A", State.EVICTED)
+    assert world.sent_orders(orders.Free, N1)[-1].copy == created.copy, "an unknown copy is freed"
 
 
-def test_a_duplicate_seal_changes_nothing(world: World) -> None:
+def test_duplicate_seal_changes_nothing(world: DirectoryHarness) -> None:
     created = world.create("A")
-    world.sealed(created.copy)
+    world.report_sealed(created.copy)
     before = world.state.copy()
-    world.sealed(created.copy)
-    world.sealed(created.copy, OTHER_MANIFEST)
-    world.same(before)
-    assert world.group("A").manifest == MANIFEST
+    world.report_sealed(created.copy)
+    world.report_sealed(created.copy, OTHER_MANIFEST)
+    world.assert_unchanged(before)
+    assert world.get_group("A").manifest == MANIFEST
 
 
-def test_a_seal_without_a_manifest_hash_is_refused(world: World) -> None:
+def test_seal_without_manifest_hash_is_ignored(world: DirectoryHarness) -> None:
     """A faulty node's report must not violate COPY-1 and thereby stop the directory."""
     created = world.create("A")
-    world.sealed(created.copy, b"")
-    assert world.is_in("A", State.WRITING)
-    world.sealed(created.copy)
-    assert world.is_in("A", State.LOCAL)
+    world.report_sealed(created.copy, b"")
+    assert world.is_in_state("A", State.WRITING)
+    world.report_sealed(created.copy)
+    assert world.is_in_state("A", State.LOCAL)
 
 
-def test_a_group_whose_copy_is_freed_may_be_deleted_and_created_again(world: World) -> None:
+def test_evicted_group_is_deleted_and_can_be_recreated(world: DirectoryHarness) -> None:
     world.put("A")
-    world.do(c.Evict(id_of("A")))
-    copy = world.state.copies[id_of("A")][0].id
-    world.freed(copy)
-    assert world.is_in("A", State.EVICTED)
+    world.execute(commands.Evict(group_id_of("A")))
+    copy = world.state.copies[group_id_of("A")][0].id
+    world.report_freed(copy)
+    assert world.is_in_state("A", State.EVICTED)
     world.tick()
     assert not world.state.groups
     created = world.create("A")
     assert created.copy > copy
 
 
-def test_a_group_is_created_again_during_its_eviction_and_the_old_copy_is_only_a_list_entry(
-    world: World,
-) -> None:
+def test_group_can_be_recreated_during_its_eviction(world: DirectoryHarness) -> None:
     """The old copy stays listed until it is freed, and does not affect the new write."""
     old = world.put("A")
-    world.do(c.Evict(id_of("A")))
-    assert world.is_in("A", State.EVICTING)
+    world.execute(commands.Evict(group_id_of("A")))
+    assert world.is_in_state("A", State.EVICTING)
     created = world.create("A", N2)
-    assert {copy.id: copy.role for copy in world.state.copies[id_of("A")]} == {
+    assert {copy.id: copy.role for copy in world.state.copies[group_id_of("A")]} == {
         old: Role.FREEING,
         created.copy: Role.INCOMING,
     }
-    world.sealed(created.copy, OTHER_MANIFEST)
-    world.freed(old)
-    assert world.is_in("A", State.LOCAL)
-    assert [copy.id for copy in world.state.copies[id_of("A")]] == [created.copy]
+    world.report_sealed(created.copy, OTHER_MANIFEST)
+    world.report_freed(old)
+    assert world.is_in_state("A", State.LOCAL)
+    assert [copy.id for copy in world.state.copies[group_id_of("A")]] == [created.copy]
 
 
-def test_the_old_writers_late_seal_does_not_touch_the_new_write(world: World) -> None:
+def test_late_seal_of_old_write_does_not_affect_new_write(world: DirectoryHarness) -> None:
     old = world.create("A")
-    world.failed(old.copy)
+    world.report_copy_failed(old.copy)
     new = world.create("A", N1)
-    world.sealed(old.copy, OTHER_MANIFEST)
-    assert world.is_in("A", State.WRITING)
-    world.sealed(new.copy)
-    assert world.group("A").manifest == MANIFEST
+    world.report_sealed(old.copy, OTHER_MANIFEST)
+    assert world.is_in_state("A", State.WRITING)
+    world.report_sealed(new.copy)
+    assert world.get_group("A").manifest == MANIFEST
 
 
-def test_what_is_absent_may_be_created_again_and_never_counts_as_authoritative_again(
-    world: World,
-) -> None:
+def test_absent_copy_of_recreated_group_never_regains_ownership(world: DirectoryHarness) -> None:
     old = world.put("A")
     hold = world.pin("A")
-    world.lapse(N1)
+    world.expire_node_lease(N1)
     created = world.create("A", N2)
-    assert world.role(old) is Role.RETIRING
-    world.sealed(created.copy, OTHER_MANIFEST)
+    assert world.role_of(old) is Role.RETIRING
+    world.report_sealed(created.copy, OTHER_MANIFEST)
     world.register(N1)
-    assert (world.role(old), world.copy(old).absent) == (Role.RETIRING, False)
-    world.do(c.Unpin(hold))
+    assert (world.role_of(old), world.get_copy(old).absent) == (Role.RETIRING, False)
+    world.execute(commands.Unpin(hold))
     world.tick(1)
-    assert world.role(old) is Role.FREEING
-    assert world.role(created.copy) is Role.AUTHORITATIVE
+    assert world.role_of(old) is Role.FREEING
+    assert world.role_of(created.copy) is Role.AUTHORITATIVE
 
 
-def test_a_copy_of_an_older_content_is_never_adopted_by_a_move(world: World) -> None:
+def test_move_never_reuses_copy_with_older_content(world: DirectoryHarness) -> None:
     """A pinned old copy at the target has other bytes, so the move must transfer (BYTES-1)."""
     old = world.put("A")
     hold = world.pin("A")
-    world.moved("A", N2, allow_pinned=True)
+    world.move_and_commit("A", N2, allow_pinned=True)
     world.advance(600)
-    assert world.role(old) is Role.RETIRING, "pinned, so it retires late"
-    world.do(c.Evict(id_of("A")))
+    assert world.role_of(old) is Role.RETIRING, "pinned, so it retires late"
+    world.execute(commands.Evict(group_id_of("A")))
     created = world.create("A", N2)
-    world.sealed(created.copy, OTHER_MANIFEST)
-    world.do(c.Unpin(created.hold))
-    accepted = world.do(c.Move(id_of("A"), N1))
+    world.report_sealed(created.copy, OTHER_MANIFEST)
+    world.execute(commands.Unpin(created.hold))
+    accepted = world.execute(commands.Move(group_id_of("A"), N1))
     assert not accepted.done
-    assert world.role(old) is Role.RETIRING
-    world.done(accepted.move, OTHER_MANIFEST)
-    assert world.role(accepted.move) is Role.AUTHORITATIVE
-    world.do(c.Unpin(hold))
+    assert world.role_of(old) is Role.RETIRING
+    world.report_copy_done(accepted.move, OTHER_MANIFEST)
+    assert world.role_of(accepted.move) is Role.AUTHORITATIVE
+    world.execute(commands.Unpin(hold))
     world.tick()
-    assert world.role(old) is Role.FREEING
+    assert world.role_of(old) is Role.FREEING
 
 
-def test_an_old_content_at_a_node_does_not_keep_a_replica_away(world: World) -> None:
+def test_older_content_on_node_does_not_block_new_replica(world: DirectoryHarness) -> None:
     world.put("A")
     world.pin("A")
-    world.moved("A", N2, allow_pinned=True)
-    world.do(c.Evict(id_of("A")))
+    world.move_and_commit("A", N2, allow_pinned=True)
+    world.execute(commands.Evict(group_id_of("A")))
     created = world.create("A", N2)
-    world.sealed(created.copy, OTHER_MANIFEST)
-    assert not isinstance(world.do(c.Replicate(id_of("A"), N1)), Refused)
+    world.report_sealed(created.copy, OTHER_MANIFEST)
+    assert not isinstance(world.execute(commands.Replicate(group_id_of("A"), N1)), Refused)
 
 
-def changed(name: str, **fields: Any) -> Spec:
-    spec = spec_of(name, 2)
+def spec_with(name: str, **fields: Any) -> Spec:
+    spec = make_spec(name, 2)
     values = {
         field: getattr(spec, field) for field in ("group", "key", "sizes", "block_ids", "parent")
     }
@@ -287,129 +290,130 @@ def changed(name: str, **fields: Any) -> Spec:
 @pytest.mark.parametrize(
     ("spec", "reason", "check"),
     [
-        (changed("A", group=id_of("B", 2)), "BadRequest", "group_id"),
-        (changed("A", sizes=(4096,)), "BadRequest", "block_count"),
-        (changed("A", block_ids=("A0",)), "BadRequest", "block_count"),
-        (changed("A", sizes=(0, 1)), "BadRequest", "block_bytes"),
-        (changed("A", sizes=(2**26 + 1, 1)), "TooLarge", "block_bytes"),
-        (changed("A", sizes=()), "TooLarge", "group_blocks_max"),
-        (changed("A", sizes=(1,) * 4_097), "TooLarge", "group_blocks_max"),
+        (spec_with("A", group=group_id_of("B", 2)), "BadRequest", "group_id"),
+        (spec_with("A", sizes=(4096,)), "BadRequest", "block_count"),
+        (spec_with("A", block_ids=("A0",)), "BadRequest", "block_count"),
+        (spec_with("A", sizes=(0, 1)), "BadRequest", "block_bytes"),
+        (spec_with("A", sizes=(2**26 + 1, 1)), "TooLarge", "block_bytes"),
+        (spec_with("A", sizes=()), "TooLarge", "group_blocks_max"),
+        (spec_with("A", sizes=(1,) * 4_097), "TooLarge", "group_blocks_max"),
     ],
 )
-def test_what_contradicts_itself_is_no_group(
-    world: World, spec: Spec, reason: str, check: str
+def test_create_with_invalid_spec_is_refused(
+    world: DirectoryHarness, spec: Spec, reason: str, check: str
 ) -> None:
-    assert world.refused(c.Create(spec), reason).check == check
+    assert world.expect_refusal(commands.Create(spec), reason).check == check
     assert not world.state.groups
 
 
-def test_the_same_key_with_other_sizes_or_another_checksum_is_a_layout_mismatch(
-    world: World,
-) -> None:
-    world.do(c.Create(spec_of("A", 2)))
+def test_same_key_with_other_sizes_or_checksum_is_refused(world: DirectoryHarness) -> None:
+    world.execute(commands.Create(make_spec("A", 2)))
     assert (
-        world.refused(c.Create(changed("A", checksum="xxh3")), "LayoutMismatch").check == "same_key"
+        world.expect_refusal(
+            commands.Create(spec_with("A", checksum="xxh3")), "LayoutMismatch"
+        ).check
+        == "same_key"
     )
     assert (
-        world.refused(c.Create(changed("A", sizes=(4096, 100))), "LayoutMismatch").check
+        world.expect_refusal(
+            commands.Create(spec_with("A", sizes=(4096, 100))), "LayoutMismatch"
+        ).check
         == "same_key"
     )
 
 
-def test_a_wish_is_granted_where_it_fits_and_another_node_taken_where_not() -> None:
-    world = World(N1, N2, capacity=2)
+def test_create_uses_preferred_node_unless_it_is_full() -> None:
+    world = DirectoryHarness(N1, N2, capacity=2)
     assert world.create("A", N1, 2).node == N1
     assert world.create("B", N1, 2).node == N2
 
 
-def test_a_node_that_a_writer_can_t_reach_is_avoided_and_what_it_wrote_there_is_over() -> None:
-    world = World(N1, N2)
-    other = world.open("other")
+def test_create_with_avoid_aborts_own_write_and_changes_node() -> None:
+    world = DirectoryHarness(N1, N2)
+    other = world.open_session("other")
     first = world.create("A", N1)
-    again = c.Create(spec_of("A", 1), N1, avoid=N1)
-    assert isinstance(world.do(again, other), Joined)
-    assert world.role(first.copy) is Role.INCOMING  # only the writer may abort its write
-    assert isinstance(world.do(evolve(again, avoid=N2)), Joined)
-    assert world.role(first.copy) is Role.INCOMING
-    assert isinstance(world.do(again), Joined)
-    assert world.role(first.copy) is Role.FREEING
-    assert world.do(again).node == N2
+    again = commands.Create(make_spec("A", 1), N1, avoid=N1)
+    assert isinstance(world.execute(again, other), Joined)
+    assert world.role_of(first.copy) is Role.INCOMING  # only the writer may abort its write
+    assert isinstance(world.execute(evolve(again, avoid=N2)), Joined)
+    assert world.role_of(first.copy) is Role.INCOMING
+    assert isinstance(world.execute(again), Joined)
+    assert world.role_of(first.copy) is Role.FREEING
+    assert world.execute(again).node == N2
 
 
-def test_where_there_is_no_other_node_the_one_to_be_avoided_is_taken() -> None:
-    assert World(N1).do(c.Create(spec_of("A", 1), avoid=N1)).node == N1
+def test_create_uses_avoided_node_if_it_is_the_only_one() -> None:
+    assert DirectoryHarness(N1).execute(commands.Create(make_spec("A", 1), avoid=N1)).node == N1
 
 
-def test_without_a_node_a_create_does_not_speak_of_room() -> None:
-    world = World(N1)
-    world.do(c.Drain(N1))
+def test_create_refusal_explains_that_no_node_is_available() -> None:
+    world = DirectoryHarness(N1)
+    world.execute(commands.Drain(N1))
     assert (
         "no node is accepting new groups"
-        in world.refused(c.Create(spec_of("A", 1)), "NoSpace").detail
+        in world.expect_refusal(commands.Create(make_spec("A", 1)), "NoSpace").detail
     )
 
 
-def test_without_room_a_create_is_refused_and_eviction_begins() -> None:
-    world = World(N1, capacity=2)
+def test_create_without_space_is_refused_and_starts_eviction() -> None:
+    world = DirectoryHarness(N1, capacity=2)
     copy = world.put("A", blocks=2)
-    refusal = world.refused(c.Create(spec_of("B", 1), N1), "NoSpace")
+    refusal = world.expect_refusal(commands.Create(make_spec("B", 1), N1), "NoSpace")
     assert (refusal.row, refusal.check) == ("EVICTED/CREATE", "has_room")
     assert refusal.retry_after_ms > 0
     world.tick()
-    assert world.role(copy) is Role.FREEING
-    world.refused(c.Create(spec_of("B", 1), N1), "NoSpace")
-    world.freed(copy)
+    assert world.role_of(copy) is Role.FREEING
+    world.expect_refusal(commands.Create(make_spec("B", 1), N1), "NoSpace")
+    world.report_freed(copy)
     world.create("B", N1)
 
 
 @pytest.mark.parametrize("moving", [False, True])
-def test_a_group_whose_owner_is_away_is_made_anew_only_where_there_is_room(moving: bool) -> None:
-    world = World(N1, N2, capacity=8)
+def test_recreating_absent_group_requires_space(moving: bool) -> None:
+    world = DirectoryHarness(N1, N2, capacity=8)
     world.put("A")
     if moving:
-        world.move("A")
+        world.start_move("A")
     world.put("B", N2, 8 - moving)
-    world.lapse(N1)
-    refusal = world.refused(c.Create(spec_of("A"), N2), "NoSpace")
+    world.expire_node_lease(N1)
+    refusal = world.expect_refusal(commands.Create(make_spec("A"), N2), "NoSpace")
     assert (refusal.row, refusal.check) == (
         f"{'MIGRATING_OUT' if moving else 'LOCAL'}/CREATE",
         "has_room",
     )
 
 
-@pytest.mark.parametrize("gone", ["lapsed", "draining", "too small"])
-def test_a_wish_for_a_node_that_can_not_take_it_does_not_keep_room_from_being_made(
-    gone: str,
-) -> None:
+@pytest.mark.parametrize("condition", ["lapsed", "draining", "too small"])
+def test_unusable_preferred_node_does_not_block_eviction(condition: str) -> None:
     """Otherwise nothing could be freed at that node, and the client would retry forever."""
-    world = World(N1, N2, capacity=4, high=1000, low=1000)
+    world = DirectoryHarness(N1, N2, capacity=4, high=1000, low=1000)
     for name in ("A", "B"):
         world.put(name, N1, 2)
-    if gone == "lapsed":
-        world.lapse(N2)
-    elif gone == "draining":
-        world.do(c.Drain(N2))
+    if condition == "lapsed":
+        world.expire_node_lease(N2)
+    elif condition == "draining":
+        world.execute(commands.Drain(N2))
     else:
         world.register(N2, "b2", capacity=1)
-    world.refused(c.Create(spec_of("C", 3), N2), "NoSpace")
+    world.expect_refusal(commands.Create(make_spec("C", 3), N2), "NoSpace")
     world.tick()
-    assert world.counter("evictions") == 2
+    assert world.get_counter("evictions") == 2
     for copies in list(world.state.copies.values()):
-        world.freed(copies[0].id)
+        world.report_freed(copies[0].id)
     assert world.create("C", N2, 3).node == N1
 
 
-def test_a_wish_for_a_remote_tier_at_a_node_means_its_slowest_local_one(world: World) -> None:
-    created = world.do(c.Create(spec_of("A"), N1, Tier.REMOTE_SSD))
-    assert world.copy(created.copy).tier is Tier.SSD
+def test_create_maps_remote_tier_to_slowest_local_tier(world: DirectoryHarness) -> None:
+    created = world.execute(commands.Create(make_spec("A"), N1, Tier.REMOTE_SSD))
+    assert world.get_copy(created.copy).tier is Tier.SSD
 
 
-def test_holds_of_create_are_numbered_by_the_command(world: World) -> None:
+def test_create_hold_id_uses_command_sequence_number(world: DirectoryHarness) -> None:
     assert world.create("A").hold == HoldId(world.session, 1, 0)
 
 
-def test_a_block_takes_as_many_slots_as_it_needs() -> None:
-    world = World(N1, capacity=64)
+def test_block_sizes_round_up_to_whole_slots() -> None:
+    world = DirectoryHarness(N1, capacity=64)
     for sizes, slots in (((4_096, 4_097), 3), ((10_000, 10_000), 6), ((16 * BLOCK, 1), 17)):
-        created = world.do(c.Create(changed(str(sizes), sizes=sizes)))
-        assert world.copy(created.copy).slots == slots
+        created = world.execute(commands.Create(spec_with(str(sizes), sizes=sizes)))
+        assert world.get_copy(created.copy).slots == slots

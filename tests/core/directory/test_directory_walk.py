@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from attrs import fields
 
-from tests.support.directory_walk import Walk
+from tests.support.directory_walk import DirectoryWalk
 
 ROOT = Path(__file__).resolve().parents[3]
 
@@ -38,16 +38,16 @@ WORLDS: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("world", WORLDS)
-def test_a_walk_breaks_nothing_and_comes_to_rest(world: str, seed: int) -> None:
-    walk = Walk(seed, **WORLDS[world])
+def test_random_walk_keeps_invariants_and_quiesces(world: str, seed: int) -> None:
+    walk = DirectoryWalk(seed, **WORLDS[world])
     walk.run(350)
     walk.settle()
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("seed", range(1_000, 1_200))
-def test_a_long_walk_breaks_nothing_and_comes_to_rest(seed: int) -> None:
-    walk = Walk(seed, **list(WORLDS.values())[seed % len(WORLDS)])
+def test_long_random_walk_keeps_invariants_and_quiesces(seed: int) -> None:
+    walk = DirectoryWalk(seed, **list(WORLDS.values())[seed % len(WORLDS)])
     walk.run(3_000)
     walk.settle()
 
@@ -55,33 +55,31 @@ def test_a_long_walk_breaks_nothing_and_comes_to_rest(seed: int) -> None:
 @pytest.mark.parametrize("backed_up", [True, False], ids=["backed up", "from nodes"])
 # The last four seeds are regression cases: each exposed a bug.
 @pytest.mark.parametrize("seed", [*range(6), 16, 41, 55, 128])
-def test_what_could_be_read_before_the_metadata_were_lost_can_be_read_afterwards(
-    seed: int, backed_up: bool
-) -> None:
-    walk = Walk(seed, high=1_000, low=1_000)
+def test_readable_groups_survive_metadata_loss(seed: int, backed_up: bool) -> None:
+    walk = DirectoryWalk(seed, high=1_000, low=1_000)
     walk.run(100)
     if backed_up:
         walk.back_up()
     walk.run(100)
-    before = walk.readable()
+    before = walk.readable_groups()
     walk.restore()
     walk.settle()
     assert {
         group: manifest
         for group, manifest in before.items()
-        if walk.readable().get(group) != manifest
+        if walk.readable_groups().get(group) != manifest
     } == {}
 
 
-def test_a_walk_does_what_it_is_for() -> None:
+def test_random_walks_cover_moves_losses_and_expiries() -> None:
     """A walk without commits, aborts, losses, returning nodes and ended sessions is vacuous."""
-    done: dict[str, int] = {}
+    totals: dict[str, int] = {}
     for seed in range(4):
-        walk = Walk(seed, restarts=False)
+        walk = DirectoryWalk(seed, restarts=False)
         walk.run(800)
-        for name, count in walk.world.state.counters.items():
-            done[name] = done.get(name, 0) + count
-    wanted = (
+        for name, count in walk.harness.state.counters.items():
+            totals[name] = totals.get(name, 0) + count
+    required = (
         "moves_committed",
         "moves_aborted",
         "authorities_lost",
@@ -90,21 +88,23 @@ def test_a_walk_does_what_it_is_for() -> None:
         "lapses",
         "sessions_ended",
     )
-    assert {name: done.get(name, 0) for name in wanted if not done.get(name)} == {}
+    assert {name: totals.get(name, 0) for name in required if not totals.get(name)} == {}
 
 
 def digest(seed: int) -> str:
     """Return a hash of a random walk's messages, persisted records, trace and counters."""
-    walk = Walk(seed)
+    walk = DirectoryWalk(seed)
     walk.run(150)
-    text = repr((walk.world.sent, walk.world.store.frozen(), walk.story, walk.world.state.counters))
+    text = repr(
+        (walk.harness.sent, walk.harness.store.frozen(), walk.trace, walk.harness.state.counters)
+    )
     return hashlib.sha256(text.encode()).hexdigest()
 
 
-def test_a_walk_is_the_same_under_every_hash_seed() -> None:
+def test_random_walk_is_independent_of_hash_seed() -> None:
     """The directory must be deterministic (DET-1)."""
     code = "from tests.core.directory.test_directory_walk import digest; print(digest(7))"
-    said = {
+    outputs = {
         subprocess.run(
             [sys.executable, "-c", code],
             cwd=ROOT,
@@ -116,18 +116,18 @@ def test_a_walk_is_the_same_under_every_hash_seed() -> None:
         ).stdout
         for hash_seed in ("0", "4711")
     }
-    assert said == {digest(7) + "\n"}
+    assert outputs == {digest(7) + "\n"}
 
 
-def test_a_copied_state_is_equal_and_shares_no_table() -> None:
-    walk = Walk(3, stores=20, spill=True, remote=0.6)
+def test_state_copy_is_equal_and_shares_no_dict() -> None:
+    walk = DirectoryWalk(3, stores=20, spill=True, remote=0.6)
     walk.run(200)
-    state = walk.world.state
-    twin = state.copy()
-    assert twin == state
+    state = walk.harness.state
+    clone = state.copy()
+    assert clone == state
     tables = [
-        (name, getattr(state, name), getattr(twin, name))
-        for name in (one.name for one in fields(type(state)))
+        (name, getattr(state, name), getattr(clone, name))
+        for name in (field.name for field in fields(type(state)))
     ]
     outer = [name for name, table, other in tables if type(table) is dict and table is not other]
     assert outer == [name for name, table, _ in tables if type(table) is dict]
@@ -137,5 +137,7 @@ def test_a_copied_state_is_equal_and_shares_no_table() -> None:
         if type(table) is dict
         for key in table
     ]
-    assert not [here for here, there in inner if type(here) is dict and here is there]
-    assert any(type(here) is dict for here, _ in inner)
+    assert not [
+        original for original, copied in inner if type(original) is dict and original is copied
+    ]
+    assert any(type(original) is dict for original, _ in inner)

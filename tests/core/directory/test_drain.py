@@ -7,50 +7,50 @@ from __future__ import annotations
 
 import pytest
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders
 from pinfold.core.answers import Awaited, DrainAccepted, Refused, Told
 from pinfold.core.ids import NodeName, Role, State
 from pinfold.loops.stats import DirectoryStats
-from tests.support.directory_harness import CLIENT, N1, N2, N3, World, id_of
+from tests.support.directory_harness import CLIENT, N1, N2, N3, DirectoryHarness, group_id_of
 
 
 @pytest.fixture
-def world() -> World:
-    return World(N1, N2, N3)
+def world() -> DirectoryHarness:
+    return DirectoryHarness(N1, N2, N3)
 
 
-def test_drain_moves_everything_away_also_what_is_pinned(world: World) -> None:
+def test_drain_moves_all_groups_including_pinned_ones(world: DirectoryHarness) -> None:
     copies = [world.put("A"), world.put("B"), world.put("C")]
     hold = world.pin("A")
-    answer = world.do(c.Drain(N1))
+    answer = world.execute(commands.Drain(N1))
     assert answer == DrainAccepted(N1, 3, world.state.meta.revision)
-    world.step(c.Await(CLIENT, "w", "drained", node=N1, timeout_ms=60_000))
+    world.step(commands.Await(CLIENT, "w", "drained", node=N1, timeout_ms=60_000))
     world.tick()
     moves = [group.target for group in world.state.groups.values()]
-    assert {world.copy(move).node for move in moves} == {N2, N3}
+    assert {world.get_copy(move).node for move in moves} == {N2, N3}
     for move in moves:
-        world.done(move)
+        world.report_copy_done(move)
     world.advance(600)
     for copy in copies[1:]:
-        world.freed(copy)
-    assert world.role(copies[0]) is Role.RETIRING
-    world.do(c.Unpin(hold))
+        world.report_freed(copy)
+    assert world.role_of(copies[0]) is Role.RETIRING
+    world.execute(commands.Unpin(hold))
     world.tick()
-    world.freed(copies[0])
-    told = [
-        r.message.answer
-        for r in world.ready.reply
-        if isinstance(r.message, Told) and r.message.token == "w"
+    world.report_freed(copies[0])
+    responses = [
+        reply.message.answer
+        for reply in world.ready.reply
+        if isinstance(reply.message, Told) and reply.message.token == "w"
     ]
-    assert [answer.outcome for answer in told if isinstance(answer, Awaited)] == ["drained"]
+    assert [answer.outcome for answer in responses if isinstance(answer, Awaited)] == ["drained"]
 
 
-def test_drain_has_a_bounded_number_of_moves_at_once() -> None:
-    world = World(N1, N2, drain_moves_max=2)
+def test_drain_limits_concurrent_moves() -> None:
+    world = DirectoryHarness(N1, N2, drain_moves_max=2)
     for name in "ABCD":
         world.put(name)
-    world.do(c.Drain(N1))
+    world.execute(commands.Drain(N1))
     world.tick()
     assert (
         sum(1 for group in world.state.groups.values() if group.state is State.MIGRATING_OUT) == 2
@@ -61,73 +61,73 @@ def test_drain_has_a_bounded_number_of_moves_at_once() -> None:
     )
 
 
-def test_drain_without_another_place_evicts_what_nothing_holds_and_waits_for_the_rest() -> None:
-    world = World(N1)
-    free, held = world.put("A"), world.put("B")
+def test_drain_without_target_evicts_groups_once_unheld() -> None:
+    world = DirectoryHarness(N1)
+    unheld, held = world.put("A"), world.put("B")
     pin = world.pin("B")
-    world.do(c.Drain(N1))
+    world.execute(commands.Drain(N1))
     world.tick()
-    assert world.role(free) is Role.FREEING
-    assert world.role(held) is Role.AUTHORITATIVE
-    world.refused(c.Pin(id_of("B")), "Leaving")
-    world.do(c.Unpin(pin))
+    assert world.role_of(unheld) is Role.FREEING
+    assert world.role_of(held) is Role.AUTHORITATIVE
+    world.expect_refusal(commands.Pin(group_id_of("B")), "Leaving")
+    world.execute(commands.Unpin(pin))
     world.tick()
-    assert world.role(held) is Role.FREEING
+    assert world.role_of(held) is Role.FREEING
 
 
-def test_drain_goes_to_the_store_when_no_node_has_room() -> None:
-    world = World(N1, N2, capacity=1, stores=5, high=1000)
+def test_drain_spills_to_shared_store_when_nodes_are_full() -> None:
+    world = DirectoryHarness(N1, N2, capacity=1, stores=5, high=1000)
     copy = world.put("A", N1)
     world.put("B", N2)
-    world.do(c.Drain(N1))
+    world.execute(commands.Drain(N1))
     world.tick()
-    assert [order.source_copy for order in world.orders(orders.Spill, N1)] == [copy]
+    assert [order.source_copy for order in world.sent_orders(orders.Spill, N1)] == [copy]
 
 
-def test_drain_drops_replicas_and_survives_a_restart(world: World) -> None:
+def test_drain_drops_replicas_and_survives_restart(world: DirectoryHarness) -> None:
     world.put("A", N2)
-    replica = world.replica("A", N1)
-    world.do(c.Drain(N1))
+    replica = world.add_replica("A", N1)
+    world.execute(commands.Drain(N1))
     world.restart()
     for name in (N1, N2, N3):
-        world.beat(name)
-        world.inventory(name)
+        world.send_heartbeat(name)
+        world.send_inventory(name)
     world.tick()
-    assert world.role(replica) is Role.RETIRING
+    assert world.role_of(replica) is Role.RETIRING
     assert world.create("B", N1).node != N1
 
 
-def test_a_drained_node_may_be_used_again(world: World) -> None:
-    world.do(c.Drain(N1))
+def test_canceled_drain_makes_node_usable_again(world: DirectoryHarness) -> None:
+    world.execute(commands.Drain(N1))
     assert world.create("A", N1).node != N1
-    world.do(c.Drain(N1, on=False))
+    world.execute(commands.Drain(N1, on=False))
     assert world.create("B", N1).node == N1
-    assert isinstance(world.do(c.Drain(NodeName("n9"))), Refused)
+    assert isinstance(world.execute(commands.Drain(NodeName("n9"))), Refused)
 
 
-def test_a_node_that_was_drained_may_stay_away_and_rings_no_alarm() -> None:
-    world = World(N1, N2)
-    world.lapse(N1)
-    assert away(world) == 1
-    world.do(c.Drain(N1))
-    assert away(world) == 0
-    world.do(c.Drain(N1, False))
-    assert away(world) == 1
+def test_drained_node_is_not_counted_as_unreachable() -> None:
+    world = DirectoryHarness(N1, N2)
+    world.expire_node_lease(N1)
+    assert count_unreachable_nodes(world) == 1
+    world.execute(commands.Drain(N1))
+    assert count_unreachable_nodes(world) == 0
+    world.execute(commands.Drain(N1, False))
+    assert count_unreachable_nodes(world) == 1
 
 
-def away(world: World) -> int:
+def count_unreachable_nodes(world: DirectoryHarness) -> int:
     return DirectoryStats().collect_values(world.state, world.config, 0)["away"]
 
 
-def test_the_last_copy_that_can_be_read_serves_until_its_owner_is_back() -> None:
-    world = World(N1, N2, N3)
+def test_drain_keeps_last_readable_replica_until_owner_returns() -> None:
+    world = DirectoryHarness(N1, N2, N3)
     world.put("A", N1)
-    replica = world.replica("A", N2)
-    world.lapse(N1)
-    world.do(c.Drain(N2))
+    replica = world.add_replica("A", N2)
+    world.expire_node_lease(N1)
+    world.execute(commands.Drain(N2))
     world.advance(2_000)
-    assert world.role(replica) is Role.REPLICA
+    assert world.role_of(replica) is Role.REPLICA
     world.pin("A")
     world.register(N1, boot="b2")
     world.advance(2_000)
-    assert world.role(replica) is Role.RETIRING
+    assert world.role_of(replica) is Role.RETIRING

@@ -20,94 +20,103 @@ from pinfold.core.directory.policy.policies import (
 from pinfold.core.ids import GroupId
 
 
-def gid(number: int) -> GroupId:
+def make_group_id(number: int) -> GroupId:
     return GroupId(number.to_bytes(16, "big"))
 
 
-def candidate(number: int, **fields: int) -> Candidate:
-    return Candidate(**{"group": gid(number), "size": 1, "last_touch": number, **fields})  # type: ignore[arg-type]
+def make_candidate(number: int, **fields: int) -> Candidate:
+    return Candidate(**{"group": make_group_id(number), "size": 1, "last_touch": number, **fields})  # type: ignore[arg-type]
 
 
-def order(
+def eviction_order(
     policy: str, candidates: list[Candidate], now_ms: int = 0, weights: Weights | None = None
 ) -> list[int]:
     picked = pick_victims(candidates, 1_000_000, POLICIES[policy], weights or Weights(), now_ms)
-    return [int.from_bytes(group, "big") for group in picked]
+    return [int.from_bytes(victim, "big") for victim in picked]
 
 
-def by_brute_force(
+def pick_by_brute_force(
     candidates: list[Candidate], need: int, policy: Policy, weights: Weights, now_ms: int
 ) -> list[GroupId]:
     """Pick victims as `pick_victims` should, by rescoring all candidates before each choice."""
-    left = {c.group: c for c in candidates}
-    children = {c.group: c.children for c in candidates}
+    remaining = {each.group: each for each in candidates}
+    children = {each.group: each.children for each in candidates}
     victims: list[GroupId] = []
-    while need > 0 and left:
-        pool = [c for c in left.values() if children[c.group] == 0] or list(left.values())
-        victim = min(pool, key=lambda c: (policy(c, now_ms, weights), c.group))
-        del left[victim.group]
+    while need > 0 and remaining:
+        pool = [each for each in remaining.values() if children[each.group] == 0] or list(
+            remaining.values()
+        )
+        victim = min(pool, key=lambda each: (policy(each, now_ms, weights), each.group))
+        del remaining[victim.group]
         victims.append(victim.group)
         need -= victim.size
-        if victim.parent in left:
+        if victim.parent in remaining:
             assert victim.parent is not None
             children[victim.parent] -= 1
     return victims
 
 
-small = st.integers(0, 4)
+small_ints = st.integers(0, 4)
 
 
 @st.composite
-def forests(draw: st.DrawFn) -> list[Candidate]:
+def candidate_forests(draw: st.DrawFn) -> list[Candidate]:
     """Generate trees of candidates whose scores often tie.
 
     Some candidates have held children, which are not candidates themselves.
     """
     count = draw(st.integers(0, 14))
-    made: list[Candidate] = []
+    forest: list[Candidate] = []
     for number in range(count):
         parent = draw(st.none() | st.integers(0, number)) if number else None
-        made.append(
+        forest.append(
             Candidate(
-                group=gid(draw(st.integers(0, 3)) * 100 + number),
+                group=make_group_id(draw(st.integers(0, 3)) * 100 + number),
                 size=draw(st.integers(1, 4)),
-                last_touch=draw(small),
-                last_access_ms=draw(small),
-                accesses=draw(small),
-                created=draw(small),
-                ttl_ms=draw(small),
-                recompute_cost=draw(small),
-                priority=draw(small),
-                migration_cost=draw(small),
-                locality=draw(small),
+                last_touch=draw(small_ints),
+                last_access_ms=draw(small_ints),
+                accesses=draw(small_ints),
+                created=draw(small_ints),
+                ttl_ms=draw(small_ints),
+                recompute_cost=draw(small_ints),
+                priority=draw(small_ints),
+                migration_cost=draw(small_ints),
+                locality=draw(small_ints),
                 children=draw(st.sampled_from([0, 0, 0, 1])),
-                parent=made[parent - 1].group if parent else None,
+                parent=forest[parent - 1].group if parent else None,
             )
         )
-    by_group = {c.group: c for c in made}
-    for c in made:
-        if c.parent is not None:
-            by_group[c.parent].children += 1
-    return draw(st.permutations(made))
+    by_group = {each.group: each for each in forest}
+    for each in forest:
+        if each.parent is not None:
+            by_group[each.parent].children += 1
+    return draw(st.permutations(forest))
 
 
-weights = st.builds(Weights, small, small, small, small, small, small)
+weights = st.builds(Weights, small_ints, small_ints, small_ints, small_ints, small_ints, small_ints)
 
 
-@given(forests(), st.integers(-1, 30), st.sampled_from(sorted(POLICIES)), weights, small)
-def test_victims_are_those_of_the_definition(
+@given(
+    candidate_forests(), st.integers(-1, 30), st.sampled_from(sorted(POLICIES)), weights, small_ints
+)
+def test_pick_victims_matches_brute_force(
     forest: list[Candidate], need: int, name: str, weight: Weights, now_ms: int
 ) -> None:
     policy = POLICIES[name]
-    before = [repr(c) for c in forest]
-    assert pick_victims(forest, need, policy, weight, now_ms) == by_brute_force(
+    before = [repr(each) for each in forest]
+    assert pick_victims(forest, need, policy, weight, now_ms) == pick_by_brute_force(
         forest, need, policy, weight, now_ms
     )
-    assert [repr(c) for c in forest] == before, "candidates must not be modified"
+    assert [repr(each) for each in forest] == before, "candidates must not be modified"
 
 
-@given(forests(), st.sampled_from(sorted(POLICIES)), weights, st.randoms(use_true_random=False))
-def test_the_order_of_the_candidates_does_not_matter(
+@given(
+    candidate_forests(),
+    st.sampled_from(sorted(POLICIES)),
+    weights,
+    st.randoms(use_true_random=False),
+)
+def test_victims_do_not_depend_on_candidate_order(
     forest: list[Candidate], name: str, weight: Weights, shuffler: random.Random
 ) -> None:
     first = pick_victims(forest, 9, POLICIES[name], weight, 2)
@@ -115,40 +124,45 @@ def test_the_order_of_the_candidates_does_not_matter(
     assert pick_victims(forest, 9, POLICIES[name], weight, 2) == first
 
 
-def test_lru_takes_the_longest_untouched() -> None:
-    assert order(
+def test_lru_evicts_least_recently_used_first() -> None:
+    assert eviction_order(
         "lru",
-        [candidate(1, last_touch=30), candidate(2, last_touch=10), candidate(3, last_touch=20)],
+        [
+            make_candidate(1, last_touch=30),
+            make_candidate(2, last_touch=10),
+            make_candidate(3, last_touch=20),
+        ],
     ) == [2, 3, 1]
 
 
-def test_lfu_takes_the_least_used_and_among_equals_the_longest_untouched() -> None:
-    group = [
-        candidate(1, accesses=2),
-        candidate(2, accesses=1, last_touch=9),
-        candidate(3, accesses=1, last_touch=8),
+def test_lfu_evicts_least_used_and_breaks_ties_by_recency() -> None:
+    candidates = [
+        make_candidate(1, accesses=2),
+        make_candidate(2, accesses=1, last_touch=9),
+        make_candidate(3, accesses=1, last_touch=8),
     ]
-    assert order("lfu", group) == [3, 2, 1]
+    assert eviction_order("lfu", candidates) == [3, 2, 1]
 
 
-def test_fifo_takes_the_first_created_however_often_it_was_touched() -> None:
-    assert order(
-        "fifo", [candidate(1, created=7, last_touch=1), candidate(2, created=3, last_touch=99)]
+def test_fifo_evicts_oldest_regardless_of_use() -> None:
+    assert eviction_order(
+        "fifo",
+        [make_candidate(1, created=7, last_touch=1), make_candidate(2, created=3, last_touch=99)],
     ) == [2, 1]
 
 
-def test_ttl_takes_the_expired_first_and_then_the_longest_untouched() -> None:
-    group = [
-        candidate(1, ttl_ms=0, last_access_ms=0),  # never expires
-        candidate(2, ttl_ms=100, last_access_ms=901),  # expires in 1 ms
-        candidate(3, ttl_ms=100, last_access_ms=900),  # expired just now
-        candidate(4, ttl_ms=5, last_access_ms=100),  # expired long ago, touched later
+def test_ttl_evicts_expired_then_least_recently_used() -> None:
+    candidates = [
+        make_candidate(1, ttl_ms=0, last_access_ms=0),  # never expires
+        make_candidate(2, ttl_ms=100, last_access_ms=901),  # expires in 1 ms
+        make_candidate(3, ttl_ms=100, last_access_ms=900),  # expired just now
+        make_candidate(4, ttl_ms=5, last_access_ms=100),  # expired long ago, touched later
     ]
-    assert order("ttl", group, now_ms=1_000) == [3, 4, 1, 2]
+    assert eviction_order("ttl", candidates, now_ms=1_000) == [3, 4, 1, 2]
 
 
 @pytest.mark.parametrize(
-    ("part", "more_goes_first"),
+    ("factor", "higher_evicted_first"),
     [
         ("size", True),
         ("migration_cost", True),
@@ -158,21 +172,25 @@ def test_ttl_takes_the_expired_first_and_then_the_longest_untouched() -> None:
         ("last_access_ms", False),  # a later access is less cold
     ],
 )
-def test_each_part_of_the_cost_score_pulls_its_way_and_its_weight_can_silence_it(
-    part: str, more_goes_first: bool
+def test_each_cost_factor_affects_eviction_unless_weight_is_zero(
+    factor: str, higher_evicted_first: bool
 ) -> None:
-    less, more = candidate(1, **{part: 1}), candidate(2, **{part: 2})
+    less, more = make_candidate(1, **{factor: 1}), make_candidate(2, **{factor: 2})
     less.last_touch = more.last_touch = 0
-    assert order("cost", [less, more], now_ms=10) == ([2, 1] if more_goes_first else [1, 2])
-    silent = Weights(**{"coldness" if part == "last_access_ms" else part: 0})
-    assert order("cost", [less, more], now_ms=10, weights=silent) == [1, 2], (
+    assert eviction_order("cost", [less, more], now_ms=10) == (
+        [2, 1] if higher_evicted_first else [1, 2]
+    )
+    zero_weight = Weights(**{"coldness" if factor == "last_access_ms" else factor: 0})
+    assert eviction_order("cost", [less, more], now_ms=10, weights=zero_weight) == [1, 2], (
         "ties are broken by group ID"
     )
 
 
-def test_the_score_is_the_sum_of_the_design_and_a_clock_set_back_is_not_heat() -> None:
+def test_eviction_score_is_weighted_sum_with_clamped_age() -> None:
     """A clock that was set back must not make a group look hot."""
-    one = Candidate(gid(1), 2, 0, 40, recompute_cost=3, priority=5, migration_cost=7, locality=11)
+    scored = Candidate(
+        make_group_id(1), 2, 0, 40, recompute_cost=3, priority=5, migration_cost=7, locality=11
+    )
     weight = Weights(
         size=1,
         coldness=10,
@@ -181,48 +199,52 @@ def test_the_score_is_the_sum_of_the_design_and_a_clock_set_back_is_not_heat() -
         priority=10_000,
         locality=100_000,
     )
-    assert eviction_score(one, 50, weight) == 2 + 100 + 700 - 3_000 - 50_000 - 1_100_000
-    assert eviction_score(one, 39, weight) == eviction_score(one, 40, weight)
+    assert eviction_score(scored, 50, weight) == 2 + 100 + 700 - 3_000 - 50_000 - 1_100_000
+    assert eviction_score(scored, 39, weight) == eviction_score(scored, 40, weight)
 
 
-def test_leaves_go_before_parents_and_a_parent_follows_its_last_child_at_once() -> None:
-    root = candidate(1, last_touch=1, children=2)
-    left = candidate(2, last_touch=5)
+def test_parent_becomes_evictable_after_its_last_child() -> None:
+    root = make_candidate(1, last_touch=1, children=2)
+    left = make_candidate(2, last_touch=5)
     left.parent = root.group
-    right = candidate(3, last_touch=3)
+    right = make_candidate(3, last_touch=3)
     right.parent = root.group
-    other = candidate(4, last_touch=9)
-    assert order("lru", [root, left, right, other]) == [3, 2, 1, 4]
+    other = make_candidate(4, last_touch=9)
+    assert eviction_order("lru", [root, left, right, other]) == [3, 2, 1, 4]
 
 
-def test_a_parent_of_a_held_child_goes_only_when_no_leaf_is_left() -> None:
-    root = candidate(1, children=1)
-    middle = candidate(2, children=1)  # its child is held, so not a candidate
+def test_parent_of_held_child_is_evicted_after_all_leaves() -> None:
+    root = make_candidate(1, children=1)
+    middle = make_candidate(2, children=1)  # its child is held, so not a candidate
     middle.parent = root.group
-    leaf = candidate(3, last_touch=77)
-    assert order("lru", [root, middle, leaf]) == [3, 1, 2]
+    leaf = make_candidate(3, last_touch=77)
+    assert eviction_order("lru", [root, middle, leaf]) == [3, 1, 2]
 
 
-def test_a_parent_that_went_before_its_child_is_no_reason_to_stop() -> None:
-    ring = [candidate(1, children=1), candidate(2, children=1)]
-    ring[0].parent, ring[1].parent = gid(2), gid(1)  # a cycle must not cause a hang
-    assert order("lru", ring) == [1, 2]
+def test_pick_victims_terminates_on_parent_cycle() -> None:
+    ring = [make_candidate(1, children=1), make_candidate(2, children=1)]
+    # A cycle must not cause a hang.
+    ring[0].parent, ring[1].parent = make_group_id(2), make_group_id(1)
+    assert eviction_order("lru", ring) == [1, 2]
 
 
-def test_it_stops_when_the_need_is_met_and_takes_nobody_for_no_need() -> None:
-    group = [candidate(n, size=4) for n in range(5)]
-    assert pick_victims(group, 5, POLICIES["lru"], Weights(), 0) == [gid(0), gid(1)]
-    assert pick_victims(group, 4, POLICIES["lru"], Weights(), 0) == [gid(0)]
-    assert pick_victims(group, 0, POLICIES["lru"], Weights(), 0) == []
+def test_pick_victims_stops_when_need_is_met() -> None:
+    candidates = [make_candidate(n, size=4) for n in range(5)]
+    assert pick_victims(candidates, 5, POLICIES["lru"], Weights(), 0) == [
+        make_group_id(0),
+        make_group_id(1),
+    ]
+    assert pick_victims(candidates, 4, POLICIES["lru"], Weights(), 0) == [make_group_id(0)]
+    assert pick_victims(candidates, 0, POLICIES["lru"], Weights(), 0) == []
     assert pick_victims([], 5, POLICIES["lru"], Weights(), 0) == []
 
 
-def test_a_long_chain_goes_from_its_end() -> None:
-    chain = [candidate(n, children=1) for n in range(20_000)]
+def test_long_chain_is_evicted_from_its_tail() -> None:
+    chain = [make_candidate(n, children=1) for n in range(20_000)]
     chain[-1].children = 0
     for parent, child in pairwise(chain):
         child.parent = parent.group
-    assert order("lru", chain) == list(reversed(range(20_000)))
+    assert eviction_order("lru", chain) == list(reversed(range(20_000)))
 
 
 @pytest.mark.parametrize(
@@ -239,7 +261,9 @@ def test_a_long_chain_goes_from_its_end() -> None:
         (50, 101, 0),
     ],
 )
-def test_what_has_to_go_at_each_fill(used: int, needed: int, expected: int) -> None:
+def test_slots_to_free_follows_watermarks_and_request(
+    used: int, needed: int, expected: int
+) -> None:
     assert slots_to_free(used, 100, needed, Watermarks(high=900, low=700)) == expected
 
 
@@ -250,23 +274,23 @@ def test_what_has_to_go_at_each_fill(used: int, needed: int, expected: int) -> N
     st.integers(0, 1000),
     st.integers(0, 1000),
 )
-def test_freeing_what_is_said_is_enough_and_no_slot_too_many(
-    used: int, capacity: int, needed: int, one: int, other: int
+def test_slots_to_free_is_sufficient_and_minimal(
+    used: int, capacity: int, needed: int, first_mark: int, second_mark: int
 ) -> None:
     used = min(used, capacity)
-    marks = Watermarks(high=max(one, other), low=min(one, other))
-    free = slots_to_free(used, capacity, needed, marks)
+    watermarks = Watermarks(high=max(first_mark, second_mark), low=min(first_mark, second_mark))
+    free = slots_to_free(used, capacity, needed, watermarks)
     assert 0 <= free <= used
-    rest = used - free
+    remaining = used - free
     if free:
-        assert rest * 1000 <= marks.low * capacity
-        assert (rest + 1) * 1000 > marks.low * capacity or rest + needed == capacity
+        assert remaining * 1000 <= watermarks.low * capacity
+        assert (remaining + 1) * 1000 > watermarks.low * capacity or remaining + needed == capacity
     else:
-        assert rest * 1000 <= marks.high * capacity
-    assert rest + needed <= capacity or needed > capacity
+        assert remaining * 1000 <= watermarks.high * capacity
+    assert remaining + needed <= capacity or needed > capacity
 
 
 @pytest.mark.parametrize(("high", "low"), [(900, 901), (1001, 0), (500, -1)])
-def test_marks_that_contradict_themselves_are_refused(high: int, low: int) -> None:
+def test_invalid_watermarks_are_rejected(high: int, low: int) -> None:
     with pytest.raises(ValueError, match="0 <= low <= high <= 1000"):
         Watermarks(high=high, low=low)

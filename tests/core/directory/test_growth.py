@@ -8,20 +8,29 @@ from typing import Any
 
 import pytest
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.answers import Refused
 from pinfold.core.directory.policy import ranking
 from pinfold.core.directory.policy.policies import POLICIES
 from pinfold.core.events import Tick
 from pinfold.core.ids import Peer
 from pinfold.core.reports import Heartbeat, Inventory, Register, Report, Sealed
-from tests.support.directory_harness import CLIENT, MANIFEST, N1, N2, World, entry, id_of, spec_of
+from tests.support.directory_harness import (
+    CLIENT,
+    MANIFEST,
+    N1,
+    N2,
+    DirectoryHarness,
+    group_id_of,
+    make_inventory_entry,
+    make_spec,
+)
 
 NAMES = "ABCDE"
 FEW, MANY = 60, 240
 
 
-class Full(World):
+class FullHarness(DirectoryHarness):
     """A world whose node n1 is full with `count` groups, each pinned if `held`.
 
     Invariant checks are off, as in production.
@@ -32,33 +41,35 @@ class Full(World):
             N1, N2, capacity=count, housekeeping_items=2, list_look_max=8, checks=False, **config
         )
         for number in range(count):
-            self.bare(self.next(c.Create(spec_of(f"g{number}"), N1)))
-            (copy,) = self.state.copies[id_of(f"g{number}")]
-            self.bare(Report(N1, self.incarnation(N1), (Sealed(copy.id, MANIFEST),)))
+            self.step_unchecked(
+                self.make_sequenced_command(commands.Create(make_spec(f"g{number}"), N1))
+            )
+            (copy,) = self.state.copies[group_id_of(f"g{number}")]
+            self.step_unchecked(Report(N1, self.incarnation_of(N1), (Sealed(copy.id, MANIFEST),)))
         for hold in () if held else tuple(self.state.holds):
-            self.bare(self.next(c.Unpin(hold)))
+            self.step_unchecked(self.make_sequenced_command(commands.Unpin(hold)))
 
-    def bare(self, event: Any) -> Any:
+    def step_unchecked(self, event: Any) -> Any:
         return self.directory.step(event, self.now)
 
-    def next(self, body: c.Body) -> c.Command:
+    def make_sequenced_command(self, body: commands.Body) -> commands.Command:
         self.sequences[self.session] += 1
-        return c.Command(
+        return commands.Command(
             CLIENT, self.session, self.sequences[self.session], self.sequences[self.session], body
         )
 
 
-def lines(run: Callable[[], object]) -> int:
+def count_executed_lines(run: Callable[[], object]) -> int:
     """Count the Python lines that `run` executes, as a measure of cost that needs no clock."""
     count = 0
 
-    def trace(frame: Any, event: str, _: Any) -> Any:
+    def trace_line(frame: Any, event: str, _: Any) -> Any:
         nonlocal count
         count += event == "line"
-        return trace
+        return trace_line
 
     before = sys.gettrace()
-    sys.settrace(trace)
+    sys.settrace(trace_line)
     try:
         run()
     finally:
@@ -66,126 +77,150 @@ def lines(run: Callable[[], object]) -> int:
     return count
 
 
-STEPS: dict[str, tuple[bool, Callable[[Full], Any]]] = {
+STEPS: dict[str, tuple[bool, Callable[[FullHarness], Any]]] = {
     # Case name -> (whether all groups are pinned, function that builds the event).
-    "a refused evict": (True, lambda w: w.next(c.Evict(id_of("g3")))),
-    "explain": (False, lambda w: c.Explain(CLIENT, "", w.session, c.Evict(id_of("g3")))),
-    "describe": (True, lambda w: c.Describe(CLIENT, "", id_of("g3"))),
-    "status": (True, lambda w: c.Status(CLIENT, "")),
-    "a page": (False, lambda w: c.ListGroups(CLIENT, "", limit=3)),
-    "a page of a node": (False, lambda w: c.ListGroups(CLIENT, "", limit=3, node=N1)),
-    "a page of nobody": (False, lambda w: c.ListGroups(CLIENT, "", limit=3, tenant="nobody")),
-    "the end of a session with many holds": (True, lambda w: c.CloseSession(CLIENT, "", w.session)),
+    "a refused evict": (
+        True,
+        lambda w: w.make_sequenced_command(commands.Evict(group_id_of("g3"))),
+    ),
+    "explain": (
+        False,
+        lambda w: commands.Explain(CLIENT, "", w.session, commands.Evict(group_id_of("g3"))),
+    ),
+    "describe": (True, lambda w: commands.Describe(CLIENT, "", group_id_of("g3"))),
+    "status": (True, lambda w: commands.Status(CLIENT, "")),
+    "a page": (False, lambda w: commands.ListGroups(CLIENT, "", limit=3)),
+    "a page of a node": (False, lambda w: commands.ListGroups(CLIENT, "", limit=3, node=N1)),
+    "a page of nobody": (
+        False,
+        lambda w: commands.ListGroups(CLIENT, "", limit=3, tenant="nobody"),
+    ),
+    "the end of a session with many holds": (
+        True,
+        lambda w: commands.CloseSession(CLIENT, "", w.session),
+    ),
     "the end of a node with many copies": (
         False,
-        lambda w: Heartbeat(N1, w.incarnation(N1), 1, 0, last=True),
+        lambda w: Heartbeat(N1, w.incarnation_of(N1), 1, 0, last=True),
     ),
     "an empty inventory": (
         False,
-        lambda w: Inventory(N1, w.incarnation(N1), 1, 10**6, 99, 0, 1, ()),
+        lambda w: Inventory(N1, w.incarnation_of(N1), 1, 10**6, 99, 0, 1, ()),
     ),
-    "a drain": (False, lambda w: w.next(c.Drain(N1))),
+    "a drain": (False, lambda w: w.make_sequenced_command(commands.Drain(N1))),
     "a Tick at rest": (True, lambda w: Tick()),
 }
 
 
 @pytest.mark.parametrize("name", STEPS)
-def test_a_step_among_many_groups_runs_as_many_lines_as_among_few(name: str) -> None:
+def test_step_cost_is_independent_of_group_count(name: str) -> None:
     held, event = STEPS[name]
-    spent = []
+    line_counts = []
     for count in (FEW, MANY):
-        world = Full(count, held=held, high=1000, low=1000)
-        world.bare(Tick())
+        world = FullHarness(count, held=held, high=1000, low=1000)
+        world.step_unchecked(Tick())
         step = event(world)
-        spent.append(lines(lambda world=world, step=step: [world.bare(step), world.bare(Tick())]))  # type: ignore[misc]
-    assert spent[1] <= 1.2 * spent[0], spent
+        line_counts.append(
+            count_executed_lines(
+                lambda world=world, step=step: [
+                    world.step_unchecked(step),
+                    world.step_unchecked(Tick()),
+                ]
+            )
+        )  # type: ignore[misc]
+    assert line_counts[1] <= 1.2 * line_counts[0], line_counts
 
 
 @pytest.mark.parametrize("policy", POLICIES)
-def test_relief_of_a_full_node_takes_equal_bites_whatever_its_size(policy: str) -> None:
-    spent = []
+def test_eviction_batch_cost_is_independent_of_node_size(policy: str) -> None:
+    line_counts = []
     for count in (FEW, MANY):
-        world = Full(count, high=500, low=100, eviction=policy)
+        world = FullHarness(count, high=500, low=100, eviction=policy)
         assert len(world.state.unranked) <= 8
         ranking.rebuild_ranks(world.state, world.config)  # the same backlog at both sizes
-        spent.append(max(lines(lambda world=world: world.bare(Tick())) for _ in range(5)))  # type: ignore[misc]
-        assert world.counter("evictions") == 10
-    assert spent[1] <= 1.2 * spent[0], spent
+        line_counts.append(
+            max(
+                count_executed_lines(lambda world=world: world.step_unchecked(Tick()))
+                for _ in range(5)
+            )
+        )  # type: ignore[misc]
+        assert world.get_counter("evictions") == 10
+    assert line_counts[1] <= 1.2 * line_counts[0], line_counts
 
 
-def test_a_large_inventory_is_compared_in_bites_and_the_node_is_ready_after_the_last() -> None:
+def test_large_inventory_is_reconciled_in_batches() -> None:
     """A node with many copies does not block the directory, and is ready after the last batch.
 
     The older inventory does not undo a change to a copy between two batches.
     """
-    world = World(N1, N2, housekeeping_items=2)
+    world = DirectoryHarness(N1, N2, housekeeping_items=2)
     names = "ABCDEFGH"
     copies = {name: world.put(name, N1) for name in names}
-    world.lapse(N1)
+    world.expire_node_lease(N1)
     while world.state.expiring_nodes:
         world.tick()
     world.step(Register(N1, "b1", Peer("node/n1"), 100))
-    there = [entry(copies[name]) for name in names if name not in "CH"]
-    world.inventory(N1, there, number=0)
-    back = []
+    entries = [make_inventory_entry(copies[name]) for name in names if name not in "CH"]
+    world.send_inventory(N1, entries, number=0)
+    present_counts = []
     while world.state.comparing:
-        back.append(
+        present_counts.append(
             sum(
-                not world.copy(copy).absent
+                not world.get_copy(copy).absent
                 for copy in copies.values()
-                if world.role(copy) is not None
+                if world.role_of(copy) is not None
             )
         )
         assert not world.state.links[N1].ready
         assert world.ready.alarm == world.now
-        if len(back) == 2:
-            world.lost(copies["G"])
+        if len(present_counts) == 2:
+            world.report_copy_lost(copies["G"])
         world.tick()
-    assert back == [2, 3, 5]
-    assert "".join(name for name in names if world.role(copies[name]) is not None) == "ABDEF"
+    assert present_counts == [2, 3, 5]
+    assert "".join(name for name in names if world.role_of(copies[name]) is not None) == "ABDEF"
     assert world.state.links[N1].ready
 
 
-def test_a_node_that_is_still_lapsing_registers_when_that_is_done() -> None:
-    world = World(N1, N2, housekeeping_items=2)
+def test_node_cannot_register_until_lease_expiry_is_processed() -> None:
+    world = DirectoryHarness(N1, N2, housekeeping_items=2)
     copies = [world.put(name, N1) for name in "ABCDE"]
-    world.lapse(N1)
-    assert [world.copy(copy).absent for copy in copies] == [True, True, False, False, False]
+    world.expire_node_lease(N1)
+    assert [world.get_copy(copy).absent for copy in copies] == [True, True, False, False, False]
     world.restart()
     world.step(Register(N1, "b1", Peer("node/n1"), 100))
     assert not world.state.nodes[N1].alive
     while world.state.expiring_nodes:
         world.tick()
-    assert all(world.copy(copy).absent for copy in copies)
+    assert all(world.get_copy(copy).absent for copy in copies)
     world.step(Register(N1, "b1", Peer("node/n1"), 100))
     assert world.state.nodes[N1].alive
 
 
-def test_the_holds_of_a_session_that_has_ended_go_in_bites() -> None:
+def test_holds_of_ended_session_are_released_in_batches() -> None:
     """The release continues after a directory restart."""
-    world = World(N1, housekeeping_items=2)
+    world = DirectoryHarness(N1, housekeeping_items=2)
     for name in NAMES:
         world.put(name)
-    session = world.open()
+    session = world.open_session()
     for name in NAMES:
         world.pin(name, session)
-    assert world.ask(c.CloseSession(CLIENT, "end", session)).released == 5
-    left = [len(world.state.holds)]
+    assert world.send_request(commands.CloseSession(CLIENT, "end", session)).released == 5
+    remaining = [len(world.state.holds)]
     world.restart()
     while world.state.orphaned_owners:
         world.tick()
-        left.append(len(world.state.holds))
-    assert left == [3, 1, 0]
+        remaining.append(len(world.state.holds))
+    assert remaining == [3, 1, 0]
 
 
-def test_a_name_that_comes_back_has_none_of_the_holds_that_ended_with_it() -> None:
-    world = World(N1, housekeeping_items=1)
-    job = world.open("job")
+def test_reused_session_name_inherits_no_orphaned_holds() -> None:
+    world = DirectoryHarness(N1, housekeeping_items=1)
+    job = world.open_session("job")
     for name in NAMES:
         world.put(name)
         world.pin(name, job)
-    world.ask(c.CloseSession(CLIENT, "end", job))
+    world.send_request(commands.CloseSession(CLIENT, "end", job))
     assert world.state.orphaned_owners == {"job": None}
-    opened = world.ask(c.OpenSession(CLIENT, "again", "job"))
+    opened = world.send_request(commands.OpenSession(CLIENT, "again", "job"))
     assert not isinstance(opened, Refused)
     assert (opened.holds, world.state.holds, world.state.orphaned_owners) == ((), {}, {})

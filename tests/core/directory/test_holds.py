@@ -10,297 +10,309 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.answers import EvictAccepted, PrefixPinned, Refused, Released, RequestReleased
 from pinfold.core.directory.handlers import pinning
 from pinfold.core.ids import NO_COPY, HoldId, HoldKind, Reason, Role, State
-from pinfold.verify.mutants.patching import Planting
+from pinfold.verify.mutants.patching import Patcher
 from pinfold.verify.simulator import simulate
-from tests.support.directory_harness import CLIENT, N1, N2, World, id_of
+from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> DirectoryHarness:
+    return DirectoryHarness()
 
 
-def test_a_second_release_is_already_done_and_one_that_never_was_is_unknown(world: World) -> None:
+def test_release_distinguishes_released_from_unknown_hold(world: DirectoryHarness) -> None:
     world.put("A")
     hold = world.pin("A")
-    assert isinstance(world.do(c.Unpin(hold)), Released)
-    assert world.refused(c.Unpin(hold), "AlreadyDone").holder == str(hold)
+    assert isinstance(world.execute(commands.Unpin(hold)), Released)
+    assert world.expect_refusal(commands.Unpin(hold), "AlreadyDone").holder == str(hold)
     next_number = world.sequences[world.session] + 1
-    for never in (
+    for unissued in (
         HoldId(world.session, next_number, 0),
         HoldId(world.session, next_number + 5, 0),
         HoldId(777, 1, 0),
     ):
-        world.refused(c.Unpin(never), "UnknownHold")
+        world.expect_refusal(commands.Unpin(unissued), "UnknownHold")
     assert world.state.pinned == {}
 
 
-def test_already_done_is_known_without_memory_of_ended_holds_also_after_a_restart(
-    world: World,
-) -> None:
+def test_repeated_release_is_already_done_after_restart(world: DirectoryHarness) -> None:
     """The directory recognizes a released hold without keeping a record of it."""
     world.put("A")
     hold = world.pin("A")
-    world.do(c.Unpin(hold))
+    world.execute(commands.Unpin(hold))
     world.restart()
-    world.refused(c.Unpin(hold), "AlreadyDone")
+    world.expect_refusal(commands.Unpin(hold), "AlreadyDone")
 
 
-def test_one_release_never_takes_anothers_hold(world: World) -> None:
+def test_session_cannot_release_hold_of_another_session(world: DirectoryHarness) -> None:
     world.put("A")
-    other = world.open()
-    mine, theirs = world.pin("A"), world.pin("A", other)
-    assert world.refused(c.Unpin(theirs), "UnknownHold").check == "own_hold"
-    world.do(c.Unpin(mine))
-    world.refused(c.Unpin(mine), "AlreadyDone")
-    assert list(world.state.holds) == [theirs]
+    other = world.open_session()
+    own_pin, other_pin = world.pin("A"), world.pin("A", other)
+    assert world.expect_refusal(commands.Unpin(other_pin), "UnknownHold").check == "own_hold"
+    world.execute(commands.Unpin(own_pin))
+    world.expect_refusal(commands.Unpin(own_pin), "AlreadyDone")
+    assert list(world.state.holds) == [other_pin]
 
 
-def test_a_pin_on_a_copy_by_its_name_takes_no_other(world: World) -> None:
-    gone = world.put("A")
-    here = world.moved("A")
+def test_pin_by_copy_id_never_takes_another_copy(world: DirectoryHarness) -> None:
+    source = world.put("A")
+    target = world.move_and_commit("A")
     world.advance(world.config.grace_ms)
-    world.freed(gone)
-    world.refused(c.Pin(id_of("A"), gone), "StaleCopy")
-    assert world.state.holds[world.pin("A", copy=here)].copy == here
+    world.report_freed(source)
+    world.expect_refusal(commands.Pin(group_id_of("A"), source), "StaleCopy")
+    assert world.state.holds[world.pin("A", copy=target)].copy == target
 
 
-def test_the_simulator_notices_a_pin_on_another_copy_than_was_asked_for() -> None:
-    def pin(turn: Any, session: Any, hold: Any, body: Any) -> Any:
-        return right(turn, session, hold, evolve(body, copy=NO_COPY))
+def test_simulator_detects_pin_on_wrong_copy() -> None:
+    def pin_any_copy(ctx: Any, session: Any, hold: Any, body: Any) -> Any:
+        return original(ctx, session, hold, evolve(body, copy=NO_COPY))
 
-    right = pinning.handle_pin
-    planting = Planting()
-    planting.function(right, pin)
+    original = pinning.handle_pin
+    patcher = Patcher()
+    patcher.replace_function(original, pin_any_copy)
     try:
-        noticed = any(
+        detected = any(
             simulate(seed, steps=100, profile="network").invariant == "HOLD-1" for seed in range(20)
         )
     finally:
-        planting.undo()
-    assert noticed
+        patcher.undo()
+    assert detected
 
 
-def test_a_pin_is_not_released_as_a_ref_nor_a_ref_as_a_pin(world: World) -> None:
+def test_release_with_wrong_hold_kind_is_refused(world: DirectoryHarness) -> None:
     world.put("A")
     pin, ref = world.pin("A"), world.ref("A")
-    assert world.refused(c.Unref(pin), "BadRequest").check == "hold_kind"
-    world.refused(c.Unpin(ref), "BadRequest")
+    assert world.expect_refusal(commands.Unref(pin), "BadRequest").check == "hold_kind"
+    world.expect_refusal(commands.Unpin(ref), "BadRequest")
     assert {hold.kind for hold in world.state.holds.values()} == {HoldKind.PIN, HoldKind.REF}
 
 
-def test_release_request_ends_all_holds_of_one_request_and_no_others(world: World) -> None:
+def test_release_request_releases_only_that_requests_holds(world: DirectoryHarness) -> None:
     for name in "ABC":
         world.put(name)
-    other = world.open()
-    world.do(c.PinPrefix((id_of("A"), id_of("B"), id_of("C")), request="r"))
-    world.do(c.Ref(id_of("A"), request="r"))
+    other = world.open_session()
+    world.execute(
+        commands.PinPrefix((group_id_of("A"), group_id_of("B"), group_id_of("C")), request="r")
+    )
+    world.execute(commands.Ref(group_id_of("A"), request="r"))
     keep = [world.pin("A", request="s"), world.pin("B"), world.pin("C", other, request="r")]
-    answer = world.do(c.ReleaseRequest("r"))
+    answer = world.execute(commands.ReleaseRequest("r"))
     assert isinstance(answer, RequestReleased)
     assert answer.released == 4
     assert list(world.state.holds) == keep
-    again = world.do(c.ReleaseRequest("r"))
+    again = world.execute(commands.ReleaseRequest("r"))
     assert again.released == 0
 
 
-def test_a_pinned_group_is_not_evicted_and_the_refusal_names_the_holder(world: World) -> None:
+def test_evicting_pinned_group_is_refused_and_names_holder(world: DirectoryHarness) -> None:
     copy = world.put("A")
     hold = world.pin("A")
-    refusal = world.refused(c.Evict(id_of("A")), "Pinned")
+    refusal = world.expect_refusal(commands.Evict(group_id_of("A")), "Pinned")
     assert refusal.holder == f"{hold} on {copy}"
     assert (refusal.row, refusal.check) == ("LOCAL/EVICT", "unpinned")
 
 
 @pytest.mark.parametrize("kind", ["Pinned", "Referenced"])
-def test_an_eviction_in_a_batch_meets_the_checks_that_it_meets_alone(
-    world: World, kind: str
-) -> None:
+def test_batched_eviction_cannot_bypass_holds(world: DirectoryHarness, kind: str) -> None:
     """The held group gets the same refusal as outside a batch, and the others are evicted."""
-    held, free = world.put("A"), world.put("B")
+    held, unheld = world.put("A"), world.put("B")
     world.pin("A") if kind == "Pinned" else world.ref("A")
-    alone = world.refused(c.Evict(id_of("A")), kind)
-    refused, evicted = world.do(c.Batch((c.Evict(id_of("A")), c.Evict(id_of("B"))))).items
+    alone = world.expect_refusal(commands.Evict(group_id_of("A")), kind)
+    refused, evicted = world.execute(
+        commands.Batch((commands.Evict(group_id_of("A")), commands.Evict(group_id_of("B"))))
+    ).items
     assert isinstance(refused, Refused)
     assert (refused.refusal.reason, refused.refusal.check) == (alone.reason, alone.check)
     assert isinstance(evicted, EvictAccepted)
-    assert (world.role(held), world.role(free)) == (Role.AUTHORITATIVE, Role.FREEING)
+    assert (world.role_of(held), world.role_of(unheld)) == (Role.AUTHORITATIVE, Role.FREEING)
 
 
-def test_a_refusal_names_a_holder_that_came_in_the_same_step(world: World) -> None:
+def test_refusal_names_hold_taken_earlier_in_same_batch(world: DirectoryHarness) -> None:
     """A batch's first refusal looks up the holders; holds taken after it must be found too."""
     world.put("A")
-    there = world.put("B")
+    copy = world.put("B")
     world.pin("A")
-    batch = world.do(c.Batch((c.Evict(id_of("A")), c.Pin(id_of("B")), c.Evict(id_of("B")))))
+    batch = world.execute(
+        commands.Batch(
+            (
+                commands.Evict(group_id_of("A")),
+                commands.Pin(group_id_of("B")),
+                commands.Evict(group_id_of("B")),
+            )
+        )
+    )
     _, pinned, refused = batch.items
     assert isinstance(refused, Refused)
-    assert refused.refusal.holder == f"{pinned.hold} on {there}"
+    assert refused.refusal.holder == f"{pinned.hold} on {copy}"
 
 
-def test_a_referenced_group_is_not_evicted_but_may_move(world: World) -> None:
+def test_referenced_group_can_move_but_not_be_evicted(world: DirectoryHarness) -> None:
     world.put("A")
     ref = world.ref("A")
-    assert world.refused(c.Evict(id_of("A")), "Referenced").holder == str(ref)
-    move = world.moved("A")
-    assert world.role(move) is Role.AUTHORITATIVE
-    world.refused(c.Evict(id_of("A")), "Referenced")
+    assert world.expect_refusal(commands.Evict(group_id_of("A")), "Referenced").holder == str(ref)
+    move = world.move_and_commit("A")
+    assert world.role_of(move) is Role.AUTHORITATIVE
+    world.expect_refusal(commands.Evict(group_id_of("A")), "Referenced")
 
 
-def test_the_last_readable_copy_of_a_referenced_group_is_not_given_up(world: World) -> None:
+def test_last_readable_copy_of_referenced_group_is_kept(world: DirectoryHarness) -> None:
     copy = world.put("A")
-    replica = world.replica("A")
+    replica = world.add_replica("A")
     world.ref("A")
-    world.lapse(N1)
-    assert world.copy(copy).absent
-    refusal = world.refused(c.DropReplica(id_of("A"), replica), "LastReadable")
+    world.expire_node_lease(N1)
+    assert world.get_copy(copy).absent
+    refusal = world.expect_refusal(commands.DropReplica(group_id_of("A"), replica), "LastReadable")
     assert refusal.check == "not_last_readable"
     world.register(N1, "b1")
-    assert not isinstance(world.do(c.DropReplica(id_of("A"), replica)), Refused)
+    assert not isinstance(world.execute(commands.DropReplica(group_id_of("A"), replica)), Refused)
 
 
-def test_a_waiting_evict_refuses_new_holds_and_goes_with_the_last_old_one(world: World) -> None:
+def test_deferred_eviction_refuses_new_holds_and_awaits_old_ones(world: DirectoryHarness) -> None:
     copy = world.put("A")
     pin, ref = world.pin("A"), world.ref("A")
-    answer = world.do(c.Evict(id_of("A"), wait=True))
+    answer = world.execute(commands.Evict(group_id_of("A"), wait=True))
     assert isinstance(answer, EvictAccepted)
     assert answer.waiting
     for body in (
-        c.Pin(id_of("A")),
-        c.Ref(id_of("A")),
-        c.Create(world.group("A").spec),
-        c.Move(id_of("A"), N2),
+        commands.Pin(group_id_of("A")),
+        commands.Ref(group_id_of("A")),
+        commands.Create(world.get_group("A").spec),
+        commands.Move(group_id_of("A"), N2),
     ):
-        assert world.refused(body, "Leaving").check == "not_leaving"
-    assert world.do(c.PinPrefix((id_of("A"),))).holds == ()
-    world.do(c.Unpin(pin))
+        assert world.expect_refusal(body, "Leaving").check == "not_leaving"
+    assert world.execute(commands.PinPrefix((group_id_of("A"),))).holds == ()
+    world.execute(commands.Unpin(pin))
     world.tick()
-    assert world.is_in("A", State.LOCAL)
-    world.do(c.Unref(ref))
+    assert world.is_in_state("A", State.LOCAL)
+    world.execute(commands.Unref(ref))
     assert world.ready.alarm == world.now, "the last release must request a Tick"
     world.tick()
-    assert world.role(copy) is Role.FREEING
+    assert world.role_of(copy) is Role.FREEING
 
 
-def test_a_waiting_evict_is_not_forgotten_when_somebody_writes_the_group_anew_while_its_owner_is_away(
-    world: World,
-) -> None:
+def test_deferred_eviction_blocks_create_of_absent_group(world: DirectoryHarness) -> None:
     world.put("A")
     world.ref("A")
-    world.do(c.Evict(id_of("A"), wait=True))
-    world.lapse(N1)
-    assert world.refused(c.Create(world.group("A").spec, N2), "Leaving").check == "not_leaving"
+    world.execute(commands.Evict(group_id_of("A"), wait=True))
+    world.expire_node_lease(N1)
+    assert (
+        world.expect_refusal(commands.Create(world.get_group("A").spec, N2), "Leaving").check
+        == "not_leaving"
+    )
 
 
-def test_a_waiting_evict_survives_a_restart(world: World) -> None:
+def test_deferred_eviction_survives_restart(world: DirectoryHarness) -> None:
     world.put("A")
     pin = world.pin("A")
-    world.do(c.Evict(id_of("A"), wait=True))
+    world.execute(commands.Evict(group_id_of("A"), wait=True))
     world.restart()
-    world.refused(c.Pin(id_of("A")), "Leaving")
-    world.do(c.Unpin(pin))
+    world.expect_refusal(commands.Pin(group_id_of("A")), "Leaving")
+    world.execute(commands.Unpin(pin))
     world.tick()
-    assert world.is_in("A", State.EVICTING)
+    assert world.is_in_state("A", State.EVICTING)
 
 
 @pytest.mark.parametrize("ending", ["commit", "abort", "promotion"])
-def test_a_waiting_evict_is_not_forgotten_when_a_move_of_the_group_ends(
-    world: World, ending: str
-) -> None:
+def test_deferred_eviction_survives_end_of_move(world: DirectoryHarness, ending: str) -> None:
     """Another decision about the same group must not discard an accepted eviction request."""
-    world = World(N1, N2, "n3")  # type: ignore[arg-type]
+    world = DirectoryHarness(N1, N2, "n3")  # type: ignore[arg-type]
     world.put("A")
     if ending == "promotion":
-        world.replica("A", "n3")  # type: ignore[arg-type]
+        world.add_replica("A", "n3")  # type: ignore[arg-type]
     ref = world.ref("A")
-    move = world.move("A")
-    assert world.do(c.Evict(id_of("A"), wait=True)).waiting
+    move = world.start_move("A")
+    assert world.execute(commands.Evict(group_id_of("A"), wait=True)).waiting
     if ending == "commit":
-        world.done(move)
+        world.report_copy_done(move)
     elif ending == "abort":
-        world.failed(move)
+        world.report_copy_failed(move)
     else:
-        world.lost(world.group("A").source)
-    assert world.is_in("A", State.LOCAL)
-    world.refused(c.Ref(id_of("A")), "Leaving")
-    world.do(c.Unref(ref))
+        world.report_copy_lost(world.get_group("A").source)
+    assert world.is_in_state("A", State.LOCAL)
+    world.expect_refusal(commands.Ref(group_id_of("A")), "Leaving")
+    world.execute(commands.Unref(ref))
     world.tick()
-    assert world.is_in("A", State.EVICTING)
+    assert world.is_in_state("A", State.EVICTING)
 
 
-def test_a_hold_that_was_lost_says_so_once(world: World) -> None:
+def test_lost_hold_is_reported_until_released(world: DirectoryHarness) -> None:
     copy = world.put("A")
     hold = world.pin("A")
-    world.lost(copy)
+    world.report_copy_lost(copy)
     assert world.state.holds[hold].lost
-    assert world.ask(c.KeepAlive(CLIENT, "k", world.session)).lost == (hold,)
+    assert world.send_request(commands.KeepAlive(CLIENT, "k", world.session)).lost == (hold,)
     world.restart()
-    assert world.ask(c.KeepAlive(CLIENT, "k", world.session)).lost == (hold,)
-    refusal = world.refused(c.Unpin(hold), "HoldLost")
+    assert world.send_request(commands.KeepAlive(CLIENT, "k", world.session)).lost == (hold,)
+    refusal = world.expect_refusal(commands.Unpin(hold), "HoldLost")
     assert (refusal.holder, refusal.check) == (str(hold), "hold_live")
-    world.refused(c.Unpin(hold), "AlreadyDone")
-    assert world.ask(c.KeepAlive(CLIENT, "k", world.session)).lost == ()
+    world.expect_refusal(commands.Unpin(hold), "AlreadyDone")
+    assert world.send_request(commands.KeepAlive(CLIENT, "k", world.session)).lost == ()
 
 
-def test_a_lost_hold_keeps_nothing_and_counts_for_nothing(world: World) -> None:
+def test_lost_hold_does_not_keep_group_or_pin_count(world: DirectoryHarness) -> None:
     copy = world.put("A")
     world.pin("A")
-    world.lost(copy)
+    world.report_copy_lost(copy)
     world.tick()
     assert not world.state.groups
     assert not world.state.pinned
 
 
-def test_a_lost_hold_ends_with_its_session_or_its_request(world: World) -> None:
-    copy, other = world.put("A"), world.open()
+def test_lost_hold_ends_with_its_session_or_request(world: DirectoryHarness) -> None:
+    copy, other = world.put("A"), world.open_session()
     world.pin("A", request="r")
     world.pin("A", other)
-    world.lost(copy)
-    assert world.do(c.ReleaseRequest("r")).released == 1
-    world.ask(c.CloseSession(CLIENT, "c", other))
+    world.report_copy_lost(copy)
+    assert world.execute(commands.ReleaseRequest("r")).released == 1
+    world.send_request(commands.CloseSession(CLIENT, "c", other))
     assert not world.state.holds
 
 
-def test_a_pin_on_a_replica_outlives_the_loss_of_the_authoritative_copy(world: World) -> None:
+def test_pin_on_replica_survives_loss_of_authoritative_copy(world: DirectoryHarness) -> None:
     copy = world.put("A")
-    replica = world.replica("A")
-    hold = world.do(c.Pin(id_of("A"), replica)).hold
-    world.lost(copy)
-    assert world.role(replica) is Role.AUTHORITATIVE
+    replica = world.add_replica("A")
+    hold = world.execute(commands.Pin(group_id_of("A"), replica)).hold
+    world.report_copy_lost(copy)
+    assert world.role_of(replica) is Role.AUTHORITATIVE
     assert not world.state.holds[hold].lost
 
 
-def test_refs_end_as_lost_with_the_last_copy(world: World) -> None:
+def test_refs_are_lost_with_last_copy(world: DirectoryHarness) -> None:
     copy = world.put("A")
     ref = world.ref("A")
-    world.lost(copy)
-    assert world.group("A").reason is Reason.LOST
-    world.refused(c.Unref(ref), "HoldLost")
+    world.report_copy_lost(copy)
+    assert world.get_group("A").reason is Reason.LOST
+    world.expect_refusal(commands.Unref(ref), "HoldLost")
 
 
-def test_pin_prefix_pins_the_longest_readable_run_from_the_front(world: World) -> None:
+def test_pin_prefix_pins_longest_readable_prefix(world: DirectoryHarness) -> None:
     for name in "ABD":
         world.put(name)
-    answer = world.do(c.PinPrefix(tuple(id_of(name) for name in "ABCD"), request="r"))
+    answer = world.execute(
+        commands.PinPrefix(tuple(group_id_of(name) for name in "ABCD"), request="r")
+    )
     assert isinstance(answer, PrefixPinned)
-    assert [route.group for route in answer.routes] == [id_of("A"), id_of("B")]
+    assert [route.group for route in answer.routes] == [group_id_of("A"), group_id_of("B")]
     assert [hold.ordinal for hold in answer.holds] == [0, 1]
     assert len(world.state.requested[world.session, "r"]) == 1, "one record for all"
-    assert world.do(c.ReleaseRequest("r")).released == 2
+    assert world.execute(commands.ReleaseRequest("r")).released == 2
 
 
-def test_pin_prefix_of_nothing_readable_is_an_empty_run(world: World) -> None:
+def test_pin_prefix_without_readable_group_is_empty(world: DirectoryHarness) -> None:
     world.create("A")
-    answer = world.do(c.PinPrefix((id_of("A"),)))
+    answer = world.execute(commands.PinPrefix((group_id_of("A"),)))
     assert answer.routes == answer.holds == ()
 
 
-def test_a_pin_on_a_copy_that_is_not_readable_is_stale(world: World) -> None:
+def test_pin_on_unreadable_copy_is_refused_as_stale(world: DirectoryHarness) -> None:
     copy = world.put("A")
-    world.moved("A")
-    assert world.refused(c.Pin(id_of("A"), copy), "StaleCopy").check == "copy_is_readable"
-    world.refused(c.Pin(id_of("A"), world.put("B")), "StaleCopy")
+    world.move_and_commit("A")
+    assert (
+        world.expect_refusal(commands.Pin(group_id_of("A"), copy), "StaleCopy").check
+        == "copy_is_readable"
+    )
+    world.expect_refusal(commands.Pin(group_id_of("A"), world.put("B")), "StaleCopy")

@@ -7,147 +7,153 @@ from __future__ import annotations
 
 import pytest
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders
 from pinfold.core.answers import Awaited, Pinned, ReplicaAccepted, Told
 from pinfold.core.ids import NO_COPY, CopyId, MovePolicy, NodeName, Reason, Role, State
-from tests.core.directory.test_migration import ABORTS, roles
-from tests.support.directory_harness import CLIENT, N1, N2, N3, STORE, World, entry, id_of
+from tests.core.directory.test_migration import ABORTS, copy_roles
+from tests.support.directory_harness import (
+    CLIENT,
+    N1,
+    N2,
+    N3,
+    STORE,
+    DirectoryHarness,
+    group_id_of,
+    make_inventory_entry,
+)
 
 
 @pytest.fixture
-def world() -> World:
-    return World(N1, N2, N3, stores=100)
+def world() -> DirectoryHarness:
+    return DirectoryHarness(N1, N2, N3, stores=100)
 
 
-def test_if_the_source_is_lost_a_replica_is_promoted_and_the_move_aborts(world: World) -> None:
+def test_source_loss_promotes_replica_and_aborts_move(world: DirectoryHarness) -> None:
     copy = world.put("A")
-    replica = world.replica("A", N3)
-    move = world.move("A")
-    world.lost(copy)
-    assert world.is_in("A", State.LOCAL)
-    assert roles(world) == {replica: Role.AUTHORITATIVE, move: Role.FREEING}
+    replica = world.add_replica("A", N3)
+    move = world.start_move("A")
+    world.report_copy_lost(copy)
+    assert world.is_in_state("A", State.LOCAL)
+    assert copy_roles(world) == {replica: Role.AUTHORITATIVE, move: Role.FREEING}
 
 
-def test_if_the_source_is_lost_without_a_replica_the_move_goes_on_and_commits(world: World) -> None:
+def test_move_commits_after_source_loss_without_replica(world: DirectoryHarness) -> None:
     copy = world.put("A")
     ref = world.ref("A")
-    move = world.move("A")
-    world.lost(copy)
-    group = world.group("A")
+    move = world.start_move("A")
+    world.report_copy_lost(copy)
+    group = world.get_group("A")
     assert (group.state, group.source, group.target) == (State.MIGRATING_OUT, NO_COPY, move)
-    world.refused(c.Pin(id_of("A")), "Unreadable")
-    world.refused(c.Ref(id_of("A")), "Unreadable")
-    assert world.refused(c.CancelMove(id_of("A"), move), "Unreadable").check == "authority_present"
-    world.done(move)
-    assert roles(world) == {move: Role.AUTHORITATIVE}
+    world.expect_refusal(commands.Pin(group_id_of("A")), "Unreadable")
+    world.expect_refusal(commands.Ref(group_id_of("A")), "Unreadable")
+    assert (
+        world.expect_refusal(commands.CancelMove(group_id_of("A"), move), "Unreadable").check
+        == "authority_present"
+    )
+    world.report_copy_done(move)
+    assert copy_roles(world) == {move: Role.AUTHORITATIVE}
     assert not world.state.holds[ref].lost
 
 
 @pytest.mark.parametrize("cause", ["failed", "deadline", "other bytes", "target lapses"])
-def test_if_the_source_is_lost_and_the_move_fails_the_loss_is_said(
-    world: World, cause: str
-) -> None:
+def test_group_is_lost_if_move_fails_after_source_loss(world: DirectoryHarness, cause: str) -> None:
     copy = world.put("A")
     ref = world.ref("A")
-    move = world.move("A")
-    world.lost(copy)
+    move = world.start_move("A")
+    world.report_copy_lost(copy)
     ABORTS[cause](world, move)
-    group = world.state.groups.get(id_of("A"))
+    group = world.state.groups.get(group_id_of("A"))
     assert group is None or (
         group.state in (State.EVICTING, State.EVICTED) and group.reason is Reason.LOST
     )
-    world.refused(c.Unref(ref), "HoldLost")
+    world.expect_refusal(commands.Unref(ref), "HoldLost")
 
 
-def test_a_replica_that_came_after_the_source_was_lost_is_promoted_when_the_move_fails(
-    world: World,
-) -> None:
+def test_late_replica_is_promoted_if_sourceless_move_fails(world: DirectoryHarness) -> None:
     """A verified copy exists, so declaring the group LOST would discard good data."""
     copy = world.put("A")
-    move = world.move("A")
-    replica = world.do(c.Replicate(id_of("A"), N3)).copy
-    world.lost(copy)
-    world.done(replica)
+    move = world.start_move("A")
+    replica = world.execute(commands.Replicate(group_id_of("A"), N3)).copy
+    world.report_copy_lost(copy)
+    world.report_copy_done(replica)
     world.pin("A")
-    world.failed(move)
-    assert world.is_in("A", State.LOCAL)
-    assert roles(world) == {replica: Role.AUTHORITATIVE, move: Role.FREEING}
+    world.report_copy_failed(move)
+    assert world.is_in_state("A", State.LOCAL)
+    assert copy_roles(world) == {replica: Role.AUTHORITATIVE, move: Role.FREEING}
 
 
-def test_after_the_commit_the_loss_of_the_old_source_is_nothing(world: World) -> None:
+def test_source_loss_after_move_commit_is_harmless(world: DirectoryHarness) -> None:
     copy = world.put("A")
-    move = world.moved("A")
-    epoch = world.group("A").epoch
-    world.lost(copy)
-    assert roles(world) == {move: Role.AUTHORITATIVE}
-    assert world.group("A").epoch == epoch
+    move = world.move_and_commit("A")
+    epoch = world.get_group("A").epoch
+    world.report_copy_lost(copy)
+    assert copy_roles(world) == {move: Role.AUTHORITATIVE}
+    assert world.get_group("A").epoch == epoch
 
 
-def test_a_source_that_lapses_under_a_move_may_still_be_replaced_by_the_target(
-    world: World,
-) -> None:
+def test_move_commits_after_source_lease_expires(world: DirectoryHarness) -> None:
     copy = world.put("A")
-    move = world.move("A")
-    world.lapse(N1)
-    world.done(move)
-    assert roles(world) == {copy: Role.RETIRING, move: Role.AUTHORITATIVE}
+    move = world.start_move("A")
+    world.expire_node_lease(N1)
+    world.report_copy_done(move)
+    assert copy_roles(world) == {copy: Role.RETIRING, move: Role.AUTHORITATIVE}
     world.register(N1)
     world.tick(1)
-    assert world.role(copy) is Role.FREEING
+    assert world.role_of(copy) is Role.FREEING
 
 
-def test_a_retiring_copy_takes_over_again_without_a_transfer(world: World) -> None:
+def test_move_back_reuses_retiring_copy_without_transfer(world: DirectoryHarness) -> None:
     copy = world.put("A")
-    move = world.moved("A")
-    epoch = world.group("A").epoch
+    move = world.move_and_commit("A")
+    epoch = world.get_group("A").epoch
     world.advance(300)
-    accepted = world.do(c.Move(id_of("A"), N1))
+    accepted = world.execute(commands.Move(group_id_of("A"), N1))
     assert (accepted.done, accepted.move) == (True, copy)
-    assert roles(world) == {copy: Role.AUTHORITATIVE, move: Role.RETIRING}
-    assert world.group("A").epoch > epoch
-    assert len(world.orders(orders.Fetch)) == 1
+    assert copy_roles(world) == {copy: Role.AUTHORITATIVE, move: Role.RETIRING}
+    assert world.get_group("A").epoch > epoch
+    assert len(world.sent_orders(orders.Fetch)) == 1
 
 
-def test_freeing_is_final_and_a_move_back_makes_a_new_copy(world: World) -> None:
+def test_move_back_never_reuses_freeing_copy(world: DirectoryHarness) -> None:
     """The `Free` order may still be in flight (see "Free in flight" in why.md)."""
     copy = world.put("A")
-    world.moved("A")
+    world.move_and_commit("A")
     world.advance(600)
-    assert world.role(copy) is Role.FREEING
-    back = world.move("A", N1)
+    assert world.role_of(copy) is Role.FREEING
+    back = world.start_move("A", N1)
     assert back != copy
-    assert world.role(copy) is Role.FREEING
-    world.inventory(N1)
-    assert world.role(copy) is Role.FREEING
+    assert world.role_of(copy) is Role.FREEING
+    world.send_inventory(N1)
+    assert world.role_of(copy) is Role.FREEING
 
 
-def test_a_move_to_a_replica_promotes_it(world: World) -> None:
+def test_move_to_replica_promotes_it(world: DirectoryHarness) -> None:
     copy = world.put("A")
-    replica = world.replica("A")
-    accepted = world.do(c.Move(id_of("A"), N2))
+    replica = world.add_replica("A")
+    accepted = world.execute(commands.Move(group_id_of("A"), N2))
     assert (accepted.done, accepted.move) == (True, replica)
-    assert roles(world) == {copy: Role.RETIRING, replica: Role.AUTHORITATIVE}
+    assert copy_roles(world) == {copy: Role.RETIRING, replica: Role.AUTHORITATIVE}
 
 
-def test_an_evict_that_forgets_a_pinned_retiring_copy_keeps_it_listed(world: World) -> None:
+def test_eviction_keeps_pinned_retiring_copy_listed(world: DirectoryHarness) -> None:
     """If the record became EVICTED, the next inventory would free the pinned copy.
 
     See "Pinned old copy" in why.md.
     """
     copy = world.put("A")
     hold = world.pin("A")
-    move = world.moved("A", N2, allow_pinned=True)
-    world.do(c.Evict(id_of("A")))
-    world.freed(move)
-    assert world.is_in("A", State.EVICTING)
-    world.inventory(N1)
+    move = world.move_and_commit("A", N2, allow_pinned=True)
+    world.execute(commands.Evict(group_id_of("A")))
+    world.report_freed(move)
+    assert world.is_in_state("A", State.EVICTING)
+    world.send_inventory(N1)
     world.advance(2_000)
-    assert world.role(copy) is Role.RETIRING
-    world.do(c.Unpin(hold))
+    assert world.role_of(copy) is Role.RETIRING
+    world.execute(commands.Unpin(hold))
     world.tick()
-    world.freed(copy)
-    assert world.is_in("A", State.EVICTED)
+    world.report_freed(copy)
+    assert world.is_in_state("A", State.EVICTED)
 
 
 @pytest.mark.parametrize(
@@ -158,166 +164,172 @@ def test_an_evict_that_forgets_a_pinned_retiring_copy_keeps_it_listed(world: Wor
         (MovePolicy.RECOMPUTE, "Recompute"),
     ],
 )
-def test_policies_that_will_not_read_the_source_are_refused_during_a_move(
-    world: World, policy: MovePolicy, reason: str
+def test_pin_during_move_is_refused_if_policy_avoids_source(
+    world: DirectoryHarness, policy: MovePolicy, reason: str
 ) -> None:
     world.put("A")
-    move = world.move("A")
-    refusal = world.refused(c.Pin(id_of("A"), policy=policy), reason)
+    move = world.start_move("A")
+    refusal = world.expect_refusal(commands.Pin(group_id_of("A"), policy=policy), reason)
     assert refusal.holder == ("" if reason == "Recompute" else f"move {move}")
-    world.done(move)
-    assert world.do(c.Pin(id_of("A"), policy=policy)).route.copy == move
+    world.report_copy_done(move)
+    assert world.execute(commands.Pin(group_id_of("A"), policy=policy)).route.copy == move
 
 
-def test_policy_source_reads_the_source(world: World) -> None:
+def test_source_policy_reads_source_during_move(world: DirectoryHarness) -> None:
     copy = world.put("A")
-    move = world.move("A")
-    pinned = world.do(c.Pin(id_of("A")))
+    move = world.start_move("A")
+    pinned = world.execute(commands.Pin(group_id_of("A")))
     assert isinstance(pinned, Pinned)
     assert (pinned.route.copy, pinned.route.moving) == (copy, True)
-    world.done(move)
-    assert world.role(copy) is Role.RETIRING
+    world.report_copy_done(move)
+    assert world.role_of(copy) is Role.RETIRING
 
 
-def test_policy_cancel_ends_the_move_and_reads_the_source(world: World) -> None:
+def test_cancel_policy_aborts_move_and_reads_source(world: DirectoryHarness) -> None:
     copy = world.put("A")
-    move = world.move("A")
-    pinned = world.do(c.Pin(id_of("A"), policy=MovePolicy.CANCEL))
+    move = world.start_move("A")
+    pinned = world.execute(commands.Pin(group_id_of("A"), policy=MovePolicy.CANCEL))
     assert (pinned.route.copy, pinned.route.moving) == (copy, False)
-    assert world.role(move) is Role.FREEING
+    assert world.role_of(move) is Role.FREEING
 
 
-@pytest.mark.parametrize("named", ["the target", "nothing known", "a leaving group"])
-def test_a_pin_that_is_refused_cancels_no_move(world: World, named: str) -> None:
+@pytest.mark.parametrize("case", ["the target", "nothing known", "a leaving group"])
+def test_refused_pin_does_not_cancel_move(world: DirectoryHarness, case: str) -> None:
     """Check REFUSE-1 for the only command with two effects: canceling a move and pinning."""
     world.put("A")
-    if named == "a leaving group":
+    if case == "a leaving group":
         world.ref("A")
-    move = world.move("A")
-    if named == "a leaving group":
-        world.do(c.Evict(id_of("A"), wait=True))
-        world.refused(c.Pin(id_of("A"), policy=MovePolicy.CANCEL), "Leaving")
+    move = world.start_move("A")
+    if case == "a leaving group":
+        world.execute(commands.Evict(group_id_of("A"), wait=True))
+        world.expect_refusal(commands.Pin(group_id_of("A"), policy=MovePolicy.CANCEL), "Leaving")
     else:
-        copy = move if named == "the target" else CopyId(0, 1, 7)
-        world.refused(c.Pin(id_of("A"), copy, MovePolicy.CANCEL), "StaleCopy")
-    assert world.group("A").target == move
+        copy = move if case == "the target" else CopyId(0, 1, 7)
+        world.expect_refusal(commands.Pin(group_id_of("A"), copy, MovePolicy.CANCEL), "StaleCopy")
+    assert world.get_group("A").target == move
 
 
-def test_a_reader_that_waits_is_told_when_the_move_has_settled(world: World) -> None:
+def test_waiting_reader_is_notified_when_move_settles(world: DirectoryHarness) -> None:
     world.put("A")
-    move = world.move("A")
+    move = world.start_move("A")
     assert (
-        world.step(c.Await(CLIENT, "w", "settled", id_of("A"), move, timeout_ms=10_000)).reply == ()
+        world.step(
+            commands.Await(CLIENT, "w", "settled", group_id_of("A"), move, timeout_ms=10_000)
+        ).reply
+        == ()
     )
-    world.done(move)
-    (told,) = [reply.message for reply in world.ready.reply]
-    assert isinstance(told, Told)
-    assert told.answer == Awaited(
-        id_of("A"), "settled", int(State.LOCAL), world.group("A").epoch, Reason.NONE
+    world.report_copy_done(move)
+    (response,) = [reply.message for reply in world.ready.reply]
+    assert isinstance(response, Told)
+    assert response.answer == Awaited(
+        group_id_of("A"), "settled", int(State.LOCAL), world.get_group("A").epoch, Reason.NONE
     )
 
 
-def test_rotten_copies_are_counted(world: World) -> None:
-    world.lost(world.put("A"), Reason.CORRUPT)
-    world.lost(world.put("B"))
-    assert (world.counter("copies_rotten"), world.counter("authorities_lost")) == (1, 2)
+def test_corrupt_copies_are_counted(world: DirectoryHarness) -> None:
+    world.report_copy_lost(world.put("A"), Reason.CORRUPT)
+    world.report_copy_lost(world.put("B"))
+    assert (world.get_counter("copies_rotten"), world.get_counter("authorities_lost")) == (1, 2)
 
 
-def test_a_replica_becomes_readable_and_goes_when_it_is_dropped(world: World) -> None:
+def test_replica_becomes_readable_and_is_freed_after_drop(world: DirectoryHarness) -> None:
     copy = world.put("A")
-    epoch = world.group("A").epoch
-    accepted = world.do(c.Replicate(id_of("A"), N2))
+    epoch = world.get_group("A").epoch
+    accepted = world.execute(commands.Replicate(group_id_of("A"), N2))
     assert isinstance(accepted, ReplicaAccepted)
-    assert world.do(c.Pin(id_of("A"), near=N2)).route.copy == copy
-    world.done(accepted.copy)
-    assert world.group("A").epoch == epoch, "adding a replica must not raise the epoch"
-    hold = world.do(c.Pin(id_of("A"), near=N2)).hold
+    assert world.execute(commands.Pin(group_id_of("A"), near=N2)).route.copy == copy
+    world.report_copy_done(accepted.copy)
+    assert world.get_group("A").epoch == epoch, "adding a replica must not raise the epoch"
+    hold = world.execute(commands.Pin(group_id_of("A"), near=N2)).hold
     assert world.state.holds[hold].copy == accepted.copy
-    world.do(c.DropReplica(id_of("A"), accepted.copy))
+    world.execute(commands.DropReplica(group_id_of("A"), accepted.copy))
     world.advance(1_000)
-    assert world.role(accepted.copy) is Role.RETIRING
-    world.do(c.Unpin(hold))
+    assert world.role_of(accepted.copy) is Role.RETIRING
+    world.execute(commands.Unpin(hold))
     world.tick()
-    assert world.role(accepted.copy) is Role.FREEING
+    assert world.role_of(accepted.copy) is Role.FREEING
 
 
-def test_a_replica_that_fails_leaves_the_group_as_it_was(world: World) -> None:
+def test_failed_replica_leaves_group_unchanged(world: DirectoryHarness) -> None:
     world.put("A")
-    replica = world.do(c.Replicate(id_of("A"), N2)).copy
-    epoch = world.group("A").epoch
-    world.failed(replica)
-    assert (world.group("A").state, world.group("A").epoch) == (State.LOCAL, epoch)
-    assert world.role(replica) is Role.FREEING
+    replica = world.execute(commands.Replicate(group_id_of("A"), N2)).copy
+    epoch = world.get_group("A").epoch
+    world.report_copy_failed(replica)
+    assert (world.get_group("A").state, world.get_group("A").epoch) == (State.LOCAL, epoch)
+    assert world.role_of(replica) is Role.FREEING
 
 
-def test_what_can_not_be_replicated(world: World) -> None:
+def test_invalid_replica_commands_are_refused(world: DirectoryHarness) -> None:
     world.put("A")
-    world.refused(c.Replicate(id_of("A"), N1), "AlreadyThere")
-    world.refused(c.Replicate(id_of("A"), STORE), "BadRequest")
-    world.refused(c.Replicate(id_of("B"), N2), "UnknownGroup")
-    world.refused(c.DropReplica(id_of("A"), world.state.copies[id_of("A")][0].id), "StaleCopy")
-    world.refused(c.DropReplica(id_of("A"), CopyId(0, 1, 0)), "StaleCopy")
+    world.expect_refusal(commands.Replicate(group_id_of("A"), N1), "AlreadyThere")
+    world.expect_refusal(commands.Replicate(group_id_of("A"), STORE), "BadRequest")
+    world.expect_refusal(commands.Replicate(group_id_of("B"), N2), "UnknownGroup")
+    world.expect_refusal(
+        commands.DropReplica(group_id_of("A"), world.state.copies[group_id_of("A")][0].id),
+        "StaleCopy",
+    )
+    world.expect_refusal(commands.DropReplica(group_id_of("A"), CopyId(0, 1, 0)), "StaleCopy")
 
 
-def test_a_replica_for_anybody_goes_to_a_node_that_reaches_it_and_one_is_enough() -> None:
-    world = World(N1, N3, stores=10)
+def test_untargeted_replica_goes_to_one_node_with_store_access() -> None:
+    world = DirectoryHarness(N1, N3, stores=10)
     world.register(N2, stores=())
     world.put("A", node=N1)
-    world.done(world.move("A", STORE))
+    world.report_copy_done(world.start_move("A", STORE))
     world.put("B", node=N1)
-    accepted = world.do(c.Replicate(id_of("A"), NodeName("")))
-    assert world.copy(accepted.copy).node == N3, "n2 is as empty, but can't reach the store"
-    world.refused(c.Replicate(id_of("A"), NodeName("")), "AlreadyThere")
-    world.done(accepted.copy)
-    assert world.do(c.Pin(id_of("A"))).route.copy == accepted.copy
-    world.do(c.Drain(N1))
-    world.do(c.Drain(N2))
-    world.do(c.Drain(N3))
-    world.refused(c.Replicate(id_of("B"), NodeName("")), "NodeNotReady")
+    accepted = world.execute(commands.Replicate(group_id_of("A"), NodeName("")))
+    assert world.get_copy(accepted.copy).node == N3, "n2 is as empty, but can't reach the store"
+    world.expect_refusal(commands.Replicate(group_id_of("A"), NodeName("")), "AlreadyThere")
+    world.report_copy_done(accepted.copy)
+    assert world.execute(commands.Pin(group_id_of("A"))).route.copy == accepted.copy
+    world.execute(commands.Drain(N1))
+    world.execute(commands.Drain(N2))
+    world.execute(commands.Drain(N3))
+    world.expect_refusal(commands.Replicate(group_id_of("B"), NodeName("")), "NodeNotReady")
 
 
-def test_two_replicas_in_the_making_and_a_move_do_not_disturb_each_other(world: World) -> None:
+def test_failed_replica_does_not_affect_concurrent_move(world: DirectoryHarness) -> None:
     world.put("A")
-    move = world.move("A", N2)
-    replica = world.do(c.Replicate(id_of("A"), N3)).copy
-    world.failed(replica)
-    assert world.group("A").target == move
-    world.done(move)
-    assert roles(world)[move] is Role.AUTHORITATIVE
+    move = world.start_move("A", N2)
+    replica = world.execute(commands.Replicate(group_id_of("A"), N3)).copy
+    world.report_copy_failed(replica)
+    assert world.get_group("A").target == move
+    world.report_copy_done(move)
+    assert copy_roles(world)[move] is Role.AUTHORITATIVE
 
 
 @pytest.mark.parametrize("phase", ["begun", "committed", "freeing", "aborted"])
 @pytest.mark.parametrize("order_lost", [False, True])
-def test_a_restart_in_any_phase_ends_in_one_owner_and_no_leak(
-    world: World, phase: str, order_lost: bool
+def test_restart_in_any_move_phase_leaves_one_owner_and_no_leak(
+    world: DirectoryHarness, phase: str, order_lost: bool
 ) -> None:
     copy = world.put("A")
-    move = world.move("A")
+    move = world.start_move("A")
     if phase in ("committed", "freeing"):
-        world.done(move)
+        world.report_copy_done(move)
     if phase == "freeing":
         world.advance(600)
     if phase == "aborted":
-        world.failed(move)
-    truth = {N1: world.entries(N1), N2: world.entries(N2), N3: []}
+        world.report_copy_failed(move)
+    inventories = {N1: world.expected_inventory(N1), N2: world.expected_inventory(N2), N3: []}
     if order_lost and phase == "begun":
-        truth[N2] = []
+        inventories[N2] = []
     if order_lost and phase == "freeing":
-        truth[N1] = [entry(copy)]
+        inventories[N1] = [make_inventory_entry(copy)]
     world.restart(pause_ms=2_000)
-    for name, entries in truth.items():
-        world.beat(name, 0)
-        world.inventory(name, entries)
+    for name, entries in inventories.items():
+        world.send_heartbeat(name, 0)
+        world.send_inventory(name, entries)
     if phase == "begun" and not order_lost:
-        world.done(move)
+        world.report_copy_done(move)
     for _ in range(3):
         world.advance(600)
-        for listed in list(world.state.copies[id_of("A")]):
+        for listed in list(world.state.copies[group_id_of("A")]):
             if listed.role is Role.FREEING:
-                assert any(order.copy == listed.id for order in world.orders(orders.Free))
-                world.freed(listed.id)
+                assert any(order.copy == listed.id for order in world.sent_orders(orders.Free))
+                world.report_freed(listed.id)
     owner = (
         move if phase in ("committed", "freeing") or (phase == "begun" and not order_lost) else copy
     )
-    assert roles(world) == {owner: Role.AUTHORITATIVE}
-    assert world.is_in("A", State.LOCAL)
+    assert copy_roles(world) == {owner: Role.AUTHORITATIVE}
+    assert world.is_in_state("A", State.LOCAL)

@@ -11,17 +11,17 @@ from pinfold.core.directory.policy.policies import PLACEMENTS, PlaceView, place_
 from pinfold.core.ids import NodeName
 
 
-def view(node: str, used: int = 0, capacity: int = 100, **fields: Any) -> PlaceView:
+def make_view(node: str, used: int = 0, capacity: int = 100, **fields: Any) -> PlaceView:
     return PlaceView(NodeName(node), capacity, used, **fields)
 
 
-def names(*nodes: str) -> list[NodeName]:
+def node_names(*nodes: str) -> list[NodeName]:
     return [NodeName(node) for node in nodes]
 
 
 views = st.builds(
     PlaceView,
-    st.sampled_from(names("n1", "n2", "n3", "n4", "n5")),
+    st.sampled_from(node_names("n1", "n2", "n3", "n4", "n5")),
     capacity=st.integers(0, 20),
     used=st.integers(0, 20),
     coming=st.integers(0, 40),
@@ -37,16 +37,16 @@ clusters = st.lists(views, max_size=5, unique_by=lambda v: v.node)
 @given(
     clusters, st.integers(1, 10), st.sampled_from(sorted(PLACEMENTS)), st.integers(0), st.randoms()
 )
-def test_every_policy_places_where_there_is_room_or_says_none(
+def test_every_placement_policy_picks_eligible_node_or_none(
     cluster: list[PlaceView], need: int, policy: str, number: int, shuffler: object
 ) -> None:
-    able = {
+    eligible = {
         v.node
         for v in cluster
         if v.alive and v.ready and not v.draining and v.used + need <= v.capacity
     }
     chosen = place_copy(cluster, need, PLACEMENTS[policy], None, number)
-    assert (chosen in able) if able else (chosen is None)
+    assert (chosen in eligible) if eligible else (chosen is None)
     shuffler.shuffle(cluster)  # type: ignore[attr-defined]
     assert place_copy(cluster, need, PLACEMENTS[policy], None, number) == chosen, (
         "order of the views does not matter"
@@ -57,37 +57,41 @@ def test_every_policy_places_where_there_is_room_or_says_none(
     clusters,
     st.integers(1, 10),
     st.sampled_from(sorted(PLACEMENTS)),
-    st.sampled_from(names("n1", "n2", "n9")),
+    st.sampled_from(node_names("n1", "n2", "n9")),
 )
-def test_a_wish_is_granted_exactly_if_it_has_room(
-    cluster: list[PlaceView], need: int, policy: str, wish: NodeName
+def test_preferred_node_is_chosen_only_if_it_has_space(
+    cluster: list[PlaceView], need: int, policy: str, preferred: NodeName
 ) -> None:
-    able = {v.node for v in cluster if v.can_take(need)}
-    chosen = place_copy(cluster, need, PLACEMENTS[policy], wish)
+    eligible = {v.node for v in cluster if v.can_take(need)}
+    chosen = place_copy(cluster, need, PLACEMENTS[policy], preferred)
     assert chosen == (
-        wish if wish in able else place_copy(cluster, need, PLACEMENTS[policy], NodeName(""))
+        preferred
+        if preferred in eligible
+        else place_copy(cluster, need, PLACEMENTS[policy], NodeName(""))
     )
 
 
-def test_round_robin_takes_turns_by_name_and_leaves_out_who_cannot() -> None:
-    cluster = [view("c"), view("a"), view("b", used=100), view("d")]
-    turns = [place_copy(cluster, 1, PLACEMENTS["round_robin"], number=n) for n in range(6)]
-    assert turns == names("a", "c", "d", "a", "c", "d")
+def test_round_robin_cycles_by_name_and_skips_full_nodes() -> None:
+    cluster = [make_view("c"), make_view("a"), make_view("b", used=100), make_view("d")]
+    choices = [place_copy(cluster, 1, PLACEMENTS["round_robin"], number=n) for n in range(6)]
+    assert choices == node_names("a", "c", "d", "a", "c", "d")
 
 
-def test_least_loaded_compares_how_busy_nodes_are_then_shares_then_names() -> None:
+def test_least_loaded_ranks_by_incoming_copies_fill_and_name() -> None:
     policy = PLACEMENTS["least_loaded"]
-    assert place_copy([view("big", 300, 1000), view("small", 40, 100)], 1, policy) == "big"
-    assert place_copy([view("empty", coming=15), view("full", 90)], 1, policy) == "empty"
-    assert place_copy([view("empty", coming=16), view("full", 90)], 1, policy) == "full"
-    assert place_copy([view("b", 50), view("a", 50)], 1, policy) == "a"
+    assert (
+        place_copy([make_view("big", 300, 1000), make_view("small", 40, 100)], 1, policy) == "big"
+    )
+    assert place_copy([make_view("empty", coming=15), make_view("full", 90)], 1, policy) == "empty"
+    assert place_copy([make_view("empty", coming=16), make_view("full", 90)], 1, policy) == "full"
+    assert place_copy([make_view("b", 50), make_view("a", 50)], 1, policy) == "a"
 
 
-@pytest.mark.parametrize("up", [True, False])
-def test_power_of_two_is_the_less_loaded_of_two_different_nodes(up: bool) -> None:
+@pytest.mark.parametrize("ascending", [True, False])
+def test_power_of_two_picks_less_loaded_of_two_nodes(ascending: bool) -> None:
     nodes = [f"n{i}" for i in range(5)]
-    by_load = nodes if up else nodes[::-1]
-    cluster = [view(node, used=by_load.index(node)) for node in nodes]
+    by_load = nodes if ascending else nodes[::-1]
+    cluster = [make_view(node, used=by_load.index(node)) for node in nodes]
     drawn = Counter(
         place_copy(cluster, 1, PLACEMENTS["power_of_two"], number=n) for n in range(4_000)
     )
@@ -97,28 +101,26 @@ def test_power_of_two_is_the_less_loaded_of_two_different_nodes(up: bool) -> Non
         assert drawn[NodeName(by_load[i])] == pytest.approx(400 * (4 - i), rel=0.15)
 
 
-def test_power_of_two_with_one_node_takes_it() -> None:
-    assert place_copy([view("only")], 1, PLACEMENTS["power_of_two"], number=3) == "only"
+def test_power_of_two_picks_only_node() -> None:
+    assert place_copy([make_view("only")], 1, PLACEMENTS["power_of_two"], number=3) == "only"
 
 
-def test_locality_takes_the_first_preferred_with_room_then_the_nearest_then_the_least_loaded() -> (
-    None
-):
+def test_locality_ranks_by_preference_distance_and_load() -> None:
     policy = PLACEMENTS["locality"]
-    cluster = [view("a", 10), view("b", 90), view("c", 100), view("d", 5)]
-    assert place_copy(cluster, 10, policy, prefer=names("c", "b", "a")) == "b"
-    assert place_copy(cluster, 11, policy, prefer=names("c", "b")) == "d"
+    cluster = [make_view("a", 10), make_view("b", 90), make_view("c", 100), make_view("d", 5)]
+    assert place_copy(cluster, 10, policy, prefer=node_names("c", "b", "a")) == "b"
+    assert place_copy(cluster, 11, policy, prefer=node_names("c", "b")) == "d"
     cluster[0].locality = 1
-    assert place_copy(cluster, 11, policy, prefer=names("c", "b")) == "a"
+    assert place_copy(cluster, 11, policy, prefer=node_names("c", "b")) == "a"
 
 
-def test_a_node_without_capacity_is_full_and_an_empty_cluster_has_no_room() -> None:
-    assert view("a", capacity=0).fill == 1_000_000
-    assert place_copy([view("a", capacity=0)], 1, PLACEMENTS["least_loaded"]) is None
+def test_placement_fails_without_capacity_or_nodes() -> None:
+    assert make_view("a", capacity=0).fill == 1_000_000
+    assert place_copy([make_view("a", capacity=0)], 1, PLACEMENTS["least_loaded"]) is None
     assert place_copy([], 1, PLACEMENTS["least_loaded"], NodeName("n1")) is None
 
 
-def test_splitmix_gives_the_published_numbers() -> None:
+def test_splitmix_matches_reference_outputs() -> None:
     # The first outputs of the reference generator for seed 1234567. Its state advances by the
     # golden gamma.
     gamma = 0x9E3779B97F4A7C15

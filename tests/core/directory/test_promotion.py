@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import pytest
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import orders
 from pinfold.core.answers import Created, EvictAccepted
 from pinfold.core.ids import CopyId, Reason, Role, State
-from tests.core.directory.test_migration import roles
+from tests.core.directory.test_migration import copy_roles
 from tests.support.directory_harness import (
     MANIFEST,
     N1,
@@ -19,13 +19,13 @@ from tests.support.directory_harness import (
     N3,
     OTHER_MANIFEST,
     STORE,
-    World,
-    entry,
-    id_of,
-    spec_of,
+    DirectoryHarness,
+    group_id_of,
+    make_inventory_entry,
+    make_spec,
 )
 
-GRACE = 5_000
+GRACE_MS = 5_000
 """Longer than a node lease, so that a silent crash is detected while the old copy exists.
 
 A shorter grace period covers only losses that a node reports or that a new boot reveals.
@@ -33,257 +33,253 @@ A shorter grace period covers only losses that a node reports or that a new boot
 
 
 @pytest.fixture
-def world() -> World:
-    return World(N1, N2, N3, stores=100, absent_limit_ms=10_000, grace_ms=GRACE)
+def world() -> DirectoryHarness:
+    return DirectoryHarness(N1, N2, N3, stores=100, absent_limit_ms=10_000, grace_ms=GRACE_MS)
 
 
-def moved(world: World) -> tuple[CopyId, CopyId]:
+def put_and_move(world: DirectoryHarness) -> tuple[CopyId, CopyId]:
     """Put A on n1 and move it to n2. Return the RETIRING copy and the authoritative one."""
-    return world.put("A"), world.moved("A")
+    return world.put("A"), world.move_and_commit("A")
 
 
-def test_if_the_new_owner_loses_it_within_the_grace_the_old_one_s_bytes_are_promoted(
-    world: World,
-) -> None:
-    old, new = moved(world)
+def test_retiring_copy_is_promoted_if_new_owner_loses_group(world: DirectoryHarness) -> None:
+    old, new = put_and_move(world)
     hold = world.ref("A")
-    epoch = world.group("A").epoch
-    world.lost(new)
-    assert world.is_in("A", State.LOCAL)
-    assert roles(world) == {old: Role.AUTHORITATIVE}
-    assert world.copy(old).due == 0
-    assert world.group("A").epoch > epoch
+    epoch = world.get_group("A").epoch
+    world.report_copy_lost(new)
+    assert world.is_in_state("A", State.LOCAL)
+    assert copy_roles(world) == {old: Role.AUTHORITATIVE}
+    assert world.get_copy(old).due == 0
+    assert world.get_group("A").epoch > epoch
     assert not world.state.holds[hold].lost
-    world.advance(2 * GRACE)
-    assert world.do(c.Pin(id_of("A"))).route.copy == old
+    world.advance(2 * GRACE_MS)
+    assert world.execute(commands.Pin(group_id_of("A"))).route.copy == old
 
 
-def test_while_the_new_owner_is_away_they_stay_and_are_promoted_at_the_limit(world: World) -> None:
-    old, new = moved(world)
+def test_retiring_copy_is_promoted_after_owner_absent_limit(world: DirectoryHarness) -> None:
+    old, new = put_and_move(world)
     ref = world.ref("A")
-    world.lapse(N2)
+    world.expire_node_lease(N2)
     world.advance(5_000)
-    assert roles(world) == {old: Role.RETIRING, new: Role.AUTHORITATIVE}
-    world.refused(c.Pin(id_of("A")), "Unreadable")
+    assert copy_roles(world) == {old: Role.RETIRING, new: Role.AUTHORITATIVE}
+    world.expect_refusal(commands.Pin(group_id_of("A")), "Unreadable")
     world.advance(6_000)
-    assert roles(world) == {old: Role.AUTHORITATIVE}
+    assert copy_roles(world) == {old: Role.AUTHORITATIVE}
     assert not world.state.holds[ref].lost
     world.pin("A")
 
 
-def test_they_stay_while_the_many_copies_of_the_new_owner_s_node_are_being_marked() -> None:
-    world = World(N1, N2, N3, housekeeping_items=4)
+def test_retiring_copy_is_kept_during_batched_lease_expiry() -> None:
+    world = DirectoryHarness(N1, N2, N3, housekeeping_items=4)
     for number in range(12):
         world.put(f"other {number}", N2)
-    old, new = moved(world)
-    world.beat(N2, last=True)
+    old, new = put_and_move(world)
+    world.send_heartbeat(N2, last=True)
     world.advance(2_000)
-    assert world.copy(new).absent
-    assert roles(world) == {old: Role.RETIRING, new: Role.AUTHORITATIVE}
+    assert world.get_copy(new).absent
+    assert copy_roles(world) == {old: Role.RETIRING, new: Role.AUTHORITATIVE}
     world.register(N2, "b2", ready=False)
-    world.inventory(N2, [])
+    world.send_inventory(N2, [])
     world.advance(4_000)
-    assert roles(world) == {old: Role.AUTHORITATIVE}
+    assert copy_roles(world) == {old: Role.AUTHORITATIVE}
 
 
-def test_a_restart_of_the_directory_keeps_them_too(world: World) -> None:
-    old, _ = moved(world)
-    world.lapse(N2)
+def test_retiring_copy_stays_promotable_across_restart(world: DirectoryHarness) -> None:
+    old, _ = put_and_move(world)
+    world.expire_node_lease(N2)
     world.restart()
     for name in (N1, N3):
-        world.beat(name)
-        world.inventory(name)
+        world.send_heartbeat(name)
+        world.send_inventory(name)
     world.advance(11_000)
-    assert roles(world) == {old: Role.AUTHORITATIVE}
+    assert copy_roles(world) == {old: Role.AUTHORITATIVE}
 
 
-def test_when_the_new_owner_is_back_they_go_and_until_then_nobody_asks_for_ticks(
-    world: World,
-) -> None:
+def test_retiring_copy_is_freed_when_owner_returns(world: DirectoryHarness) -> None:
     """The directory does not poll while it waits for the owner."""
-    old, new = moved(world)
-    world.lapse(N2)
-    world.advance(GRACE)
+    old, new = put_and_move(world)
+    world.expire_node_lease(N2)
+    world.advance(GRACE_MS)
     assert world.ready.alarm is not None
     assert world.ready.alarm > world.now + 100
     world.register(N2)
     assert world.ready.alarm == world.now
     world.tick()
-    assert roles(world) == {old: Role.FREEING, new: Role.AUTHORITATIVE}
+    assert copy_roles(world) == {old: Role.FREEING, new: Role.AUTHORITATIVE}
 
 
-def test_both_may_be_away_and_the_old_one_be_back_in_time(world: World) -> None:
+def test_retiring_copy_that_returns_in_time_is_promoted(world: DirectoryHarness) -> None:
     """Both nodes become unreachable. In a second outage no copy returns, and the group is lost."""
-    old, _ = moved(world)
+    old, _ = put_and_move(world)
     ref = world.ref("A")
-    world.lapse(N1)
-    world.lapse(N2)
+    world.expire_node_lease(N1)
+    world.expire_node_lease(N2)
     world.advance(3_000)
     world.register(N1)
-    assert world.role(old) is Role.RETIRING
+    assert world.role_of(old) is Role.RETIRING
     world.advance(8_000)
-    assert roles(world) == {old: Role.AUTHORITATIVE}
-    world.lapse(N1)
+    assert copy_roles(world) == {old: Role.AUTHORITATIVE}
+    world.expire_node_lease(N1)
     world.advance(11_000)
-    world.refused(c.Unref(ref), "HoldLost")
-    assert id_of("A") not in world.state.groups
+    world.expect_refusal(commands.Unref(ref), "HoldLost")
+    assert group_id_of("A") not in world.state.groups
 
 
-def test_whoever_writes_it_again_ends_the_wait(world: World) -> None:
-    old, new = moved(world)
-    world.lapse(N2)
-    created = world.do(c.Create(spec_of("A"), N3))
+def test_recreating_group_frees_retained_retiring_copy(world: DirectoryHarness) -> None:
+    old, new = put_and_move(world)
+    world.expire_node_lease(N2)
+    created = world.execute(commands.Create(make_spec("A"), N3))
     assert isinstance(created, Created)
-    world.advance(GRACE)
-    assert world.role(old) is Role.FREEING
-    world.sealed(created.copy, OTHER_MANIFEST)
-    world.lost(created.copy)
-    assert world.role(new) is Role.RETIRING
-    assert world.role(old) is Role.FREEING
-    assert world.is_in("A", State.EVICTING)
+    world.advance(GRACE_MS)
+    assert world.role_of(old) is Role.FREEING
+    world.report_sealed(created.copy, OTHER_MANIFEST)
+    world.report_copy_lost(created.copy)
+    assert world.role_of(new) is Role.RETIRING
+    assert world.role_of(old) is Role.FREEING
+    assert world.is_in_state("A", State.EVICTING)
 
 
-def test_old_bytes_that_a_reader_pins_are_not_promoted_in_place_of_new_ones(world: World) -> None:
-    old, _ = moved(world)
-    pin = world.do(c.Pin(id_of("A"))).hold
+def test_pinned_older_content_is_not_promoted(world: DirectoryHarness) -> None:
+    old, _ = put_and_move(world)
+    pin = world.execute(commands.Pin(group_id_of("A"))).hold
     assert world.state.holds[pin].copy != old
-    world.lapse(N2)
-    created = world.do(c.Create(spec_of("A"), N3))
-    world.sealed(created.copy, OTHER_MANIFEST)
+    world.expire_node_lease(N2)
+    created = world.execute(commands.Create(make_spec("A"), N3))
+    world.report_sealed(created.copy, OTHER_MANIFEST)
     world.register(N2)
-    world.lost(created.copy)
-    assert world.is_in("A", State.EVICTING)
-    assert Role.AUTHORITATIVE not in roles(world).values()
+    world.report_copy_lost(created.copy)
+    assert world.is_in_state("A", State.EVICTING)
+    assert Role.AUTHORITATIVE not in copy_roles(world).values()
 
 
-def test_an_evict_ends_the_wait(world: World) -> None:
-    old, _ = moved(world)
-    world.lapse(N2)
-    assert isinstance(world.do(c.Evict(id_of("A"))), EvictAccepted)
-    assert roles(world) == {old: Role.FREEING}
+def test_eviction_frees_retained_retiring_copy(world: DirectoryHarness) -> None:
+    old, _ = put_and_move(world)
+    world.expire_node_lease(N2)
+    assert isinstance(world.execute(commands.Evict(group_id_of("A"))), EvictAccepted)
+    assert copy_roles(world) == {old: Role.FREEING}
 
 
-def test_a_pinned_group_that_was_evicted_stays_so_whatever_is_lost(world: World) -> None:
+def test_pinned_copy_of_evicted_group_is_not_promoted(world: DirectoryHarness) -> None:
     old = world.put("A")
     world.pin("A")
-    world.do(c.Move(id_of("A"), N2, allow_pinned=True))
-    new = world.group("A").target
-    world.done(new)
-    assert isinstance(world.do(c.Evict(id_of("A"))), EvictAccepted)
-    assert roles(world) == {old: Role.RETIRING, new: Role.FREEING}
-    world.freed(new)
-    assert roles(world) == {old: Role.RETIRING}
-    assert world.is_in("A", State.EVICTING)
+    world.execute(commands.Move(group_id_of("A"), N2, allow_pinned=True))
+    new = world.get_group("A").target
+    world.report_copy_done(new)
+    assert isinstance(world.execute(commands.Evict(group_id_of("A"))), EvictAccepted)
+    assert copy_roles(world) == {old: Role.RETIRING, new: Role.FREEING}
+    world.report_freed(new)
+    assert copy_roles(world) == {old: Role.RETIRING}
+    assert world.is_in_state("A", State.EVICTING)
 
 
-def test_a_replica_goes_before_what_retires(world: World) -> None:
-    old, new = moved(world)
-    replica = world.replica("A", N3)
-    world.lost(new)
-    assert roles(world) == {old: Role.RETIRING, replica: Role.AUTHORITATIVE}
-    world.advance(GRACE)
-    assert world.role(old) is Role.FREEING
+def test_replica_is_promoted_before_retiring_copy(world: DirectoryHarness) -> None:
+    old, new = put_and_move(world)
+    replica = world.add_replica("A", N3)
+    world.report_copy_lost(new)
+    assert copy_roles(world) == {old: Role.RETIRING, replica: Role.AUTHORITATIVE}
+    world.advance(GRACE_MS)
+    assert world.role_of(old) is Role.FREEING
 
 
-def test_a_store_s_copy_that_retires_is_promoted_as_the_remote_one(world: World) -> None:
+def test_promoting_retiring_store_object_makes_group_remote(world: DirectoryHarness) -> None:
     world.put("A")
-    stored = world.moved("A", STORE)
-    world.advance(GRACE)
-    back = world.moved("A", N2)
-    assert world.is_in("A", State.LOCAL)
-    world.lost(back)
-    assert world.is_in("A", State.REMOTE)
-    assert roles(world)[stored] is Role.AUTHORITATIVE
+    stored = world.move_and_commit("A", STORE)
+    world.advance(GRACE_MS)
+    back = world.move_and_commit("A", N2)
+    assert world.is_in_state("A", State.LOCAL)
+    world.report_copy_lost(back)
+    assert world.is_in_state("A", State.REMOTE)
+    assert copy_roles(world)[stored] is Role.AUTHORITATIVE
 
 
-def test_the_next_move_aborts_as_it_would_for_a_replica(world: World) -> None:
-    old, new = moved(world)
+def test_promoting_retiring_copy_aborts_current_move(world: DirectoryHarness) -> None:
+    old, new = put_and_move(world)
     world.advance(300)
-    third = world.move("A", N3)
-    world.lost(new)
-    assert world.is_in("A", State.LOCAL)
-    assert roles(world) == {old: Role.AUTHORITATIVE, third: Role.FREEING}
+    third = world.start_move("A", N3)
+    world.report_copy_lost(new)
+    assert world.is_in_state("A", State.LOCAL)
+    assert copy_roles(world) == {old: Role.AUTHORITATIVE, third: Role.FREEING}
 
 
-def test_a_move_that_goes_on_alone_leaves_what_has_come_back_to_its_failure(world: World) -> None:
+def test_returned_copy_is_promoted_if_sourceless_move_fails(world: DirectoryHarness) -> None:
     """The RETIRING copy is absent when the source is lost, and returns before the move fails."""
-    old, new = moved(world)
-    world.lapse(N1)
-    move = world.move("A", N3)
-    world.lost(new)
-    assert world.is_in("A", State.MIGRATING_OUT)
+    old, new = put_and_move(world)
+    world.expire_node_lease(N1)
+    move = world.start_move("A", N3)
+    world.report_copy_lost(new)
+    assert world.is_in_state("A", State.MIGRATING_OUT)
     world.register(N1)
     world.advance(2_000)
-    assert world.role(old) is Role.RETIRING
-    world.failed(move)
-    assert world.is_in("A", State.LOCAL)
-    assert roles(world) == {old: Role.AUTHORITATIVE, move: Role.FREEING}
+    assert world.role_of(old) is Role.RETIRING
+    world.report_copy_failed(move)
+    assert world.is_in_state("A", State.LOCAL)
+    assert copy_roles(world) == {old: Role.AUTHORITATIVE, move: Role.FREEING}
 
 
-def test_a_move_that_goes_on_alone_and_commits_lets_them_go(world: World) -> None:
-    old, new = moved(world)
-    world.lapse(N1)
-    move = world.move("A", N3)
-    world.lost(new)
+def test_commit_of_sourceless_move_frees_retiring_copy(world: DirectoryHarness) -> None:
+    old, new = put_and_move(world)
+    world.expire_node_lease(N1)
+    move = world.start_move("A", N3)
+    world.report_copy_lost(new)
     world.register(N1)
-    world.done(move)
+    world.report_copy_done(move)
     world.tick()
-    assert roles(world) == {old: Role.FREEING, move: Role.AUTHORITATIVE}
+    assert copy_roles(world) == {old: Role.FREEING, move: Role.AUTHORITATIVE}
 
 
-def test_a_replica_that_is_dropped_while_the_owner_is_away_stays_for_it(world: World) -> None:
+def test_dropped_replica_is_kept_while_owner_is_unreachable(world: DirectoryHarness) -> None:
     owner = world.put("A", N2)
-    replica = world.replica("A", N1)
-    world.lapse(N2)
-    world.do(c.DropReplica(id_of("A"), replica))
+    replica = world.add_replica("A", N1)
+    world.expire_node_lease(N2)
+    world.execute(commands.DropReplica(group_id_of("A"), replica))
     world.advance(2_000)
-    assert roles(world) == {owner: Role.AUTHORITATIVE, replica: Role.RETIRING}
+    assert copy_roles(world) == {owner: Role.AUTHORITATIVE, replica: Role.RETIRING}
     world.advance(10_000)
-    assert roles(world)[replica] is not Role.FREEING
-    assert owner not in roles(world)
-    assert world.group("A").state in (State.LOCAL, State.MIGRATING_OUT)
+    assert copy_roles(world)[replica] is not Role.FREEING
+    assert owner not in copy_roles(world)
+    assert world.get_group("A").state in (State.LOCAL, State.MIGRATING_OUT)
 
 
-def test_other_bytes_under_a_retiring_id_are_no_heir(world: World) -> None:
-    old, new = moved(world)
-    world.lapse(N1)
+def test_retiring_copy_with_wrong_manifest_is_not_promoted(world: DirectoryHarness) -> None:
+    old, new = put_and_move(world)
+    world.expire_node_lease(N1)
     world.register(N1, ready=False)
-    world.inventory(N1, [entry(old, manifest=OTHER_MANIFEST)])
-    assert world.role(old) is None
-    world.lost(new)
-    assert id_of("A") not in world.state.groups or world.group("A").reason is Reason.LOST
+    world.send_inventory(N1, [make_inventory_entry(old, manifest=OTHER_MANIFEST)])
+    assert world.role_of(old) is None
+    world.report_copy_lost(new)
+    assert group_id_of("A") not in world.state.groups or world.get_group("A").reason is Reason.LOST
 
 
-def test_older_bytes_that_return_under_a_pin_keep_their_place(world: World) -> None:
+def test_pinned_older_content_stays_listed_after_rejoin(world: DirectoryHarness) -> None:
     """The manifest differs because the group was rewritten, not because the copy is corrupt."""
     old = world.put("A")
     world.pin("A")
-    world.lapse(N1)
-    created = world.do(c.Create(spec_of("A"), N2))
-    world.sealed(created.copy, OTHER_MANIFEST)
+    world.expire_node_lease(N1)
+    created = world.execute(commands.Create(make_spec("A"), N2))
+    world.report_sealed(created.copy, OTHER_MANIFEST)
     world.register(N1, ready=False)
-    world.inventory(N1, [entry(old, manifest=MANIFEST)])
-    assert roles(world) == {old: Role.RETIRING, created.copy: Role.AUTHORITATIVE}
+    world.send_inventory(N1, [make_inventory_entry(old, manifest=MANIFEST)])
+    assert copy_roles(world) == {old: Role.RETIRING, created.copy: Role.AUTHORITATIVE}
 
 
-def test_what_stays_is_not_counted_as_room_that_comes_by_itself() -> None:
+def test_retained_retiring_copy_is_not_counted_as_free_soon() -> None:
     """One of two slots is kept for an unreachable owner, so a create evicts the other group."""
-    world = World(N1, N2, capacity=2, high=1000, low=1000, grace_ms=GRACE)
-    old, _ = moved(world)
+    world = DirectoryHarness(N1, N2, capacity=2, high=1000, low=1000, grace_ms=GRACE_MS)
+    old, _ = put_and_move(world)
     other = world.put("B", N1)
-    world.lapse(N2)
-    world.advance(GRACE)
-    world.refused(c.Create(spec_of("C"), N1), "NoSpace")
+    world.expire_node_lease(N2)
+    world.advance(GRACE_MS)
+    world.expect_refusal(commands.Create(make_spec("C"), N1), "NoSpace")
     world.tick()
-    assert world.role(old) is Role.RETIRING
-    assert world.role(other) is Role.FREEING
+    assert world.role_of(old) is Role.RETIRING
+    assert world.role_of(other) is Role.FREEING
 
 
-def test_the_last_orders_of_a_promoted_copy_are_none() -> None:
-    world = World(N1, N2)
-    old, new = moved(world)
+def test_promoted_copy_never_gets_free_order() -> None:
+    world = DirectoryHarness(N1, N2)
+    old, new = put_and_move(world)
     world.register(N2, boot="b2", ready=False)
-    world.inventory(N2, ())
+    world.send_inventory(N2, ())
     world.advance(3_000)
-    assert new not in roles(world)
-    assert orders.Free(old) not in world.orders(orders.Free)
+    assert new not in copy_roles(world)
+    assert orders.Free(old) not in world.sent_orders(orders.Free)

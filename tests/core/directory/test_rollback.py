@@ -6,33 +6,33 @@ from pinfold.core.directory import Directory
 from pinfold.core.directory.recovery import rollback
 from pinfold.core.ids import CopyId
 from pinfold.core.reports import Heartbeat
-from tests.support.directory_harness import N1, N2, World, entry
+from tests.support.directory_harness import N1, N2, DirectoryHarness, make_inventory_entry
 
 
-def restart(world, floor):
+def restart_at_revision(world, floor):
     world.directory = Directory(world.config, Directory.load(world.store.load()))
     world.store.commit(world.directory.start(world.now, floor=floor).persist)
 
 
-def test_exactly_the_skipped_revisions_count_as_never_issued():
-    world = World()
+def test_only_skipped_revisions_count_as_never_issued():
+    world = DirectoryHarness()
     issued = set(range(world.state.meta.revision + 1))
     for floor in (20, 30, 10, 40):
-        restart(world, floor - 1)
-        restart(world, floor)
-        issued.add(world.open())
+        restart_at_revision(world, floor - 1)
+        restart_at_revision(world, floor)
+        issued.add(world.open_session())
     assert {
         revision for revision in range(50) if not rollback.was_never_issued(world.state, revision)
     } == issued
 
 
-def test_a_lost_copy_stops_the_directory_until_it_is_restored():
-    world = World()
-    restart(world, 100)
+def test_copy_from_skipped_range_halts_directory_until_restore():
+    world = DirectoryHarness()
+    restart_at_revision(world, 100)
     world.sent.clear()
-    world.inventory(N2, [entry(CopyId(0, 50, 0))])
+    world.send_inventory(N2, [make_inventory_entry(CopyId(0, 50, 0))])
     assert world.sent == []
-    restart(world, 200)
+    restart_at_revision(world, 200)
     assert world.state.halted.startswith("StoreRegressed: n2 has c0.50.0")
     world.restore()
     assert not world.state.halted
@@ -43,13 +43,13 @@ def test_a_lost_copy_stops_the_directory_until_it_is_restored():
     ("incarnation", "term", "number", "halts"),
     [(0, 1, 9, False), (0, 2, 9, True), (0, 3, 0, True), (50, 1, 0, True)],
 )
-def test_a_running_node_reveals_a_rollback_by_its_heartbeat(incarnation, term, number, halts):
-    world = World()
-    restart(world, 100)
+def test_heartbeat_ahead_of_directory_reveals_rollback(incarnation, term, number, halts):
+    world = DirectoryHarness()
+    restart_at_revision(world, 100)
     world.step(
         Heartbeat(
             N1,
-            incarnation or world.incarnation(N1),
+            incarnation or world.incarnation_of(N1),
             term,
             number,
             address=world.state.nodes[N1].address,

@@ -7,37 +7,39 @@ from __future__ import annotations
 
 import pytest
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.answers import PrefixPinned, Released
 from pinfold.core.ids import GroupId, HoldId, Role, SessionId, State
-from tests.support.directory_harness import CLIENT, N2, World, id_of
+from tests.support.directory_harness import CLIENT, N2, DirectoryHarness, group_id_of
 
 NAMES = "ABCDE"
 
 
 @pytest.fixture
-def world() -> World:
-    world = World()
+def world() -> DirectoryHarness:
+    world = DirectoryHarness()
     for name in NAMES:
         world.put(name)
     return world
 
 
-def ids(names: str) -> tuple[GroupId, ...]:
-    return tuple(map(id_of, names))
+def group_ids_of(names: str) -> tuple[GroupId, ...]:
+    return tuple(map(group_id_of, names))
 
 
-def pinned(
-    world: World, names: str = NAMES, session: SessionId | None = None, **more: object
+def pin_prefix(
+    world: DirectoryHarness, names: str = NAMES, session: SessionId | None = None, **more: object
 ) -> PrefixPinned:
-    answer = world.do(c.PinPrefix(ids(names), **more), session or world.session)  # type: ignore[arg-type]
+    answer = world.execute(
+        commands.PinPrefix(group_ids_of(names), **more), session or world.session
+    )  # type: ignore[arg-type]
     assert isinstance(answer, PrefixPinned)
     return answer
 
 
-def held(world: World) -> str:
+def pinned_names(world: DirectoryHarness) -> str:
     """Return the names of the pinned groups, each repeated once per pin."""
-    names = {id_of(name): name for name in "ABCDEF"}
+    names = {group_id_of(name): name for name in "ABCDEF"}
     return "".join(
         sorted(
             names[world.state.group_of[copy]] * count for copy, count in world.state.pinned.items()
@@ -45,138 +47,151 @@ def held(world: World) -> str:
     )
 
 
-def test_a_run_is_one_record_and_one_write_at_its_beginning_and_at_its_end(world: World) -> None:
-    run = pinned(world)
+def test_prefix_pin_takes_one_write_to_acquire_and_release(world: DirectoryHarness) -> None:
+    run = pin_prefix(world)
     assert [table for table, *_ in world.ready.persist].count("holds") == 1
-    assert (len(world.state.holds), world.state.holding, held(world)) == (
+    assert (len(world.state.holds), world.state.holding, pinned_names(world)) == (
         1,
         {world.session: 5},
         NAMES,
     )
-    assert isinstance(world.do(c.Unpin(run.hold, 5)), Released)
+    assert isinstance(world.execute(commands.Unpin(run.hold, 5)), Released)
     assert [table for table, *_ in world.ready.persist].count("holds") == 1
-    assert (world.state.holds, world.state.holding, held(world)) == ({}, {}, "")
+    assert (world.state.holds, world.state.holding, pinned_names(world)) == ({}, {}, "")
     for part in run.holds:
-        world.refused(c.Unpin(part), "AlreadyDone")
-    world.refused(c.Unpin(run.hold, 5), "AlreadyDone")
+        world.expect_refusal(commands.Unpin(part), "AlreadyDone")
+    world.expect_refusal(commands.Unpin(run.hold, 5), "AlreadyDone")
 
 
-def test_each_part_can_be_given_back_alone_in_any_order_and_over_restarts(world: World) -> None:
-    run = pinned(world)
-    for at, left in ((2, "ABDE"), (0, "BDE"), (4, "BD")):
-        assert world.do(c.Unpin(run.holds[at])) == Released(
-            id_of(NAMES[at]), run.holds[at], world.state.meta.revision
+def test_prefix_pin_parts_release_singly_across_restarts(world: DirectoryHarness) -> None:
+    run = pin_prefix(world)
+    for index, remaining in ((2, "ABDE"), (0, "BDE"), (4, "BD")):
+        assert world.execute(commands.Unpin(run.holds[index])) == Released(
+            group_id_of(NAMES[index]), run.holds[index], world.state.meta.revision
         )
-        assert held(world) == left
-        world.refused(c.Unpin(run.holds[at]), "AlreadyDone")
+        assert pinned_names(world) == remaining
+        world.expect_refusal(commands.Unpin(run.holds[index]), "AlreadyDone")
         world.restart()
-    assert isinstance(world.do(c.Unpin(run.holds[0], 5)), Released), (
+    assert isinstance(world.execute(commands.Unpin(run.holds[0], 5)), Released), (
         "the remaining parts are released"
     )
     assert world.state.holds == {}
 
 
-def test_some_parts_in_a_row_end_with_one_word(world: World) -> None:
-    run = pinned(world)
-    world.do(c.Unpin(run.holds[1], 3))
-    assert held(world) == "AE"
+def test_one_unpin_releases_consecutive_parts(world: DirectoryHarness) -> None:
+    run = pin_prefix(world)
+    world.execute(commands.Unpin(run.holds[1], 3))
+    assert pinned_names(world) == "AE"
 
 
-def test_a_part_that_is_lost_is_told_and_the_others_are_held_on(world: World) -> None:
-    run = pinned(world)
-    world.lost(world.state.copies[id_of("C")][0].id)
-    assert held(world) == "ABDE"
-    assert world.ask(c.KeepAlive(CLIENT, "k", world.session)).lost == (run.holds[2],)
+def test_lost_part_of_prefix_pin_leaves_others_held(world: DirectoryHarness) -> None:
+    run = pin_prefix(world)
+    world.report_copy_lost(world.state.copies[group_id_of("C")][0].id)
+    assert pinned_names(world) == "ABDE"
+    assert world.send_request(commands.KeepAlive(CLIENT, "k", world.session)).lost == (
+        run.holds[2],
+    )
     world.restart()
-    world.refused(c.Unpin(run.holds[2]), "HoldLost")
-    world.refused(c.Unpin(run.holds[2]), "AlreadyDone")
-    assert held(world) == "ABDE"
+    world.expect_refusal(commands.Unpin(run.holds[2]), "HoldLost")
+    world.expect_refusal(commands.Unpin(run.holds[2]), "AlreadyDone")
+    assert pinned_names(world) == "ABDE"
 
 
-def test_a_run_can_be_given_back_without_knowing_what_was_lost(world: World) -> None:
+def test_prefix_pin_with_lost_parts_can_be_released(world: DirectoryHarness) -> None:
     """Lose the first part, then two middle parts, then all parts."""
     for lost in ("A", "CD", NAMES):
-        run = pinned(world)
+        run = pin_prefix(world)
         for name in lost:
-            world.lost(world.state.copies[id_of(name)][0].id)
-        assert isinstance(world.do(c.Unpin(run.hold, 5)), Released)
+            world.report_copy_lost(world.state.copies[group_id_of(name)][0].id)
+        assert isinstance(world.execute(commands.Unpin(run.hold, 5)), Released)
         assert world.state.holds == world.state.lost == world.state.holding == {}
         for name in lost:
             world.put(name)
 
 
-def test_a_part_stays_on_its_copy_when_its_group_moves(world: World) -> None:
-    run = pinned(world)
-    source = world.state.copies[id_of("B")][0].id
-    world.moved("B", N2, allow_pinned=True)
+def test_prefix_pin_stays_on_source_copy_after_move(world: DirectoryHarness) -> None:
+    run = pin_prefix(world)
+    source = world.state.copies[group_id_of("B")][0].id
+    world.move_and_commit("B", N2, allow_pinned=True)
     world.advance(2_000)
-    assert world.role(source) is Role.RETIRING, "it is pinned"
-    world.do(c.Unpin(run.holds[1]))
+    assert world.role_of(source) is Role.RETIRING, "it is pinned"
+    world.execute(commands.Unpin(run.holds[1]))
     world.tick()
-    assert world.role(source) is Role.FREEING
+    assert world.role_of(source) is Role.FREEING
 
 
-def test_an_evict_waits_for_the_part_and_for_no_other(world: World) -> None:
-    run = pinned(world)
-    assert world.refused(c.Evict(id_of("D")), "Pinned").holder.startswith(str(run.holds[3]))
-    assert world.do(c.Evict(id_of("D"), wait=True)).waiting
-    world.do(c.Unpin(run.holds[0]))
+def test_eviction_waits_only_for_own_part_of_prefix_pin(world: DirectoryHarness) -> None:
+    run = pin_prefix(world)
+    assert world.expect_refusal(commands.Evict(group_id_of("D")), "Pinned").holder.startswith(
+        str(run.holds[3])
+    )
+    assert world.execute(commands.Evict(group_id_of("D"), wait=True)).waiting
+    world.execute(commands.Unpin(run.holds[0]))
     world.tick()
-    assert world.is_in("D", State.LOCAL)
-    world.do(c.Unpin(run.holds[3]))
+    assert world.is_in_state("D", State.LOCAL)
+    world.execute(commands.Unpin(run.holds[3]))
     world.tick()
-    assert world.is_in("D", State.EVICTING)
+    assert world.is_in_state("D", State.EVICTING)
 
 
-def test_the_same_group_twice_is_held_twice(world: World) -> None:
-    run = pinned(world, "ABA")
-    assert held(world) == "AAB"
-    world.do(c.Unpin(run.holds[0]))
-    assert held(world) == "AB"
-    assert [line.hold for line in world.query(c.Describe(CLIENT, "d", id_of("A"))).holds] == [
-        run.holds[2]
-    ]
-    world.do(c.Unpin(run.holds[2]))
-    assert held(world) == "B"
+def test_group_listed_twice_is_pinned_twice(world: DirectoryHarness) -> None:
+    run = pin_prefix(world, "ABA")
+    assert pinned_names(world) == "AAB"
+    world.execute(commands.Unpin(run.holds[0]))
+    assert pinned_names(world) == "AB"
+    assert [
+        line.hold
+        for line in world.run_query(commands.Describe(CLIENT, "d", group_id_of("A"))).holds
+    ] == [run.holds[2]]
+    world.execute(commands.Unpin(run.holds[2]))
+    assert pinned_names(world) == "B"
 
 
-def test_without_a_prefix_each_group_that_can_be_pinned_is(world: World) -> None:
+def test_pin_without_prefix_pins_every_available_group(world: DirectoryHarness) -> None:
     world.create("F")
     world.pin("B")
-    world.do(c.Evict(id_of("B"), wait=True))
-    run = pinned(world, "XABCF", prefix=False)
-    assert [route.group for route in run.routes] == [id_of("A"), id_of("C")]
+    world.execute(commands.Evict(group_id_of("B"), wait=True))
+    run = pin_prefix(world, "XABCF", prefix=False)
+    assert [route.group for route in run.routes] == [group_id_of("A"), group_id_of("C")]
     reasons = {"X": "UnknownGroup", "B": "Leaving", "F": "Unreadable"}
-    assert run.others == tuple([(id_of(name), reason) for name, reason in reasons.items()])
+    assert run.others == tuple([(group_id_of(name), reason) for name, reason in reasons.items()])
     assert [hold.ordinal for hold in run.holds] == [0, 1]
-    world.do(c.Unpin(run.holds[1]))
-    assert held(world) == "ABF", "B was held before, F by its writer"
+    world.execute(commands.Unpin(run.holds[1]))
+    assert pinned_names(world) == "ABF", "B was held before, F by its writer"
 
 
-def test_runs_of_a_batch_are_told_apart(world: World) -> None:
-    answer = world.do(c.Batch((c.PinPrefix(ids("AXB")), c.Pin(id_of("E")), c.PinPrefix(ids("CD")))))
+def test_prefix_pins_in_one_batch_have_distinct_hold_ids(world: DirectoryHarness) -> None:
+    answer = world.execute(
+        commands.Batch(
+            (
+                commands.PinPrefix(group_ids_of("AXB")),
+                commands.Pin(group_id_of("E")),
+                commands.PinPrefix(group_ids_of("CD")),
+            )
+        )
+    )
     first, single, second = answer.items
     assert (first.holds[0].ordinal, single.hold.ordinal, second.holds[0].ordinal) == (0, 3, 4)
-    world.do(c.Unpin(second.holds[1]))
-    assert held(world) == "ACE"
-    world.do(c.Unpin(single.hold))
-    world.do(c.Unpin(first.holds[0]))
-    assert held(world) == "C"
+    world.execute(commands.Unpin(second.holds[1]))
+    assert pinned_names(world) == "ACE"
+    world.execute(commands.Unpin(single.hold))
+    world.execute(commands.Unpin(first.holds[0]))
+    assert pinned_names(world) == "C"
     session, sequence, _ = first.hold
-    for never in (1, 2, 9, -1, -5):
-        world.refused(c.Unpin(HoldId(session, sequence, never)), "AlreadyDone")
+    for ordinal in (1, 2, 9, -1, -5):
+        world.expect_refusal(commands.Unpin(HoldId(session, sequence, ordinal)), "AlreadyDone")
 
 
-def test_who_resumes_a_name_is_told_of_each_part_and_may_give_it_back(world: World) -> None:
-    job = world.open("job")
-    run = pinned(world, "ABC", job)
-    world.do(c.Unpin(run.holds[1]), job)
-    opened = world.ask(c.OpenSession(CLIENT, "again", "job", over=SessionId(10**9)))
+def test_resumed_session_can_release_prefix_pin_parts(world: DirectoryHarness) -> None:
+    job = world.open_session("job")
+    run = pin_prefix(world, "ABC", job)
+    world.execute(commands.Unpin(run.holds[1]), job)
+    opened = world.send_request(commands.OpenSession(CLIENT, "again", "job", over=SessionId(10**9)))
     assert [(line.hold, line.group) for line in opened.holds] == [
-        (run.holds[0], id_of("A")),
-        (run.holds[2], id_of("C")),
+        (run.holds[0], group_id_of("A")),
+        (run.holds[2], group_id_of("C")),
     ]
     world.sequences[opened.session] = 0
-    world.refused(c.Unpin(run.holds[0]), "UnknownHold")
-    world.do(c.Unpin(run.holds[0]), opened.session)
-    assert held(world) == "C"
+    world.expect_refusal(commands.Unpin(run.holds[0]), "UnknownHold")
+    world.execute(commands.Unpin(run.holds[0]), opened.session)
+    assert pinned_names(world) == "C"

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.answers import (
     KeptAlive,
     Refused,
@@ -20,128 +20,151 @@ from pinfold.core.answers import (
 )
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import HoldKind, Peer, State
-from tests.support.directory_harness import CLIENT, N1, World, id_of
+from tests.support.directory_harness import CLIENT, N1, DirectoryHarness, group_id_of
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> DirectoryHarness:
+    return DirectoryHarness()
 
 
-def opened(world: World, client: str, **how: Any) -> SessionOpened:
+def open_named_session(world: DirectoryHarness, client: str, **options: Any) -> SessionOpened:
     """Open a session named `job` for `client`, with its own sequence numbers."""
-    answer = world.ask(c.OpenSession(Peer(client), client, "job", **how))
+    answer = world.send_request(commands.OpenSession(Peer(client), client, "job", **options))
     assert isinstance(answer, SessionOpened), answer
     return answer
 
 
-def test_an_engine_that_comes_back_ends_its_former_life_and_is_told_what_it_holds(
-    world: World,
-) -> None:
+def test_resume_ends_old_session_and_lists_its_holds(world: DirectoryHarness) -> None:
     world.put("A")
-    first = opened(world, CLIENT).session
-    late = world.command(c.Drain(N1), first, 2)
+    first = open_named_session(world, CLIENT).session
+    late = world.next_command(commands.Drain(N1), first, 2)
     pin, ref = world.pin("A", first), world.ref("A", first)
     writing = world.create("B", session=first)
     world.restart()
     engine = Peer("client/second life")
-    asked = c.OpenSession(engine, "t", "job", 5_000)
-    assert world.changes_nothing(asked).reply[0].message.answer == SessionTaken(first)
-    second = world.ask(evolve(asked, over=first))
+    request = commands.OpenSession(engine, "t", "job", 5_000)
+    assert world.expect_no_change(request).reply[0].message.answer == SessionTaken(first)
+    second = world.send_request(evolve(request, over=first))
     assert second.session > first
     lines = {
         line.hold: (line.kind, line.group) for line in second.holds if line.copy != writing.copy
     }
-    assert lines == {pin: (HoldKind.PIN, id_of("A")), ref: (HoldKind.REF, id_of("A"))}
-    assert world.is_in("B", State.EVICTING), "the writer's session has ended"
-    refused = world.changes_nothing(late).reply[0].message.answer
+    assert lines == {pin: (HoldKind.PIN, group_id_of("A")), ref: (HoldKind.REF, group_id_of("A"))}
+    assert world.is_in_state("B", State.EVICTING), "the writer's session has ended"
+    refused = world.expect_no_change(late).reply[0].message.answer
     assert refused.refusal.reason == "SessionEnded"
     assert not world.state.nodes[N1].draining
-    assert world.changes_nothing(c.OpenSession(CLIENT, "late", "job")).reply[
+    assert world.expect_no_change(commands.OpenSession(CLIENT, "late", "job")).reply[
         0
     ].message.answer == SessionTaken(second.session)
-    answer = world.send(c.Command(engine, second.session, 1, 1, c.Unpin(pin))).answer
+    answer = world.send_command(
+        commands.Command(engine, second.session, 1, 1, commands.Unpin(pin))
+    ).answer
     assert isinstance(answer, Released)
 
 
-def test_each_session_of_a_name_hears_of_a_loss(world: World) -> None:
+def test_each_session_of_name_learns_of_lost_hold(world: DirectoryHarness) -> None:
     """An engine's old and new processes may both rely on the same hold."""
     copy = world.put("A")
     clients = {
-        name: opened(world, name, join=True).session for name in (CLIENT, "client/2", "client/3")
+        name: open_named_session(world, name, join=True).session
+        for name in (CLIENT, "client/2", "client/3")
     }
     pin = world.pin("A", clients[CLIENT])
-    world.lost(copy)
-    late = opened(world, "client/4", join=True).session
-    assert world.ask(c.KeepAlive(Peer("client/4"), "k", late)).lost == (), (
+    world.report_copy_lost(copy)
+    late = open_named_session(world, "client/4", join=True).session
+    assert world.send_request(commands.KeepAlive(Peer("client/4"), "k", late)).lost == (), (
         "the session was opened after the loss"
     )
     for name, number in ((CLIENT, 2), ("client/2", 1)):
-        assert world.ask(c.KeepAlive(Peer(name), "k", clients[name])).lost == (pin,)
+        assert world.send_request(commands.KeepAlive(Peer(name), "k", clients[name])).lost == (pin,)
         for sequence, reason in ((number, "HoldLost"), (number + 1, "AlreadyDone")):
-            command = c.Command(Peer(name), clients[name], sequence, sequence, c.Unpin(pin))
-            assert world.send(command).answer.refusal.reason == reason
+            command = commands.Command(
+                Peer(name), clients[name], sequence, sequence, commands.Unpin(pin)
+            )
+            assert world.send_command(command).answer.refusal.reason == reason
     assert pin in world.state.holds
-    world.ask(c.CloseSession(Peer("client/3"), "bye", clients["client/3"]))
+    world.send_request(commands.CloseSession(Peer("client/3"), "bye", clients["client/3"]))
     assert pin not in world.state.holds
 
 
-def test_ten_shells_join_an_engine_and_each_has_a_hold_of_its_own(world: World) -> None:
+def test_joined_sessions_have_distinct_holds_under_one_name(world: DirectoryHarness) -> None:
     world.put("A")
-    engine = opened(world, CLIENT, lease_ms=1_000).session
-    mine = world.pin("A", engine)
-    shells = [
-        (Peer(f"client/{n}"), opened(world, f"client/{n}", join=True).session) for n in range(10)
+    engine = open_named_session(world, CLIENT, lease_ms=1_000).session
+    engine_pin = world.pin("A", engine)
+    joiners = [
+        (Peer(f"client/{n}"), open_named_session(world, f"client/{n}", join=True).session)
+        for n in range(10)
     ]
     holds = [
-        world.send(c.Command(client, session, 1, 1, c.Pin(id_of("A")))).answer.hold
-        for client, session in shells
+        world.send_command(
+            commands.Command(client, session, 1, 1, commands.Pin(group_id_of("A")))
+        ).answer.hold
+        for client, session in joiners
     ]
-    assert len({mine, *holds}) == 11
-    assert isinstance(world.ask(c.KeepAlive(CLIENT, "k", engine)), KeptAlive)
+    assert len({engine_pin, *holds}) == 11
+    assert isinstance(world.send_request(commands.KeepAlive(CLIENT, "k", engine)), KeptAlive)
     world.advance(2_000, alive=False)
     assert engine not in world.state.sessions
     assert len(world.state.holds) == 11, "holds belong to the name, which has other sessions"
-    client, session = shells[0]
-    assert isinstance(world.send(c.Command(client, session, 2, 2, c.Unpin(mine))).answer, Released)
-    assert world.ask(c.CloseSession(client, "own", session)) == SessionClosed(session, 1)
-    client, session = shells[1]
-    assert world.ask(c.CloseSession(client, "all", session, everything=True)) == SessionClosed(
-        session, 9
+    client, session = joiners[0]
+    assert isinstance(
+        world.send_command(
+            commands.Command(client, session, 2, 2, commands.Unpin(engine_pin))
+        ).answer,
+        Released,
     )
+    assert world.send_request(commands.CloseSession(client, "own", session)) == SessionClosed(
+        session, 1
+    )
+    client, session = joiners[1]
+    assert world.send_request(
+        commands.CloseSession(client, "all", session, everything=True)
+    ) == SessionClosed(session, 9)
     assert len(world.state.sessions) == 9
 
 
-def test_whoever_joins_is_told_only_of_holds_that_nobody_else_will_give_back(world: World) -> None:
+def test_joining_session_learns_only_holds_of_ended_sessions(world: DirectoryHarness) -> None:
     world.put("A")
-    opened(world, CLIENT, lease_ms=60_000)
-    shell = Peer("client/shell")
-    pin = c.Command(
-        shell, opened(world, shell, join=True, lease_ms=1_000).session, 1, 1, c.Pin(id_of("A"))
+    open_named_session(world, CLIENT, lease_ms=60_000)
+    joiner = Peer("client/shell")
+    pin = commands.Command(
+        joiner,
+        open_named_session(world, joiner, join=True, lease_ms=1_000).session,
+        1,
+        1,
+        commands.Pin(group_id_of("A")),
     )
-    hold = world.send(pin).answer.hold
-    assert opened(world, "client/x", join=True).holds == ()
+    hold = world.send_command(pin).answer.hold
+    assert open_named_session(world, "client/x", join=True).holds == ()
     world.advance(1_100, alive=False)
-    assert [line.hold for line in opened(world, "client/y", join=True).holds] == [hold]
+    assert [line.hold for line in open_named_session(world, "client/y", join=True).holds] == [hold]
 
 
-def test_holds_go_with_the_last_session_of_their_name(world: World) -> None:
+def test_holds_end_with_last_session_of_their_name(world: DirectoryHarness) -> None:
     world.put("A")
     for client in ("client/x", "client/y"):
-        session = opened(world, client, join=True, lease_ms=1_000).session
-        world.send(c.Command(Peer(client), session, 1, 1, c.Pin(id_of("A"))))
+        session = open_named_session(world, client, join=True, lease_ms=1_000).session
+        world.send_command(
+            commands.Command(Peer(client), session, 1, 1, commands.Pin(group_id_of("A")))
+        )
         world.advance(600, alive=False)
     assert len(world.state.holds) == 2
     world.advance(1_100, alive=False)
     assert not world.state.holds
 
 
-def test_nobody_speaks_in_a_session_of_somebody_else(world: World) -> None:
+def test_client_cannot_use_session_of_another_client(world: DirectoryHarness) -> None:
     """A metadata store that has lost its last commit issues a session ID a second time."""
     world.put("A")
-    stranger, mine = Peer("client/stranger"), world.session
-    command = c.Command(stranger, mine, world.sequences[mine] + 1, 1, c.ReleaseRequest("r"))
-    assert world.changes_nothing(command).reply[0].message.answer.refusal.reason == "SessionEnded"
-    assert isinstance(world.ask(c.KeepAlive(stranger, "k", mine)), Refused)
-    assert world.ask(c.CloseSession(stranger, "c", mine)) == SessionClosed(mine, 0)
-    assert mine in world.state.sessions
+    other_client, session = Peer("client/stranger"), world.session
+    command = commands.Command(
+        other_client, session, world.sequences[session] + 1, 1, commands.ReleaseRequest("r")
+    )
+    assert world.expect_no_change(command).reply[0].message.answer.refusal.reason == "SessionEnded"
+    assert isinstance(world.send_request(commands.KeepAlive(other_client, "k", session)), Refused)
+    assert world.send_request(commands.CloseSession(other_client, "c", session)) == SessionClosed(
+        session, 0
+    )
+    assert session in world.state.sessions

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import pytest
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.answers import (
     Answered,
     BatchAnswer,
@@ -20,173 +20,185 @@ from pinfold.core.answers import (
     SessionOpened,
 )
 from pinfold.core.ids import NO_COPY, HoldId, SessionId, State
-from tests.support.directory_harness import CLIENT, N1, World, id_of, spec_of
+from tests.support.directory_harness import CLIENT, N1, DirectoryHarness, group_id_of, make_spec
 
 
 @pytest.fixture
-def world() -> World:
-    return World()
+def world() -> DirectoryHarness:
+    return DirectoryHarness()
 
 
-def only_answer(world: World, command: c.Command) -> Answered:
+def expect_replay(world: DirectoryHarness, command: commands.Command) -> Answered:
     """Send a command that must change nothing, and return its only response."""
-    replies = world.changes_nothing(command).reply
+    replies = world.expect_no_change(command).reply
     assert len(replies) == 1
     answered = replies[0].message
     assert isinstance(answered, Answered)
     return answered
 
 
-def test_a_repeated_command_has_the_same_answer_and_no_second_effect(world: World) -> None:
+def test_repeated_command_gets_same_response_without_effect(world: DirectoryHarness) -> None:
     world.put("A")
-    command = world.command(c.Pin(id_of("A")))
-    first = world.send(command)
+    command = world.next_command(commands.Pin(group_id_of("A")))
+    first = world.send_command(command)
     assert isinstance(first.answer, Pinned)
     for _ in range(3):
-        assert only_answer(world, command) == first
+        assert expect_replay(world, command) == first
     assert len(world.state.holds) == 1
 
 
-def test_the_answer_is_replayed_after_a_restart_byte_for_byte(world: World) -> None:
-    command = world.command(c.Create(spec_of("A"), N1))
-    first = world.send(command)
+def test_response_is_replayed_unchanged_after_restart(world: DirectoryHarness) -> None:
+    command = world.next_command(commands.Create(make_spec("A"), N1))
+    first = world.send_command(command)
     world.restart()
-    again = only_answer(world, command)
+    again = expect_replay(world, command)
     assert again == first
     assert again.term == 1
     assert len(world.state.groups) == 1
 
 
-def test_a_refusal_that_used_its_number_is_replayed_too_though_it_would_succeed_by_now(
-    world: World,
-) -> None:
-    command = world.command(c.Pin(id_of("A")), world.open())
-    first = world.send(command)
+def test_refusal_is_replayed_even_if_command_would_now_succeed(world: DirectoryHarness) -> None:
+    command = world.next_command(commands.Pin(group_id_of("A")), world.open_session())
+    first = world.send_command(command)
     assert isinstance(first.answer, Refused)
     world.put("A")
-    assert only_answer(world, command) == first
+    assert expect_replay(world, command) == first
 
 
-def test_late_duplicates_of_any_age_never_run_twice(world: World) -> None:
+def test_late_duplicate_commands_never_run_twice(world: DirectoryHarness) -> None:
     """A duplicate whose response was discarded must not pass as new, even with a window of 2.
 
     See "Repeated command" in why.md.
     """
-    world = World(window=2)
+    world = DirectoryHarness(window=2)
     world.put("A")
     sent = []
     for _ in range(4):
-        command = world.command(c.Pin(id_of("A")))
-        world.do(command.body)
+        command = world.next_command(commands.Pin(group_id_of("A")))
+        world.execute(command.body)
         sent.append(command)
     live = len(world.state.holds)
     for command in sent[:-1]:
-        assert world.changes_nothing(command).reply == (), (
+        assert world.expect_no_change(command).reply == (), (
             "an acknowledged command gets no response"
         )
-    only_answer(world, sent[-1])
+    expect_replay(world, sent[-1])
     world.restart()
     for command in sent[:-1]:
-        assert world.changes_nothing(command).reply == ()
+        assert world.expect_no_change(command).reply == ()
     assert len(world.state.holds) == live == 4
 
 
-def test_answers_below_low_are_dropped_and_the_newest_is_always_kept(world: World) -> None:
+def test_responses_below_low_are_dropped_but_newest_is_kept(world: DirectoryHarness) -> None:
     for _ in range(5):
-        world.do(c.ReleaseRequest("r"))
+        world.execute(commands.ReleaseRequest("r"))
     assert list(world.state.answers) == [(world.session, 5)]
-    world.send(world.command(c.ReleaseRequest("r"), sequence=6, low=5))
+    world.send_command(world.next_command(commands.ReleaseRequest("r"), sequence=6, low=5))
     assert list(world.state.answers) == [(world.session, 5), (world.session, 6)]
     world.restart()
     assert world.state.progress[world.session] == (6, 5)
 
 
-def test_a_number_too_early_is_refused_and_stays_unused(world: World) -> None:
+def test_early_command_is_refused_and_its_number_stays_unused(world: DirectoryHarness) -> None:
     """A `ReleaseRequest` that overtook its `Pin` would leak the hold.
 
     See "Overtaking release" in why.md.
     """
     world.put("A")
-    pin = world.command(c.Pin(id_of("A"), request="r"))
-    release = world.command(c.ReleaseRequest("r"), sequence=pin.sequence + 1, low=pin.sequence)
-    refused = world.send(release).answer
+    pin = world.next_command(commands.Pin(group_id_of("A"), request="r"))
+    release = world.next_command(
+        commands.ReleaseRequest("r"), sequence=pin.sequence + 1, low=pin.sequence
+    )
+    refused = world.send_command(release).answer
     assert isinstance(refused, Refused)
     assert (refused.refusal.reason, refused.refusal.check) == ("Early", "in_order")
     assert refused.refusal.retry_after_ms > 0
-    world.send(pin)
-    assert world.send(release).answer.released == 1  # type: ignore[union-attr]
+    world.send_command(pin)
+    assert world.send_command(release).answer.released == 1  # type: ignore[union-attr]
     assert not world.state.holds
 
 
-def test_a_number_beyond_the_window_is_refused_and_stays_unused() -> None:
-    world = World(window=3)
+def test_command_beyond_window_leaves_its_number_unused() -> None:
+    world = DirectoryHarness(window=3)
     low = world.sequences[world.session] + 1
-    world.send(world.command(c.ReleaseRequest("r"), sequence=low, low=low))
-    world.send(world.command(c.ReleaseRequest("r"), sequence=low + 1, low=low))
-    world.send(world.command(c.ReleaseRequest("r"), sequence=low + 2, low=low))
-    command = world.command(c.ReleaseRequest("r"), sequence=low + 3, low=low)
-    refused = world.send(command).answer
+    world.send_command(world.next_command(commands.ReleaseRequest("r"), sequence=low, low=low))
+    world.send_command(world.next_command(commands.ReleaseRequest("r"), sequence=low + 1, low=low))
+    world.send_command(world.next_command(commands.ReleaseRequest("r"), sequence=low + 2, low=low))
+    command = world.next_command(commands.ReleaseRequest("r"), sequence=low + 3, low=low)
+    refused = world.send_command(command).answer
     assert isinstance(refused, Refused)
     assert (refused.refusal.reason, refused.refusal.check) == ("WindowFull", "window")
     assert refused.refusal.retry_after_ms == world.config.retry_after_ms
-    answered = world.send(world.command(c.ReleaseRequest("r"), sequence=low + 3, low=low + 1))
+    answered = world.send_command(
+        world.next_command(commands.ReleaseRequest("r"), sequence=low + 3, low=low + 1)
+    )
     assert not isinstance(answered.answer, Refused), (
         "one answer was acknowledged: the same number fits now"
     )
 
 
 @pytest.mark.parametrize("low", [0, 4])
-def test_a_low_that_goes_back_or_beyond_its_own_number_is_refused(world: World, low: int) -> None:
-    world.do(c.ReleaseRequest("r"))
-    world.do(c.ReleaseRequest("r"))
-    command = c.Command(CLIENT, world.session, 3, low, c.ReleaseRequest("r"))
-    refused = world.send(command).answer
+def test_low_that_decreases_or_exceeds_sequence_is_refused(
+    world: DirectoryHarness, low: int
+) -> None:
+    world.execute(commands.ReleaseRequest("r"))
+    world.execute(commands.ReleaseRequest("r"))
+    command = commands.Command(CLIENT, world.session, 3, low, commands.ReleaseRequest("r"))
+    refused = world.send_command(command).answer
     assert isinstance(refused, Refused)
     assert (refused.refusal.reason, refused.refusal.check) == ("BadRequest", "low")
     assert world.state.progress[world.session] == (2, 2)
 
 
-def test_sessions_have_their_own_numbers(world: World) -> None:
-    other = world.open()
+def test_sessions_have_independent_sequence_numbers(world: DirectoryHarness) -> None:
+    other = world.open_session()
     world.put("A")
-    one, two = world.do(c.Pin(id_of("A"))), world.do(c.Pin(id_of("A")), other)
-    assert one.hold != two.hold
-    assert two.hold == HoldId(other, 1, 0)
+    first, second = (
+        world.execute(commands.Pin(group_id_of("A"))),
+        world.execute(commands.Pin(group_id_of("A")), other),
+    )
+    assert first.hold != second.hold
+    assert second.hold == HoldId(other, 1, 0)
 
 
-def test_cancel_of_an_unused_number_makes_sure_that_nothing_ever_happens_under_it(
-    world: World,
-) -> None:
+def test_cancel_of_unused_number_blocks_late_command(world: DirectoryHarness) -> None:
     world.put("A")
-    late = world.command(c.Pin(id_of("A")))
-    cancelled = world.send(world.command(c.Cancel(), sequence=late.sequence))
+    late = world.next_command(commands.Pin(group_id_of("A")))
+    cancelled = world.send_command(world.next_command(commands.Cancel(), sequence=late.sequence))
     assert isinstance(cancelled.answer, CommandCancelled)
-    assert only_answer(world, late) == cancelled
+    assert expect_replay(world, late) == cancelled
     assert not world.state.holds
     world.restart()
-    assert only_answer(world, late) == cancelled
+    assert expect_replay(world, late) == cancelled
 
 
-def test_cancel_of_a_used_number_tells_what_happened(world: World) -> None:
+def test_cancel_of_used_number_replays_its_response(world: DirectoryHarness) -> None:
     world.put("A")
-    command = world.command(c.Pin(id_of("A")))
-    first = world.send(command)
-    cancel = c.Command(CLIENT, world.session, command.sequence, command.low, c.Cancel())
-    assert only_answer(world, cancel) == first
+    command = world.next_command(commands.Pin(group_id_of("A")))
+    first = world.send_command(command)
+    cancel = commands.Command(
+        CLIENT, world.session, command.sequence, command.low, commands.Cancel()
+    )
+    assert expect_replay(world, cancel) == first
 
 
-def test_cancel_waits_for_its_turn_like_any_command(world: World) -> None:
+def test_early_cancel_is_refused_like_any_command(world: DirectoryHarness) -> None:
     sequence = world.sequences[world.session] + 2
-    refused = world.send(world.command(c.Cancel(), sequence=sequence)).answer
+    refused = world.send_command(world.next_command(commands.Cancel(), sequence=sequence)).answer
     assert isinstance(refused, Refused)
     assert refused.refusal.reason == "Early"
 
 
-def test_a_batch_is_one_number_one_commit_and_one_answer_per_item(world: World) -> None:
+def test_batch_has_one_number_one_commit_and_item_responses(world: DirectoryHarness) -> None:
     world.put("A")
-    items = (c.Pin(id_of("A")), c.Pin(id_of("B")), c.Create(spec_of("B"), N1), c.Ref(id_of("A")))
-    command = world.command(c.Batch(items))
-    answered = world.send(command)
+    items = (
+        commands.Pin(group_id_of("A")),
+        commands.Pin(group_id_of("B")),
+        commands.Create(make_spec("B"), N1),
+        commands.Ref(group_id_of("A")),
+    )
+    command = world.next_command(commands.Batch(items))
+    answered = world.send_command(command)
     assert isinstance(answered.answer, BatchAnswer)
     pinned, unknown, created, referred = answered.answer.items
     assert isinstance(pinned, Pinned)
@@ -195,20 +207,28 @@ def test_a_batch_is_one_number_one_commit_and_one_answer_per_item(world: World) 
     holds = [pinned.hold, created.hold, referred.hold]  # type: ignore[union-attr]
     assert holds == [HoldId(world.session, command.sequence, ordinal) for ordinal in (0, 2, 3)]
     assert [write[0] for write in world.ready.persist].count("meta") == 1
-    assert only_answer(world, command) == answered
+    assert expect_replay(world, command) == answered
 
 
-def test_a_refused_item_changes_nothing_and_the_items_after_it_apply(world: World) -> None:
-    answer = world.do(c.Batch((c.Unpin(HoldId(world.session, 99, 0)), c.Create(spec_of("A"), N1))))
+def test_refused_batch_item_does_not_block_later_items(world: DirectoryHarness) -> None:
+    answer = world.execute(
+        commands.Batch(
+            (commands.Unpin(HoldId(world.session, 99, 0)), commands.Create(make_spec("A"), N1))
+        )
+    )
     assert isinstance(answer.items[0], Refused)
     assert isinstance(answer.items[1], Created)
 
 
-def test_hold_ordinals_of_a_batch_rise_over_the_whole_batch(world: World) -> None:
+def test_hold_ordinals_increase_across_batch_items(world: DirectoryHarness) -> None:
     world.put("A")
     world.put("B")
-    run = (id_of("A"), id_of("B"), id_of("none"))
-    answer = world.do(c.Batch((c.PinPrefix(run), c.Pin(id_of("A")), c.PinPrefix(run))))
+    run = (group_id_of("A"), group_id_of("B"), group_id_of("none"))
+    answer = world.execute(
+        commands.Batch(
+            (commands.PinPrefix(run), commands.Pin(group_id_of("A")), commands.PinPrefix(run))
+        )
+    )
     holds = [
         hold
         for item in answer.items
@@ -218,130 +238,138 @@ def test_hold_ordinals_of_a_batch_rise_over_the_whole_batch(world: World) -> Non
     assert world.state.holding == {world.session: 5}
 
 
-def test_an_expired_session_lets_go_of_everything_and_answers_session_ended(world: World) -> None:
+def test_expired_session_loses_holds_and_refuses_commands(world: DirectoryHarness) -> None:
     """The commit that ends the session also releases its holds (HOLD-2)."""
     world.put("A")
-    other = world.open(lease_ms=1_000)
+    other = world.open_session(lease_ms=1_000)
     world.pin("A", other)
     world.ref("A", other)
     writing = world.create("B", session=other)
-    command = world.command(c.Pin(id_of("A")), other)
+    command = world.next_command(commands.Pin(group_id_of("A")), other)
     world.advance(1_500, alive=False)
     assert other not in world.state.sessions
     assert not world.state.holds
-    assert world.is_in("B", State.EVICTING)
-    refused = world.send(command).answer
+    assert world.is_in_state("B", State.EVICTING)
+    refused = world.send_command(command).answer
     assert isinstance(refused, Refused)
     assert refused.refusal.reason == "SessionEnded"
     assert not refused.refusal.info.definite
-    assert isinstance(world.ask(c.KeepAlive(CLIENT, "k", other)), Refused)
-    assert world.state.copies[id_of("B")][0].id == writing.copy
+    assert isinstance(world.send_request(commands.KeepAlive(CLIENT, "k", other)), Refused)
+    assert world.state.copies[group_id_of("B")][0].id == writing.copy
 
 
-def test_closing_twice_is_closing_once(world: World) -> None:
+def test_close_session_is_idempotent(world: DirectoryHarness) -> None:
     world.put("A")
     world.pin("A")
-    assert world.ask(c.CloseSession(CLIENT, "c", world.session)) == SessionClosed(world.session, 1)
-    assert world.ask(c.CloseSession(CLIENT, "c", world.session)) == SessionClosed(world.session, 0)
+    assert world.send_request(commands.CloseSession(CLIENT, "c", world.session)) == SessionClosed(
+        world.session, 1
+    )
+    assert world.send_request(commands.CloseSession(CLIENT, "c", world.session)) == SessionClosed(
+        world.session, 0
+    )
 
 
-def test_a_session_id_is_never_used_again(world: World) -> None:
-    world.ask(c.CloseSession(CLIENT, "c", world.session))
+def test_session_id_is_never_reused(world: DirectoryHarness) -> None:
+    world.send_request(commands.CloseSession(CLIENT, "c", world.session))
     world.restart()
-    assert world.open() > world.session
+    assert world.open_session() > world.session
 
 
 @pytest.mark.parametrize("by", ["command", "keepalive", "door refusal"])
-def test_whatever_a_session_says_in_time_renews_its_lease(world: World, by: str) -> None:
+def test_any_session_message_renews_lease(world: DirectoryHarness, by: str) -> None:
     """A message that arrives before the `Tick` renews the lease, even if it is overdue.
 
     See "Directory restart and restore" in protocol.md.
     """
-    session = world.open(lease_ms=1_000)
+    session = world.open_session(lease_ms=1_000)
     world.advance(800, alive=False)
     if by == "command":
-        world.do(c.ReleaseRequest("r"), session)
+        world.execute(commands.ReleaseRequest("r"), session)
     elif by == "keepalive":
-        assert world.ask(c.KeepAlive(CLIENT, "k", session)) == KeptAlive(session, 1_000, ())
+        assert world.send_request(commands.KeepAlive(CLIENT, "k", session)) == KeptAlive(
+            session, 1_000, ()
+        )
     else:
-        world.send(world.command(c.Cancel(), session, sequence=9))
+        world.send_command(world.next_command(commands.Cancel(), session, sequence=9))
     world.advance(800, alive=False)
     assert session in world.state.sessions
     world.advance(400, alive=False)
     assert session not in world.state.sessions
 
 
-def test_input_that_came_before_the_tick_saves_a_session_whose_time_was_over(world: World) -> None:
-    session = world.open(lease_ms=500)
+def test_keepalive_before_tick_saves_overdue_session(world: DirectoryHarness) -> None:
+    session = world.open_session(lease_ms=500)
     world.now += 900
-    world.ask(c.KeepAlive(CLIENT, "k", session))
+    world.send_request(commands.KeepAlive(CLIENT, "k", session))
     world.tick()
     assert session in world.state.sessions
 
 
-def test_the_same_token_opens_the_same_session(world: World) -> None:
-    event = c.OpenSession(CLIENT, "mine")
-    first = world.ask(event)
+def test_open_session_is_idempotent_by_token(world: DirectoryHarness) -> None:
+    event = commands.OpenSession(CLIENT, "mine")
+    first = world.send_request(event)
     assert first == SessionOpened(first.session, 10_000)
-    assert world.ask(event) == SessionOpened(first.session, 10_000)
+    assert world.send_request(event) == SessionOpened(first.session, 10_000)
     world.restart()
-    assert world.ask(event).session == first.session
+    assert world.send_request(event).session == first.session
 
 
-def test_a_name_is_free_again_after_its_session_has_ended(world: World) -> None:
-    first = world.open("job")
-    world.ask(c.CloseSession(CLIENT, "c", first))
-    assert world.open("job") != first
+def test_session_name_is_reusable_after_close(world: DirectoryHarness) -> None:
+    first = world.open_session("job")
+    world.send_request(commands.CloseSession(CLIENT, "c", first))
+    assert world.open_session("job") != first
 
 
 @pytest.mark.parametrize(
     ("event", "check"),
     [
-        (c.OpenSession(CLIENT, "t", "", 99), "session_lease_ms"),
-        (c.OpenSession(CLIENT, "t", "", 600_001), "session_lease_ms"),
-        (c.OpenSession(CLIENT, ""), "name_chars_max"),
-        (c.OpenSession(CLIENT, "t" * 513), "name_chars_max"),
-        (c.OpenSession(CLIENT, "t", "n" * 513), "name_chars_max"),
+        (commands.OpenSession(CLIENT, "t", "", 99), "session_lease_ms"),
+        (commands.OpenSession(CLIENT, "t", "", 600_001), "session_lease_ms"),
+        (commands.OpenSession(CLIENT, ""), "name_chars_max"),
+        (commands.OpenSession(CLIENT, "t" * 513), "name_chars_max"),
+        (commands.OpenSession(CLIENT, "t", "n" * 513), "name_chars_max"),
     ],
 )
-def test_a_session_with_a_senseless_lease_or_name_is_refused(
-    world: World, event: c.OpenSession, check: str
+def test_session_with_invalid_lease_or_name_is_refused(
+    world: DirectoryHarness, event: commands.OpenSession, check: str
 ) -> None:
-    answer = world.ask(event)
+    answer = world.send_request(event)
     assert isinstance(answer, Refused)
     assert (answer.refusal.reason, answer.refusal.check) == ("BadRequest", check)
     assert len(world.state.sessions) == 1
 
 
-def test_a_command_of_a_session_that_never_was_is_refused(world: World) -> None:
-    refused = world.send(c.Command(CLIENT, SessionId(999), 1, 1, c.Pin(id_of("A"), NO_COPY))).answer
+def test_command_of_unknown_session_is_refused(world: DirectoryHarness) -> None:
+    refused = world.send_command(
+        commands.Command(CLIENT, SessionId(999), 1, 1, commands.Pin(group_id_of("A"), NO_COPY))
+    ).answer
     assert isinstance(refused, Refused)
     assert refused.refusal.reason == "SessionEnded"
 
 
-def test_the_directory_wakes_for_the_end_of_a_new_session_and_of_a_resumed_one(
-    world: World,
-) -> None:
+def test_opening_or_resuming_session_sets_expiry_alarm(world: DirectoryHarness) -> None:
     """HOLD-2 depends on this alarm: with no other timer pending, the session would never expire."""
     world.tick()
     due = world.config.session_lease_ms_min
     for token in ("first", "again"):
-        world.open(name="job", token=token, lease_ms=due)
+        world.open_session(name="job", token=token, lease_ms=due)
         assert world.ready.alarm is not None
         assert world.ready.alarm <= world.now + due
     world.tick(due)
     assert "job" not in world.state.named
 
 
-def test_names_may_be_as_long_as_the_limit_says(world: World) -> None:
+def test_session_name_at_length_limit_is_accepted(world: DirectoryHarness) -> None:
     longest = "x" * world.config.name_chars_max
-    assert isinstance(world.ask(c.OpenSession(CLIENT, longest, longest, 10_000)), SessionOpened)
+    assert isinstance(
+        world.send_request(commands.OpenSession(CLIENT, longest, longest, 10_000)), SessionOpened
+    )
 
 
-def test_the_refusals_of_sessions_name_their_check_and_the_revision() -> None:
-    world = World(sessions_max=1)
-    full = world.ask(c.OpenSession(CLIENT, "one too many", "", 10_000))
+def test_session_refusals_carry_check_and_revision() -> None:
+    world = DirectoryHarness(sessions_max=1)
+    full = world.send_request(commands.OpenSession(CLIENT, "one too many", "", 10_000))
     assert (full.refusal.reason, full.refusal.check) == ("Overloaded", "sessions_max")
-    ended = world.ask(c.KeepAlive(CLIENT, "k", SessionId(777)))
+    ended = world.send_request(commands.KeepAlive(CLIENT, "k", SessionId(777)))
     assert (ended.refusal.reason, ended.refusal.check) == ("SessionEnded", "session_live")
     assert full.revision == ended.revision == world.state.meta.revision

@@ -42,69 +42,93 @@ from pinfold.core.errors import REFUSALS, InvariantViolation
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import Peer, Role, State
 from tests.support import oracle
-from tests.support.oracle import ELSE, HERE, NOW, REVISION, SETTERS, SPARE, Case, Oracle
+from tests.support.oracle import (
+    NODE,
+    NOW,
+    OTHER_COPY,
+    REVISION,
+    SETTERS,
+    SPARE,
+    Oracle,
+    TransitionCase,
+)
 
 
-def state_of(case: Case) -> DirectoryState:
+def build_state(case: TransitionCase) -> DirectoryState:
     """Build a directory state with the case's group and all copies that the case names."""
-    group = case.g()
-    copies = [case.c()]
-    wanted = (case.known.get("authority"), case.known.get("promote"), case.group["target"])
-    role_of = {ELSE: Role.AUTHORITATIVE, SPARE: Role.REPLICA}
-    for other in (ELSE, SPARE):
+    group = case.build_group()
+    copies = [case.build_copy()]
+    wanted = (case.facts.get("authority"), case.facts.get("promote"), case.group["target"])
+    role_of = {OTHER_COPY: Role.AUTHORITATIVE, SPARE: Role.REPLICA}
+    for other in (OTHER_COPY, SPARE):
         if other in wanted:
             role = Role.INCOMING if other == case.group["target"] else role_of[other]
-            copies.append(Copy(other, HERE, False, copies[0].tier, role, 1))
+            copies.append(Copy(other, NODE, False, copies[0].tier, role, 1))
     tables: dict[str, dict[Any, Any]] = {
         effects.META: {effects.META: Meta("oracle", 0, 1, 1, REVISION - 1, NOW)},
         effects.GROUPS: {group.id: GroupRecord(group, tuple(copies))},
-        effects.NODES: {HERE: Node(HERE, Peer("node/here"), "boot", 1, 100, (), alive=False)},
+        effects.NODES: {NODE: Node(NODE, Peer("node/here"), "boot", 1, 100, (), alive=False)},
     }
     return Directory.load(tables)
 
 
-def happens(case: Case, on: On) -> tuple[str, State]:
+def apply_event(case: TransitionCase, on: On) -> tuple[str, State]:
     """Apply `on` through the real ledger, and return the refusal reason and the resulting state.
 
     The reason is "" on success. A refusal must change nothing.
     """
-    state = state_of(case)
+    state = build_state(case)
     before = state.copy()
-    turn = StepContext(state, DirectoryConfig(), NOW, revision=REVISION - 1)
-    group = case.g()
-    refusal = ledger.try_transition(turn, group, on, case.c(), case.k())
+    ctx = StepContext(state, DirectoryConfig(), NOW, revision=REVISION - 1)
+    group = case.build_group()
+    refusal = ledger.try_transition(ctx, group, on, case.build_copy(), case.build_facts())
     if refusal is not None:
         assert state == before
-        assert turn.persist == []
-        assert turn.send == []
-        assert turn.revision == REVISION - 1
+        assert ctx.persist == []
+        assert ctx.send == []
+        assert ctx.revision == REVISION - 1
         return refusal.reason, group.state
-    assert turn.revision == REVISION
-    assert [write[0] for write in turn.persist] == [effects.GROUPS]
+    assert ctx.revision == REVISION
+    assert [write[0] for write in ctx.persist] == [effects.GROUPS]
     return "", state.groups[group.id].state
 
 
-def test_a_body_that_ends_where_the_table_does_not_say_so_is_a_violation() -> None:
-    row = next(row for row in TRANSITIONS if row.event is On.PIN and row.state is State.LOCAL)
-    case = oracle.blank(row, Role.AUTHORITATIVE)
+def test_transition_body_ending_in_undeclared_state_is_violation() -> None:
+    transition = next(
+        transition
+        for transition in TRANSITIONS
+        if transition.event is On.PIN and transition.state is State.LOCAL
+    )
+    case = oracle.make_default_case(transition, Role.AUTHORITATIVE)
 
-    def strays(g: Group, c: Copy, k: transitions.Facts) -> tuple[Group, Copy | None]:
-        return evolve(g, state=State.EVICTED), c
+    def end_in_wrong_state(
+        group: Group, copy: Copy, facts: transitions.Facts
+    ) -> tuple[Group, Copy | None]:
+        return evolve(group, state=State.EVICTED), copy
 
     wrong = Transition(
-        row.state, row.event, row.role, row.next_states, row.checks, strays, row.others, row.effects
+        transition.state,
+        transition.event,
+        transition.role,
+        transition.next_states,
+        transition.checks,
+        end_in_wrong_state,
+        transition.others,
+        transition.effects,
     )
-    turn = StepContext(state_of(case), DirectoryConfig(), NOW, revision=REVISION - 1)
+    ctx = StepContext(build_state(case), DirectoryConfig(), NOW, revision=REVISION - 1)
     with pytest.raises(
         InvariantViolation, match=r"transition LOCAL/PIN ended in EVICTED"
     ) as broken:
-        ledger.apply_transition(turn, case.g(), wrong, case.c(), case.k())
+        ledger.apply_transition(
+            ctx, case.build_group(), wrong, case.build_copy(), case.build_facts()
+        )
     assert broken.value.invariant == "EPOCH-1"
 
 
 @pytest.mark.parametrize("state", State, ids=lambda state: state.name)
 @pytest.mark.parametrize("on", On, ids=lambda on: on.name)
-def test_every_cell_is_a_row_or_a_refusal_with_a_known_word(state: State, on: On) -> None:
+def test_every_table_cell_has_transition_or_known_refusal(state: State, on: On) -> None:
     if on in REFUSAL_REASONS[state]:
         assert [role for role in Role if (state, on, role) in TABLE] == [], (
             "a legal transition has a refusal reason"
@@ -112,18 +136,18 @@ def test_every_cell_is_a_row_or_a_refusal_with_a_known_word(state: State, on: On
     assert refusal_reason_for(state, on) in {**REFUSALS, **CREATE_RESPONSES}
 
 
-def test_no_two_rows_claim_one_cell() -> None:
+def test_no_two_transitions_share_table_cell() -> None:
     cells = [
-        (row.state, row.event, role)
-        for row in TRANSITIONS
-        for role in (Role if row.role is None else (row.role,))
+        (transition.state, transition.event, role)
+        for transition in TRANSITIONS
+        for role in (Role if transition.role is None else (transition.role,))
     ]
     assert len(cells) == len(set(cells))
     assert set(cells) == set(TABLE)
 
 
-def test_each_refusal_of_a_check_is_in_the_list_of_reasons_and_each_check_has_one_name() -> None:
-    checks = [check for row in TRANSITIONS for check in row.checks]
+def test_preconditions_have_known_refusals_and_unique_names() -> None:
+    checks = [check for transition in TRANSITIONS for check in transition.checks]
     assert {check.refusal for check in checks} <= {*REFUSALS, *CREATE_RESPONSES}
     by_name: dict[str, set[Any]] = {}
     for check in checks:
@@ -131,19 +155,21 @@ def test_each_refusal_of_a_check_is_in_the_list_of_reasons_and_each_check_has_on
     assert all(len(checks) == 1 for checks in by_name.values())
 
 
-def test_a_copy_that_is_not_the_target_is_looked_up_as_a_replica_in_the_making() -> None:
+def test_non_target_incoming_copy_uses_replica_transition() -> None:
     for on in (On.COPY_DONE, On.ENDED):
-        case = oracle.blank(TABLE[(State.MIGRATING_OUT, on, Role.REPLICA)], Role.REPLICA)
-        row = find_transition(case.g(), on, case.c())
-        assert row is not None
-        assert row.role is Role.REPLICA
-        case.group["target"] = oracle.SUBJECT
-        row = find_transition(case.g(), on, case.c())
-        assert row is not None
-        assert row.role is Role.INCOMING
+        case = oracle.make_default_case(
+            TABLE[(State.MIGRATING_OUT, on, Role.REPLICA)], Role.REPLICA
+        )
+        transition = find_transition(case.build_group(), on, case.build_copy())
+        assert transition is not None
+        assert transition.role is Role.REPLICA
+        case.group["target"] = oracle.AFFECTED_COPY
+        transition = find_transition(case.build_group(), on, case.build_copy())
+        assert transition is not None
+        assert transition.role is Role.INCOMING
 
 
-def test_row_functions_have_a_fixed_shape_and_see_no_list() -> None:
+def test_transition_functions_have_fixed_signature_and_no_loops() -> None:
     tree = ast.parse(Path(inspect.getsourcefile(transitions) or "").read_text())
     loops = (
         ast.For,
@@ -154,9 +180,9 @@ def test_row_functions_have_a_fixed_shape_and_see_no_list() -> None:
         ast.GeneratorExp,
         ast.Subscript,
     )
-    for_other_copies = {row.others for row in TRANSITIONS if row.others}
-    functions = {row.body for row in TRANSITIONS} | for_other_copies
-    functions |= {check.predicate for row in TRANSITIONS for check in row.checks}
+    for_other_copies = {transition.others for transition in TRANSITIONS if transition.others}
+    functions = {transition.body for transition in TRANSITIONS} | for_other_copies
+    functions |= {check.predicate for transition in TRANSITIONS for check in transition.checks}
     for function in functions:
         assert function.__module__ == transitions.__name__
         wanted = (
@@ -179,45 +205,63 @@ def test_row_functions_have_a_fixed_shape_and_see_no_list() -> None:
     assert "DirectoryState" not in imported
 
 
-def test_a_body_that_ends_where_the_table_does_not_say_is_a_bug_and_not_a_refusal(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    row = TABLE[(State.WRITING, On.SEALED, Role.INCOMING)]
-    wrong = Transition(row.state, row.event, row.role, (State.REMOTE,), row.checks, row.body)
-    monkeypatch.setitem(TABLE, (row.state, row.event, Role.INCOMING), wrong)
+def test_ledger_raises_on_undeclared_next_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    transition = TABLE[(State.WRITING, On.SEALED, Role.INCOMING)]
+    wrong = Transition(
+        transition.state,
+        transition.event,
+        transition.role,
+        (State.REMOTE,),
+        transition.checks,
+        transition.body,
+    )
+    monkeypatch.setitem(TABLE, (transition.state, transition.event, Role.INCOMING), wrong)
     with pytest.raises(InvariantViolation, match="WRITING/SEALED/INCOMING ended in LOCAL"):
-        happens(oracle.blank(row, Role.INCOMING), On.SEALED)
+        apply_event(oracle.make_default_case(transition, Role.INCOMING), On.SEALED)
 
 
-def test_the_ledger_agrees_with_the_second_machine_on_every_row_check_and_end() -> None:
+def test_ledger_agrees_with_oracle_on_every_transition() -> None:
     """Try every combination of state, event, precondition results and next state.
 
     Each precondition must both pass and fail in every transition that has it, and every declared
     next state must be reached, so that the table lists nothing impossible.
     """
-    second = Oracle()
+    reference = Oracle()
     tried = 0
-    said: dict[tuple[str, str], set[bool]] = {
-        (row.name, check.name): set() for row in TRANSITIONS for check in row.checks
+    seen_results: dict[tuple[str, str], set[bool]] = {
+        (transition.name, check.name): set()
+        for transition in TRANSITIONS
+        for check in transition.checks
     }
-    ended: dict[str, set[State]] = {row.name: set() for row in TRANSITIONS}
-    for row in TRANSITIONS:
-        for case, role, says in oracle.cases(row):
-            wanted = second.verdict(row.state, row.event, role, says, oracle.lands_in(row, case))
-            assert happens(case, row.event) == wanted, (row.name, role.name, says, case)
+    ended: dict[str, set[State]] = {transition.name: set() for transition in TRANSITIONS}
+    for transition in TRANSITIONS:
+        for case, role, results in oracle.generate_cases(transition):
+            expected = reference.evaluate_event(
+                transition.state,
+                transition.event,
+                role,
+                results,
+                oracle.expected_next_state(transition, case),
+            )
+            assert apply_event(case, transition.event) == expected, (
+                transition.name,
+                role.name,
+                results,
+                case,
+            )
             tried += 1
-            for name, yes in says.items():
-                said[row.name, name].add(yes)
-            if not wanted[0]:
-                ended[row.name].add(wanted[1])
+            for name, passed in results.items():
+                seen_results[transition.name, name].add(passed)
+            if not expected[0]:
+                ended[transition.name].add(expected[1])
     assert tried > 2_000
     assert [
-        key for key, both in said.items() if both != {True, False} and key not in ONE_SIDED
+        key for key, seen in seen_results.items() if seen != {True, False} and key not in ONE_SIDED
     ] == []
     assert {
-        row.name: set(row.next_states) - ended[row.name]
-        for row in TRANSITIONS
-        if set(row.next_states) - ended[row.name]
+        transition.name: set(transition.next_states) - ended[transition.name]
+        for transition in TRANSITIONS
+        if set(transition.next_states) - ended[transition.name]
     } == {}
 
 
@@ -242,105 +286,111 @@ or another target.
 """
 
 
-def test_a_late_report_about_a_replica_that_is_there_already_is_stale() -> None:
+def test_late_report_about_finished_replica_is_stale() -> None:
     for state in READABLE:
         for on in (On.COPY_DONE, On.ENDED):
-            case = oracle.blank(TABLE[(state, on, Role.REPLICA)], Role.REPLICA)
+            case = oracle.make_default_case(TABLE[(state, on, Role.REPLICA)], Role.REPLICA)
             case.copy["role"] = Role.REPLICA
-            assert happens(case, on) == ("StaleReport", state)
+            assert apply_event(case, on) == ("StaleReport", state)
 
 
-def test_the_target_of_another_move_never_ends_or_commits_this_one() -> None:
+def test_target_of_other_move_cannot_end_current_move() -> None:
     for state in MOVING:
         for on in (On.COPY_DONE, On.ENDED):
-            case = oracle.blank(TABLE[(state, on, Role.INCOMING)], Role.INCOMING)
-            case.group["target"] = ELSE
-            assert happens(case, on) == ("", state), "the copy counts as an incoming replica"
-            row = TABLE[(state, on, Role.INCOMING)]
-            assert not row.checks[0].predicate(case.g(), case.c(), case.k())
+            case = oracle.make_default_case(TABLE[(state, on, Role.INCOMING)], Role.INCOMING)
+            case.group["target"] = OTHER_COPY
+            assert apply_event(case, on) == ("", state), "the copy counts as an incoming replica"
+            transition = TABLE[(state, on, Role.INCOMING)]
+            assert not transition.checks[0].predicate(
+                case.build_group(), case.build_copy(), case.build_facts()
+            )
 
 
-def test_what_has_no_row_is_refused_by_both_machines() -> None:
-    second = Oracle()
+def test_ledger_and_oracle_refuse_events_without_transition() -> None:
+    reference = Oracle()
     tried = 0
     for state in State:
         for on in On:
             for role in Role:
                 if (state, on, role) in TABLE:
                     continue
-                assert second.verdict(state, on, role, {}, state) == ("no row", state)
+                assert reference.evaluate_event(state, on, role, {}, state) == ("no row", state)
                 # An INCOMING copy is made the target, so that COPY_DONE and ENDED are looked up
                 # under that role.
-                row = Transition(state, on, role, (state,), (), transitions.keep_record_unchanged)
-                case = oracle.blank(row, role)
+                transition = Transition(
+                    state, on, role, (state,), (), transitions.keep_record_unchanged
+                )
+                case = oracle.make_default_case(transition, role)
                 case.copy["role"] = role
                 if role is Role.INCOMING:
-                    case.group["target"] = oracle.SUBJECT
-                assert happens(case, on) == (refusal_reason_for(state, on), state)
+                    case.group["target"] = oracle.AFFECTED_COPY
+                assert apply_event(case, on) == (refusal_reason_for(state, on), state)
                 tried += 1
     assert tried > 200
 
 
-def test_every_check_is_known_to_the_product_and_none_is_left_over() -> None:
-    asked = {check.name for row in TRANSITIONS for check in row.checks}
-    assert asked == set(SETTERS)
+def test_oracle_has_setter_for_exactly_each_precondition() -> None:
+    used = {check.name for transition in TRANSITIONS for check in transition.checks}
+    assert used == set(SETTERS)
 
 
-def test_an_event_without_a_copy_concerned_finds_the_rows_for_any_role() -> None:
+def test_event_without_copy_finds_role_independent_transition() -> None:
     for on in (On.REF, On.EVICT, On.LEAVE, On.PIN):
         for state in READABLE:
-            group = Group(oracle.spec_of("x").group, oracle.spec_of("x"), state)
+            group = Group(oracle.make_spec("x").group, oracle.make_spec("x"), state)
             assert find_transition(group, on, NULL_COPY) is not None
 
 
-def test_the_product_catches_a_check_that_was_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    row = TABLE[(State.LOCAL, On.EVICT, Role.FREEING)]
+def test_oracle_detects_omitted_precondition(monkeypatch: pytest.MonkeyPatch) -> None:
+    transition = TABLE[(State.LOCAL, On.EVICT, Role.FREEING)]
     weak = Transition(
-        row.state,
-        row.event,
-        row.role,
-        row.next_states,
-        tuple(g for g in row.checks if g.name != "unpinned"),
-        row.body,
-        row.others,
+        transition.state,
+        transition.event,
+        transition.role,
+        transition.next_states,
+        tuple(check for check in transition.checks if check.name != "unpinned"),
+        transition.body,
+        transition.others,
     )
     for role in Role:
-        monkeypatch.setitem(TABLE, (row.state, row.event, role), weak)
+        monkeypatch.setitem(TABLE, (transition.state, transition.event, role), weak)
     with pytest.raises(AssertionError):
-        test_the_ledger_agrees_with_the_second_machine_on_every_row_check_and_end()
+        test_ledger_agrees_with_oracle_on_every_transition()
 
 
-def test_the_lifecycle_document_is_what_the_table_says() -> None:
-    said = (Path(__file__).parents[3] / "specs" / "lifecycle.md").read_text(encoding="utf-8")
-    assert said == lifecycle.format_page(), "run python -m pinfold.lifecycle > specs/lifecycle.md"
+def test_lifecycle_spec_matches_transition_table() -> None:
+    page = (Path(__file__).parents[3] / "specs" / "lifecycle.md").read_text(encoding="utf-8")
+    assert page == lifecycle.format_page(), "run python -m pinfold.lifecycle > specs/lifecycle.md"
 
 
-def test_the_document_names_every_row_check_state_and_effect() -> None:
+def test_lifecycle_spec_covers_transitions_states_and_effects() -> None:
     text = lifecycle.format_page()
-    assert {effect for row in TRANSITIONS for effect in row.effects} == set(
+    assert {effect for transition in TRANSITIONS for effect in transition.effects} == set(
         lifecycle.EFFECT_DESCRIPTIONS
     )
-    assert {row.others.__name__ for row in TRANSITIONS if row.others} == set(
+    assert {transition.others.__name__ for transition in TRANSITIONS if transition.others} == set(
         lifecycle.OTHER_COPY_DESCRIPTIONS
     )
-    assert all(f"`{check.name}`" in text for row in TRANSITIONS for check in row.checks)
+    assert all(
+        f"`{check.name}`" in text for transition in TRANSITIONS for check in transition.checks
+    )
     assert all(f"### {state.name}\n" in text for state in State)
     assert text.count("\n| `") > len(TRANSITIONS)
 
 
-def test_the_diagram_has_each_change_of_state_and_no_other() -> None:
+def test_lifecycle_diagram_shows_exactly_all_state_changes() -> None:
     drawn = {
         line.strip().partition(":")[0] for line in lifecycle.format_mermaid().splitlines()[2:-1]
     }
     assert drawn == {
-        f"{row.state.name} --> {to.name}"
-        for row in TRANSITIONS
-        for to in row.next_states
-        if to is not row.state
+        f"{transition.state.name} --> {to.name}"
+        for transition in TRANSITIONS
+        for to in transition.next_states
+        if to is not transition.state
     }
 
 
-def test_a_check_is_shown_by_the_expression_that_it_is() -> None:
+def test_precondition_is_formatted_as_its_expression() -> None:
     check = next(check for check in lifecycle.list_preconditions() if check.name == "backed_off")
     assert isinstance(check, Precondition)
     assert lifecycle.format_condition(check.predicate) == "facts.now >= group.move_after"

@@ -6,37 +6,40 @@ from typing import Any
 
 import pytest
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.answers import Created, Explained, Refused, SessionOpened, SessionTaken
 from pinfold.core.events import ForTenant
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, GroupId, Peer, SessionId
-from tests.support.directory_harness import CLIENT, N1, N2, World, id_of, spec_of
+from tests.support.directory_harness import CLIENT, N1, N2, DirectoryHarness, group_id_of, make_spec
 
-STRANGER = Peer("client/stranger")
-MINE = "t"
-"""The tenant of all groups that `World` creates."""
+TENANT_CLIENT = Peer("client/stranger")
+OWNER_TENANT = "t"
+"""The tenant of all groups that `DirectoryHarness` creates."""
 
 
-class TwoTenants(World):
+class TwoTenants(DirectoryHarness):
     """A world in which tenant `t` has put group A, and tenant `x` has a session."""
 
     def __init__(self) -> None:
         super().__init__()
         self.put("A")
-        opened = self.said("x", c.OpenSession(STRANGER, "x", "job"))
+        opened = self.send_as_tenant("x", commands.OpenSession(TENANT_CLIENT, "x", "job"))
         assert isinstance(opened, SessionOpened)
-        self.theirs = opened.session
+        self.tenant_session = opened.session
         self.number = 0
 
-    def said(self, tenant: str, event: Any) -> Any:
+    def send_as_tenant(self, tenant: str, event: Any) -> Any:
         """Send `event` on behalf of `tenant`. Return the response, or None if there is none yet."""
         replies = self.step(ForTenant(tenant, event)).reply
         return replies[0].message.answer if replies else None
 
-    def does(self, body: Any, tenant: str = "x") -> Any:
+    def run_tenant_command(self, body: Any, tenant: str = "x") -> Any:
         self.number += 1
-        return self.said(tenant, c.Command(STRANGER, self.theirs, self.number, self.number, body))
+        return self.send_as_tenant(
+            tenant,
+            commands.Command(TENANT_CLIENT, self.tenant_session, self.number, self.number, body),
+        )
 
 
 @pytest.fixture
@@ -44,110 +47,137 @@ def world() -> TwoTenants:
     return TwoTenants()
 
 
-def same_words(answer: Any, named: GroupId) -> str:
+def normalize_response(answer: Any, named: GroupId) -> str:
     """Format a response without the group ID, revision and sequence number, for comparison."""
     return re.sub(r"(revision|sequence)=\d+", "", repr(answer).replace(repr(named), "IT"))
 
 
 BODIES: dict[str, Callable[[GroupId], Any]] = {
-    "pin": c.Pin,
-    "pin_prefix": lambda group: c.PinPrefix((group,)),
-    "pin_each": lambda group: c.PinPrefix((group,), prefix=False),
-    "ref": c.Ref,
-    "move": lambda group: c.Move(group, N2),
-    "cancel_move": lambda group: c.CancelMove(group, NO_COPY),
-    "replicate": lambda group: c.Replicate(group, N2),
-    "drop_replica": lambda group: c.DropReplica(group, NO_COPY),
-    "evict": c.Evict,
-    "evict_later": lambda group: c.Evict(group, wait=True),
+    "pin": commands.Pin,
+    "pin_prefix": lambda group: commands.PinPrefix((group,)),
+    "pin_each": lambda group: commands.PinPrefix((group,), prefix=False),
+    "ref": commands.Ref,
+    "move": lambda group: commands.Move(group, N2),
+    "cancel_move": lambda group: commands.CancelMove(group, NO_COPY),
+    "replicate": lambda group: commands.Replicate(group, N2),
+    "drop_replica": lambda group: commands.DropReplica(group, NO_COPY),
+    "evict": commands.Evict,
+    "evict_later": lambda group: commands.Evict(group, wait=True),
 }
 QUERIES: dict[str, Callable[[GroupId], Any]] = {
-    "locate": lambda group: c.Locate(STRANGER, "q", (group,)),
-    "describe": lambda group: c.Describe(STRANGER, "q", group),
-    "explain": lambda group: c.Explain(STRANGER, "q", SessionId(0), c.Evict(group)),
-    "readable": lambda group: c.Await(STRANGER, "q", "readable", group, timeout_ms=1_000),
-    "settled": lambda group: c.Await(STRANGER, "q", "settled", group, timeout_ms=1_000),
-    "gone": lambda group: c.Await(STRANGER, "q", "gone", group, timeout_ms=1_000),
+    "locate": lambda group: commands.Locate(TENANT_CLIENT, "q", (group,)),
+    "describe": lambda group: commands.Describe(TENANT_CLIENT, "q", group),
+    "explain": lambda group: commands.Explain(
+        TENANT_CLIENT, "q", SessionId(0), commands.Evict(group)
+    ),
+    "readable": lambda group: commands.Await(
+        TENANT_CLIENT, "q", "readable", group, timeout_ms=1_000
+    ),
+    "settled": lambda group: commands.Await(TENANT_CLIENT, "q", "settled", group, timeout_ms=1_000),
+    "gone": lambda group: commands.Await(TENANT_CLIENT, "q", "gone", group, timeout_ms=1_000),
 }
 
 
 @pytest.mark.parametrize("body", BODIES)
-def test_a_command_on_another_tenant_s_group_is_answered_as_one_on_none(
-    world: TwoTenants, body: str
-) -> None:
+def test_command_treats_other_tenants_group_as_missing(world: TwoTenants, body: str) -> None:
     before = world.state.copy()
-    there, nowhere = id_of("A"), id_of("never put")
-    answers = [same_words(world.does(BODIES[body](group)), group) for group in (there, nowhere)]
+    existing, missing = group_id_of("A"), group_id_of("never put")
+    answers = [
+        normalize_response(world.run_tenant_command(BODIES[body](group)), group)
+        for group in (existing, missing)
+    ]
     assert answers[0] == answers[1]
-    world.same(before, but=("answers", "progress"))
+    world.assert_unchanged(before, ignore=("answers", "progress"))
     assert world.state.counters["groups_of_others"] == 1
 
 
 @pytest.mark.parametrize("query", QUERIES)
-def test_a_question_about_another_tenant_s_group_is_answered_as_one_about_none(
-    world: TwoTenants, query: str
-) -> None:
-    there, nowhere = id_of("A"), id_of("never put")
+def test_query_treats_other_tenants_group_as_missing(world: TwoTenants, query: str) -> None:
+    existing, missing = group_id_of("A"), group_id_of("never put")
     answers = [
-        same_words(world.said("x", QUERIES[query](group)), group) for group in (there, nowhere)
+        normalize_response(world.send_as_tenant("x", QUERIES[query](group)), group)
+        for group in (existing, missing)
     ]
     assert answers[0] == answers[1]
-    assert same_words(world.said(MINE, QUERIES[query](there)), there) != answers[0]
+    assert (
+        normalize_response(world.send_as_tenant(OWNER_TENANT, QUERIES[query](existing)), existing)
+        != answers[0]
+    )
 
 
-def test_with_its_own_groups_a_tenant_may_do_everything(world: TwoTenants) -> None:
+def test_tenant_can_use_its_own_groups(world: TwoTenants) -> None:
     for make in (BODIES["pin"], BODIES["ref"], BODIES["replicate"]):
-        assert not isinstance(world.does(make(id_of("A")), MINE), Refused)
-    assert isinstance(world.does(c.Create(spec_of("B")), MINE), Created)
+        assert not isinstance(
+            world.run_tenant_command(make(group_id_of("A")), OWNER_TENANT), Refused
+        )
+    assert isinstance(
+        world.run_tenant_command(commands.Create(make_spec("B")), OWNER_TENANT), Created
+    )
 
 
-def test_nobody_writes_for_another_tenant(world: TwoTenants) -> None:
-    refusal = world.does(c.Create(spec_of("B"))).refusal
+def test_create_for_other_tenant_is_forbidden(world: TwoTenants) -> None:
+    refusal = world.run_tenant_command(commands.Create(make_spec("B"))).refusal
     assert (refusal.reason, refusal.check) == ("Forbidden", "own_tenant")
-    assert id_of("B") not in world.state.groups
+    assert group_id_of("B") not in world.state.groups
 
 
-def test_a_list_has_only_its_own_groups(world: TwoTenants) -> None:
-    for asked in ("", MINE):
-        assert world.said("x", c.ListGroups(STRANGER, "q", tenant=asked)).groups == ()
-        assert len(world.said(MINE, c.ListGroups(STRANGER, "q", tenant=asked)).groups) == 1
+def test_list_returns_only_own_tenants_groups(world: TwoTenants) -> None:
+    for asked in ("", OWNER_TENANT):
+        assert (
+            world.send_as_tenant("x", commands.ListGroups(TENANT_CLIENT, "q", tenant=asked)).groups
+            == ()
+        )
+        assert (
+            len(
+                world.send_as_tenant(
+                    OWNER_TENANT, commands.ListGroups(TENANT_CLIENT, "q", tenant=asked)
+                ).groups
+            )
+            == 1
+        )
 
 
-def test_a_session_s_name_is_its_tenant_s_own(world: TwoTenants) -> None:
-    same = c.OpenSession(CLIENT, "y", "job")
-    assert isinstance(world.said("x", same), SessionTaken)
-    opened = world.said("y", same)
+def test_session_names_are_scoped_to_tenant(world: TwoTenants) -> None:
+    same = commands.OpenSession(CLIENT, "y", "job")
+    assert isinstance(world.send_as_tenant("x", same), SessionTaken)
+    opened = world.send_as_tenant("y", same)
     assert isinstance(opened, SessionOpened)
-    assert world.theirs in world.state.sessions, "the other tenant's session must survive"
+    assert world.tenant_session in world.state.sessions, "the other tenant's session must survive"
 
 
-def test_whoever_has_one_tenant_s_key_drains_no_node_and_asks_for_nobody_else_s_session(
-    world: TwoTenants,
-) -> None:
-    assert world.does(c.Drain(N1)).refusal.reason == "Forbidden"
+def test_tenant_cannot_drain_or_explain_for_other_session(world: TwoTenants) -> None:
+    assert world.run_tenant_command(commands.Drain(N1)).refusal.reason == "Forbidden"
     assert not world.state.nodes[N1].draining
-    ask = c.Explain(STRANGER, "q", world.session, c.Ref(id_of("A")))
-    assert world.said(MINE, ask).refusal.reason == "Forbidden"
-    assert isinstance(world.said(MINE, evolve(ask, session=world.theirs)), Explained)
+    ask = commands.Explain(TENANT_CLIENT, "q", world.session, commands.Ref(group_id_of("A")))
+    assert world.send_as_tenant(OWNER_TENANT, ask).refusal.reason == "Forbidden"
+    assert isinstance(
+        world.send_as_tenant(OWNER_TENANT, evolve(ask, session=world.tenant_session)), Explained
+    )
 
 
-def test_a_status_names_nobody_else_s_guards(world: TwoTenants) -> None:
+def test_status_hides_stuck_guards_from_tenants(world: TwoTenants) -> None:
     world.state.links[N1].stuck = ("guard 1 of client/a",)
-    ask = c.Status(STRANGER, "q")
-    assert [line.stuck for line in world.said(MINE, ask).nodes] == [(), ()]
-    assert [line.stuck for line in world.ask(ask).nodes] == [("guard 1 of client/a",), ()]
+    ask = commands.Status(TENANT_CLIENT, "q")
+    assert [line.stuck for line in world.send_as_tenant(OWNER_TENANT, ask).nodes] == [(), ()]
+    assert [line.stuck for line in world.send_request(ask).nodes] == [("guard 1 of client/a",), ()]
 
 
-def test_a_dry_run_uses_no_write_bandwidth_and_an_older_client_gets_a_reason_that_it_retries() -> (
-    None
-):
+def test_write_rate_limit_ignores_explain_and_refuses_creates() -> None:
     """An older client, whose `Create` has no `wait`, gets `NoSpace`, which it knows to retry."""
-    world = World(N1)
-    world.do(c.SetLimits("t", write_bytes_per_s=4_096))
+    world = DirectoryHarness(N1)
+    world.execute(commands.SetLimits("t", write_bytes_per_s=4_096))
     world.tick(100)  # accumulate the burst allowance
     assert (
-        world.query(c.Explain(CLIENT, "x", world.session, c.Create(spec_of("X")))).refusal is None
+        world.run_query(
+            commands.Explain(CLIENT, "x", world.session, commands.Create(make_spec("X")))
+        ).refusal
+        is None
     )
     world.put("A")
-    assert world.refused(c.Create(spec_of("B")), "NoSpace").retry_after_ms == 900
-    assert world.refused(c.Create(spec_of("C"), wait=True), "RateLimited").retry_after_ms == 1_900
+    assert world.expect_refusal(commands.Create(make_spec("B")), "NoSpace").retry_after_ms == 900
+    assert (
+        world.expect_refusal(
+            commands.Create(make_spec("C"), wait=True), "RateLimited"
+        ).retry_after_ms
+        == 1_900
+    )

@@ -16,14 +16,14 @@ from pinfold.core.directory.records.transitions import Facts
 from pinfold.core.directory.state import Copy, Group
 from pinfold.core.evolve import evolve
 from pinfold.core.ids import NO_COPY, Cause, CopyId, NodeName, Reason, Role, SessionId, State, Tier
-from tests.support.directory_harness import spec_of
+from tests.support.directory_harness import make_spec
 
-SPEC = spec_of("bodies")
-IT, OTHER, SOURCE, TARGET = (CopyId(0, number, 1) for number in (11, 12, 13, 14))
+SPEC = make_spec("bodies")
+SUBJECT, OTHER, SOURCE, TARGET = (CopyId(0, number, 1) for number in (11, 12, 13, 14))
 REVISION, NOW = 50, 1_000
 
 
-def group(state: State) -> Group:
+def make_group(state: State) -> Group:
     return Group(
         SPEC.group,
         SPEC,
@@ -43,12 +43,12 @@ def group(state: State) -> Group:
     )
 
 
-def copy(role: Role, **changes: Any) -> Copy:
-    return evolve(Copy(IT, NodeName("n1"), False, Tier.SSD, role, 4, 6, 700), **changes)
+def make_copy(role: Role, **changes: Any) -> Copy:
+    return evolve(Copy(SUBJECT, NodeName("n1"), False, Tier.SSD, role, 4, 6, 700), **changes)
 
 
-def facts(**changes: Any) -> Facts:
-    known: dict[str, Any] = {
+def make_facts(**changes: Any) -> Facts:
+    defaults: dict[str, Any] = {
         "now": NOW,
         "grace_due": NOW + 30,
         "backoff_ms": 40,
@@ -56,10 +56,10 @@ def facts(**changes: Any) -> Facts:
         "cause": Cause.PRESSURE,
         "incarnation": 8,
     }
-    return Facts(REVISION, **(known | changes))
+    return Facts(REVISION, **(defaults | changes))
 
 
-def decided(before: Group, state: State, **changes: Any) -> Group:
+def expected_decision(before: Group, state: State, **changes: Any) -> Group:
     """Return `before` as a decision leaves it: a new epoch and cause, no reason and no move.
 
     `changes` overrides any of these fields.
@@ -75,22 +75,24 @@ def decided(before: Group, state: State, **changes: Any) -> Group:
     return evolve(before, **(default | {"state": state, "epoch": REVISION, "version": 4} | changes))
 
 
-def noted(before: Group, **changes: Any) -> Group:
+def expected_update(before: Group, **changes: Any) -> Group:
     """Return `before` with a new version and the same epoch, unless `changes` overrides it."""
     return evolve(before, version=4, **changes)
 
 
-def test_a_create_begins_anew() -> None:
+def test_start_write_resets_record() -> None:
     """No reason, move backoff or deferred eviction remains from the previous content."""
-    new = copy(Role.INCOMING)
-    after, kept = transitions.start_write(group(State.EVICTED), new, facts(writer=SessionId(9)))
+    new = make_copy(Role.INCOMING)
+    after, kept = transitions.start_write(
+        make_group(State.EVICTED), new, make_facts(writer=SessionId(9))
+    )
     assert after == Group(
         SPEC.group,
         SPEC,
         State.WRITING,
         REVISION,
         4,
-        target=IT,
+        target=SUBJECT,
         writer=SessionId(9),
         created=REVISION,
         failures=0,
@@ -109,27 +111,32 @@ def test_a_create_begins_anew() -> None:
         (Role.FREEING, Role.FREEING, 700),
     ],
 )
-def test_what_was_there_at_a_create_is_on_its_way_out(role: Role, becomes: Role, due: int) -> None:
-    other = copy(role, id=OTHER)
+def test_superseded_copies_become_retiring_or_freeing(role: Role, becomes: Role, due: int) -> None:
+    other = make_copy(role, id=OTHER)
     expected = evolve(other, role=becomes, due=due)
     assert (
-        transitions.supersede_others(group(State.LOCAL), copy(Role.INCOMING), other, False, facts())
+        transitions.supersede_others(
+            make_group(State.LOCAL), make_copy(Role.INCOMING), other, False, make_facts()
+        )
         == expected
     )
-    lost = facts(promote=NO_COPY)
-    done = evolve(group(State.LOCAL), target=NO_COPY)
+    lost = make_facts(promote=NO_COPY)
+    done = evolve(make_group(State.LOCAL), target=NO_COPY)
     assert (
-        transitions.promote_after_loss(done, copy(Role.AUTHORITATIVE), other, False, lost)
+        transitions.promote_after_loss(done, make_copy(Role.AUTHORITATIVE), other, False, lost)
         == expected
     )
     assert (
-        transitions.promote_after_abort(done, copy(Role.INCOMING), other, False, lost) == expected
+        transitions.promote_after_abort(done, make_copy(Role.INCOMING), other, False, lost)
+        == expected
     )
 
 
-def test_a_seal_makes_the_writers_copy_the_authoritative_one() -> None:
-    before = group(State.WRITING)
-    after, kept = transitions.seal_write(before, copy(Role.INCOMING), facts(manifest=b"new"))
+def test_seal_makes_writer_copy_authoritative() -> None:
+    before = make_group(State.WRITING)
+    after, kept = transitions.seal_write(
+        before, make_copy(Role.INCOMING), make_facts(manifest=b"new")
+    )
     assert after == evolve(
         before,
         state=State.LOCAL,
@@ -142,53 +149,53 @@ def test_a_seal_makes_the_writers_copy_the_authoritative_one() -> None:
         cause=Cause.CALLER,
         failures=0,
     )
-    assert kept == copy(Role.AUTHORITATIVE, due=0)
+    assert kept == make_copy(Role.AUTHORITATIVE, due=0)
 
 
 @pytest.mark.parametrize(
     ("gone", "others", "state"),
     [(False, 0, State.EVICTING), (True, 1, State.EVICTING), (True, 0, State.EVICTED)],
 )
-def test_a_write_that_ends_leaves_a_copy_to_free_or_none(
-    gone: bool, others: int, state: State
-) -> None:
-    before = group(State.WRITING)
+def test_aborted_write_frees_or_removes_its_copy(gone: bool, others: int, state: State) -> None:
+    before = make_group(State.WRITING)
     after, kept = transitions.abort_write(
-        before, copy(Role.INCOMING), facts(gone=gone, others=others)
+        before, make_copy(Role.INCOMING), make_facts(gone=gone, others=others)
     )
-    assert after == decided(before, state, reason=Reason.WRITE_ENDED)
-    assert kept == (None if gone else copy(Role.FREEING, due=0))
+    assert after == expected_decision(before, state, reason=Reason.WRITE_ENDED)
+    assert kept == (None if gone else make_copy(Role.FREEING, due=0))
 
 
 @pytest.mark.parametrize(
     ("home", "moving"), [(State.LOCAL, State.MIGRATING_OUT), (State.REMOTE, State.MIGRATING_IN)]
 )
-def test_a_move_keeps_the_count_of_failures_and_the_spacing(home: State, moving: State) -> None:
-    before, new = group(home), copy(Role.INCOMING)
-    after, kept = transitions.start_move(before, new, facts(authority=OTHER))
-    assert after == decided(before, moving, target=IT, source=OTHER, failures=2)
+def test_start_move_keeps_failure_count_and_backoff(home: State, moving: State) -> None:
+    before, new = make_group(home), make_copy(Role.INCOMING)
+    after, kept = transitions.start_move(before, new, make_facts(authority=OTHER))
+    assert after == expected_decision(before, moving, target=SUBJECT, source=OTHER, failures=2)
     assert after.move_after == 900
     assert kept is new
 
 
 @pytest.mark.parametrize(("store", "state"), [(False, State.LOCAL), (True, State.REMOTE)])
-def test_a_move_that_is_done_spaces_the_next_and_forgets_the_failures(
-    store: bool, state: State
-) -> None:
-    before = group(State.MIGRATING_OUT)
-    after, kept = transitions.transfer_ownership(before, copy(Role.INCOMING, store=store), facts())
-    assert after == decided(before, state, move_after=NOW + 40)
-    assert kept == copy(Role.AUTHORITATIVE, store=store, due=0)
+def test_committed_move_sets_backoff_and_resets_failures(store: bool, state: State) -> None:
+    before = make_group(State.MIGRATING_OUT)
+    after, kept = transitions.transfer_ownership(
+        before, make_copy(Role.INCOMING, store=store), make_facts()
+    )
+    assert after == expected_decision(before, state, move_after=NOW + 40)
+    assert kept == make_copy(Role.AUTHORITATIVE, store=store, due=0)
 
 
-def test_the_source_of_a_move_that_is_done_retires_for_its_grace() -> None:
-    source, replica = copy(Role.AUTHORITATIVE, id=SOURCE), copy(Role.REPLICA, id=OTHER)
-    now = copy(Role.INCOMING)
+def test_committed_move_retires_source_for_grace_period() -> None:
+    source, replica = make_copy(Role.AUTHORITATIVE, id=SOURCE), make_copy(Role.REPLICA, id=OTHER)
+    target = make_copy(Role.INCOMING)
     assert transitions.retire_authority(
-        group(State.MIGRATING_OUT), now, source, True, facts()
+        make_group(State.MIGRATING_OUT), target, source, True, make_facts()
     ) == evolve(source, role=Role.RETIRING, due=NOW + 30)
     assert (
-        transitions.retire_authority(group(State.MIGRATING_OUT), now, replica, True, facts())
+        transitions.retire_authority(
+            make_group(State.MIGRATING_OUT), target, replica, True, make_facts()
+        )
         is replica
     )
 
@@ -197,53 +204,62 @@ def test_the_source_of_a_move_that_is_done_retires_for_its_grace() -> None:
 @pytest.mark.parametrize(
     ("moving", "home"), [(State.MIGRATING_OUT, State.LOCAL), (State.MIGRATING_IN, State.REMOTE)]
 )
-def test_a_move_that_fails_counts_and_spaces_the_next(
+def test_aborted_move_counts_failure_and_sets_backoff(
     moving: State, home: State, gone: bool
 ) -> None:
-    before = group(moving)
+    before = make_group(moving)
     after, kept = transitions.abort_move(
-        before, copy(Role.INCOMING), facts(authority=SOURCE, gone=gone)
+        before, make_copy(Role.INCOMING), make_facts(authority=SOURCE, gone=gone)
     )
-    assert after == decided(before, home, failures=3, move_after=NOW + 40)
-    assert kept == (None if gone else copy(Role.FREEING, due=0))
+    assert after == expected_decision(before, home, failures=3, move_after=NOW + 40)
+    assert kept == (None if gone else make_copy(Role.FREEING, due=0))
 
 
 @pytest.mark.parametrize(("store", "state"), [(False, State.LOCAL), (True, State.REMOTE)])
-def test_a_replica_takes_over_where_the_source_is_lost(store: bool, state: State) -> None:
+def test_replica_is_promoted_when_source_is_lost(store: bool, state: State) -> None:
     """Promotion occurs at the loss, or when a move without a source aborts.
 
     The replica's location decides whether the group becomes LOCAL or REMOTE.
     """
-    before, known = group(State.MIGRATING_OUT), facts(promote=OTHER, promote_store=store)
-    after, _ = transitions.abort_move(before, copy(Role.INCOMING), known)
-    assert after == decided(before, state, failures=3)
-    after, kept = transitions.remove_authority(before, copy(Role.AUTHORITATIVE), known)
-    assert after == decided(before, state, failures=2)
-    assert kept is None
-    heir, target, third = (
-        copy(Role.REPLICA, id=OTHER),
-        copy(Role.INCOMING, id=TARGET),
-        copy(Role.REPLICA, id=SOURCE),
+    before, given_facts = (
+        make_group(State.MIGRATING_OUT),
+        make_facts(promote=OTHER, promote_store=store),
     )
-    gone = copy(Role.AUTHORITATIVE)
-    promoted = evolve(heir, role=Role.AUTHORITATIVE, due=0)
-    assert transitions.promote_after_loss(before, gone, heir, False, known) == promoted
-    assert transitions.promote_after_loss(before, gone, target, False, known) == evolve(
+    after, _ = transitions.abort_move(before, make_copy(Role.INCOMING), given_facts)
+    assert after == expected_decision(before, state, failures=3)
+    after, kept = transitions.remove_authority(before, make_copy(Role.AUTHORITATIVE), given_facts)
+    assert after == expected_decision(before, state, failures=2)
+    assert kept is None
+    successor, target, third = (
+        make_copy(Role.REPLICA, id=OTHER),
+        make_copy(Role.INCOMING, id=TARGET),
+        make_copy(Role.REPLICA, id=SOURCE),
+    )
+    gone = make_copy(Role.AUTHORITATIVE)
+    promoted = evolve(successor, role=Role.AUTHORITATIVE, due=0)
+    assert transitions.promote_after_loss(before, gone, successor, False, given_facts) == promoted
+    assert transitions.promote_after_loss(before, gone, target, False, given_facts) == evolve(
         target, role=Role.FREEING, due=0
     )
-    assert transitions.promote_after_loss(before, gone, third, False, known) is third
-    assert transitions.promote_after_abort(before, target, heir, False, known) == promoted
-    assert transitions.promote_after_abort(before, target, third, False, known) is third
-
-
-def test_a_move_goes_on_where_its_source_is_lost_and_nobody_can_take_over() -> None:
-    before = group(State.MIGRATING_OUT)
-    after, kept = transitions.remove_authority(before, copy(Role.AUTHORITATIVE), facts(others=1))
-    assert after == decided(before, State.MIGRATING_OUT, target=TARGET, failures=2)
-    assert kept is None
-    target = copy(Role.INCOMING, id=TARGET)
+    assert transitions.promote_after_loss(before, gone, third, False, given_facts) is third
     assert (
-        transitions.promote_after_loss(before, copy(Role.AUTHORITATIVE), target, False, facts())
+        transitions.promote_after_abort(before, target, successor, False, given_facts) == promoted
+    )
+    assert transitions.promote_after_abort(before, target, third, False, given_facts) is third
+
+
+def test_move_continues_without_source_or_successor() -> None:
+    before = make_group(State.MIGRATING_OUT)
+    after, kept = transitions.remove_authority(
+        before, make_copy(Role.AUTHORITATIVE), make_facts(others=1)
+    )
+    assert after == expected_decision(before, State.MIGRATING_OUT, target=TARGET, failures=2)
+    assert kept is None
+    target = make_copy(Role.INCOMING, id=TARGET)
+    assert (
+        transitions.promote_after_loss(
+            before, make_copy(Role.AUTHORITATIVE), target, False, make_facts()
+        )
         is target
     )
 
@@ -251,80 +267,90 @@ def test_a_move_goes_on_where_its_source_is_lost_and_nobody_can_take_over() -> N
 @pytest.mark.parametrize(
     ("others", "state"), [(0, State.EVICTED), (1, State.EVICTING), (2, State.EVICTING)]
 )
-def test_the_last_copy_is_lost(others: int, state: State) -> None:
-    before = evolve(group(State.LOCAL), target=NO_COPY)
-    assert transitions.remove_authority(before, copy(Role.AUTHORITATIVE), facts(others=others)) == (
-        decided(before, state, reason=Reason.LOST),
-        None,
-    )
-    gone = facts(others=others, gone=True)
-    assert transitions.abort_move(before, copy(Role.INCOMING), gone) == (
-        decided(before, state, reason=Reason.LOST),
+def test_losing_last_copy_evicts_group_as_lost(others: int, state: State) -> None:
+    before = evolve(make_group(State.LOCAL), target=NO_COPY)
+    assert transitions.remove_authority(
+        before, make_copy(Role.AUTHORITATIVE), make_facts(others=others)
+    ) == (expected_decision(before, state, reason=Reason.LOST), None)
+    gone = make_facts(others=others, gone=True)
+    assert transitions.abort_move(before, make_copy(Role.INCOMING), gone) == (
+        expected_decision(before, state, reason=Reason.LOST),
         None,
     )
 
 
 @pytest.mark.parametrize(("others", "state"), [(0, State.EVICTED), (1, State.EVICTING)])
-def test_an_evict_says_why(others: int, state: State) -> None:
-    before, it = group(State.LOCAL), copy(Role.REPLICA)
+def test_start_eviction_records_reason_and_releases_copies(others: int, state: State) -> None:
+    before, subject = make_group(State.LOCAL), make_copy(Role.REPLICA)
     after, kept = transitions.start_eviction(
-        before, it, facts(others=others, reason=Reason.NO_SPACE)
+        before, subject, make_facts(others=others, reason=Reason.NO_SPACE)
     )
-    assert after == decided(before, state, reason=Reason.NO_SPACE)
-    assert kept is it
-    known = facts()
-    assert transitions.evict_others(before, it, it, True, known) == evolve(
-        it, role=Role.RETIRING, due=NOW
+    assert after == expected_decision(before, state, reason=Reason.NO_SPACE)
+    assert kept is subject
+    given_facts = make_facts()
+    assert transitions.evict_others(before, subject, subject, True, given_facts) == evolve(
+        subject, role=Role.RETIRING, due=NOW
     )
-    assert transitions.evict_others(before, it, it, False, known) == evolve(
-        it, role=Role.FREEING, due=0
+    assert transitions.evict_others(before, subject, subject, False, given_facts) == evolve(
+        subject, role=Role.FREEING, due=0
     )
-    assert transitions.evict_others(before, it, evolve(it, absent=True), False, known) is None
+    assert (
+        transitions.evict_others(before, subject, evolve(subject, absent=True), False, given_facts)
+        is None
+    )
 
 
 @pytest.mark.parametrize("absent", [False, True])
 @pytest.mark.parametrize("others", [0, 1])
 @pytest.mark.parametrize("state", [State.EVICTING, State.LOCAL])
-def test_the_last_copy_that_leaves_ends_an_eviction_with_its_reason(
+def test_removing_last_copy_completes_eviction_with_its_reason(
     state: State, others: int, absent: bool
 ) -> None:
-    before, known = group(state), facts(others=others)
+    before, given_facts = make_group(state), make_facts(others=others)
     last = state is State.EVICTING and others == 0
-    ended = decided(before, State.EVICTED, reason=Reason.DRAINED)
-    after, kept = transitions.free_retiring_copy(before, copy(Role.RETIRING, absent=absent), known)
-    assert after == (ended if last and absent else noted(before))
-    assert kept == (None if absent else copy(Role.FREEING, due=0))
-    assert transitions.remove_copy(before, copy(Role.FREEING), known) == (
-        ended if last else noted(before),
+    ended = expected_decision(before, State.EVICTED, reason=Reason.DRAINED)
+    after, kept = transitions.free_retiring_copy(
+        before, make_copy(Role.RETIRING, absent=absent), given_facts
+    )
+    assert after == (ended if last and absent else expected_update(before))
+    assert kept == (None if absent else make_copy(Role.FREEING, due=0))
+    assert transitions.remove_copy(before, make_copy(Role.FREEING), given_facts) == (
+        ended if last else expected_update(before),
         None,
     )
 
 
-def test_notes_about_copies_leave_the_epoch() -> None:
-    before = group(State.MIGRATING_OUT)
-    replica, making = copy(Role.REPLICA), copy(Role.INCOMING)
-    assert transitions.finish_replica(before, making, facts()) == (
-        noted(before),
-        copy(Role.REPLICA, due=0),
+def test_copy_level_transitions_keep_epoch() -> None:
+    before = make_group(State.MIGRATING_OUT)
+    replica, incoming = make_copy(Role.REPLICA), make_copy(Role.INCOMING)
+    assert transitions.finish_replica(before, incoming, make_facts()) == (
+        expected_update(before),
+        make_copy(Role.REPLICA, due=0),
     )
-    assert transitions.abort_replica(before, making, facts()) == (
-        noted(before),
-        copy(Role.FREEING, due=0),
+    assert transitions.abort_replica(before, incoming, make_facts()) == (
+        expected_update(before),
+        make_copy(Role.FREEING, due=0),
     )
-    assert transitions.abort_replica(before, making, facts(gone=True)) == (noted(before), None)
-    assert transitions.start_replica(before, making, facts()) == (noted(before), making)
-    assert transitions.retire_replica(before, replica, facts()) == (
-        noted(before),
-        copy(Role.RETIRING, due=NOW + 30),
+    assert transitions.abort_replica(before, incoming, make_facts(gone=True)) == (
+        expected_update(before),
+        None,
     )
-    assert transitions.defer_eviction(evolve(before, leaving=False), replica, facts()) == (
-        noted(before),
+    assert transitions.start_replica(before, incoming, make_facts()) == (
+        expected_update(before),
+        incoming,
+    )
+    assert transitions.retire_replica(before, replica, make_facts()) == (
+        expected_update(before),
+        make_copy(Role.RETIRING, due=NOW + 30),
+    )
+    assert transitions.defer_eviction(evolve(before, leaving=False), replica, make_facts()) == (
+        expected_update(before),
         replica,
     )
-    assert transitions.keep_record_unchanged(before, replica, facts()) == (before, replica)
-    assert transitions.mark_absent(before, replica, facts()) == (
-        noted(before),
-        copy(Role.REPLICA, due=NOW + 500, absent=True),
+    assert transitions.keep_record_unchanged(before, replica, make_facts()) == (before, replica)
+    assert transitions.mark_absent(before, replica, make_facts()) == (
+        expected_update(before),
+        make_copy(Role.REPLICA, due=NOW + 500, absent=True),
     )
 
 
@@ -332,18 +358,18 @@ def test_notes_about_copies_leave_the_epoch() -> None:
     ("role", "due", "epoch"),
     [(Role.AUTHORITATIVE, 0, REVISION), (Role.REPLICA, 0, 20), (Role.RETIRING, NOW, 20)],
 )
-def test_what_comes_back_counts_in_the_new_incarnation(role: Role, due: int, epoch: int) -> None:
-    before = group(State.LOCAL)
-    after, back = transitions.mark_present(before, copy(role, absent=True), facts())
-    assert after == noted(before, epoch=epoch)
-    assert back == copy(role, incarnation=8, due=due)
+def test_returning_copy_gets_new_incarnation(role: Role, due: int, epoch: int) -> None:
+    before = make_group(State.LOCAL)
+    after, present = transitions.mark_present(before, make_copy(role, absent=True), make_facts())
+    assert after == expected_update(before, epoch=epoch)
+    assert present == make_copy(role, incarnation=8, due=due)
 
 
 @pytest.mark.parametrize("absent", [False, True])
-def test_an_absent_copy_keeps_the_instant_at_which_it_is_dropped(absent: bool) -> None:
-    it = copy(Role.REPLICA, absent=absent)
-    assert transitions.with_role(it, Role.RETIRING, 55) == evolve(
-        it, role=Role.RETIRING, due=700 if absent else 55
+def test_role_change_keeps_deadline_of_absent_copy(absent: bool) -> None:
+    subject = make_copy(Role.REPLICA, absent=absent)
+    assert transitions.with_role(subject, Role.RETIRING, 55) == evolve(
+        subject, role=Role.RETIRING, due=700 if absent else 55
     )
 
 
@@ -351,17 +377,17 @@ def test_an_absent_copy_keeps_the_instant_at_which_it_is_dropped(absent: bool) -
 @pytest.mark.parametrize("absent", [False, True])
 @pytest.mark.parametrize("revision", [6, 7])
 @pytest.mark.parametrize("readable", [0, 1])
-def test_the_last_copy_of_the_present_content_stays(
+def test_last_promotable_copy_is_kept(
     role: Role, absent: bool, revision: int, readable: int
 ) -> None:
     """A promotable copy is a REPLICA or RETIRING, present, and not older than the last `Create`.
 
     The last `Create` has revision 7 here.
     """
-    it = copy(role, id=CopyId(0, revision, 1), absent=absent)
-    heir = role in (Role.REPLICA, Role.RETIRING) and not absent and revision == 7
-    before = group(State.LOCAL)
-    assert transitions.can_be_promoted(before, it) is heir
-    assert transitions.not_the_last(before, it, facts(readable=readable)) is (
-        readable > 0 or not heir
+    subject = make_copy(role, id=CopyId(0, revision, 1), absent=absent)
+    promotable = role in (Role.REPLICA, Role.RETIRING) and not absent and revision == 7
+    before = make_group(State.LOCAL)
+    assert transitions.can_be_promoted(before, subject) is promotable
+    assert transitions.not_the_last(before, subject, make_facts(readable=readable)) is (
+        readable > 0 or not promotable
     )

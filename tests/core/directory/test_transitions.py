@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core import reports
 from pinfold.core.directory.records.table import MOVING, READABLE, TRANSITIONS, On, Transition
 from pinfold.core.directory.state import SELF_KEY
@@ -20,16 +20,16 @@ from tests.support.directory_harness import (
     N3,
     OTHER_MANIFEST,
     STORE,
-    World,
-    entry,
-    id_of,
-    spec_of,
+    DirectoryHarness,
+    group_id_of,
+    make_inventory_entry,
+    make_spec,
 )
 
 N4, N5, N6 = NodeName("n4"), NodeName("n5"), NodeName("n6")
 
 
-class Scene:
+class TransitionSetup:
     """A world with group A in a given state, and further copies in each role that the state allows.
 
     These are a replica at n3, a pinned RETIRING copy at n4, a FREEING copy, and an incoming replica
@@ -37,98 +37,100 @@ class Scene:
     """
 
     def __init__(self, state: State) -> None:
-        self.world = world = World(N1, N2, N3, N4, N5, N6, stores=50)
+        self.world = world = DirectoryHarness(N1, N2, N3, N4, N5, N6, stores=50)
         self.state = state
         self.first = world.put("A", N1)
-        self.retiring, self.pin = self._retire(pinned=True)
-        self.freeing, _ = self._retire(pinned=False)
-        self.replica = self.making = CopyId(0, 0, 0)
+        self.retiring, self.pin = self._add_dropped_replica(pinned=True)
+        self.freeing, _ = self._add_dropped_replica(pinned=False)
+        self.replica = self.incoming_replica = CopyId(0, 0, 0)
         self.move = CopyId(0, 0, 0)
         {
-            State.EVICTED: self._evicted,
-            State.EVICTING: self._evicting,
-            State.WRITING: self._writing,
-        }.get(state, self._readable)()
-        assert world.group("A").state is state
+            State.EVICTED: self._make_evicted,
+            State.EVICTING: self._make_evicting,
+            State.WRITING: self._make_writing,
+        }.get(state, self._make_readable)()
+        assert world.get_group("A").state is state
 
-    def _retire(self, pinned: bool) -> tuple[CopyId, HoldId]:
+    def _add_dropped_replica(self, pinned: bool) -> tuple[CopyId, HoldId]:
         """Add and drop a replica, leaving it RETIRING at n4 if pinned, else FREEING at n3."""
         world = self.world
-        copy = world.replica("A", N4 if pinned else N3)
-        hold = world.do(c.Pin(id_of("A"), copy)).hold
-        world.do(c.DropReplica(id_of("A"), copy))
+        copy = world.add_replica("A", N4 if pinned else N3)
+        hold = world.execute(commands.Pin(group_id_of("A"), copy)).hold
+        world.execute(commands.DropReplica(group_id_of("A"), copy))
         if not pinned:
-            world.do(c.Unpin(hold))
+            world.execute(commands.Unpin(hold))
             world.advance(600)
-        assert world.role(copy) is (Role.RETIRING if pinned else Role.FREEING)
+        assert world.role_of(copy) is (Role.RETIRING if pinned else Role.FREEING)
         return copy, hold
 
-    def _readable(self) -> None:
+    def _make_readable(self) -> None:
         world = self.world
         if self.state in (State.REMOTE, State.MIGRATING_IN):
-            self.first, old = world.moved("A", STORE, allow_pinned=True), self.first
+            self.first, old = world.move_and_commit("A", STORE, allow_pinned=True), self.first
             world.advance(600)
-            world.freed(old)
-        self.replica = world.replica("A", N3)
-        self.making = world.do(c.Replicate(id_of("A"), N5)).copy
+            world.report_freed(old)
+        self.replica = world.add_replica("A", N3)
+        self.incoming_replica = world.execute(commands.Replicate(group_id_of("A"), N5)).copy
         if self.state in (State.MIGRATING_OUT, State.MIGRATING_IN):
-            self.move = world.move("A", N2, allow_pinned=True)
+            self.move = world.start_move("A", N2, allow_pinned=True)
 
-    def _evicting(self) -> None:
-        self.world.do(c.Evict(id_of("A")))
-        self.world.freed(self.first)
+    def _make_evicting(self) -> None:
+        self.world.execute(commands.Evict(group_id_of("A")))
+        self.world.report_freed(self.first)
 
-    def _evicted(self) -> None:
-        self._evicting()
-        self.world.do(c.Unpin(self.pin))
+    def _make_evicted(self) -> None:
+        self._make_evicting()
+        self.world.execute(commands.Unpin(self.pin))
         self.world.tick(1)
-        self.world.freed(self.retiring)
-        self.world.freed(self.freeing)
+        self.world.report_freed(self.retiring)
+        self.world.report_freed(self.freeing)
 
-    def _writing(self) -> None:
-        self._evicting()
+    def _make_writing(self) -> None:
+        self._make_evicting()
         self.move = self.world.create("A", N2).copy
 
-    def of(self, role: Role | None) -> CopyId:
+    def copy_with_role(self, role: Role | None) -> CopyId:
         return {
             Role.REPLICA: self.replica,
             Role.RETIRING: self.retiring,
             Role.FREEING: self.freeing,
         }.get(role, self.first)
 
-    def incoming(self, role: Role | None) -> CopyId:
+    def incoming_copy(self, role: Role | None) -> CopyId:
         """Return the subject of COPY_DONE or ENDED: the incoming replica, or else the target."""
-        return self.making if role is Role.REPLICA else self.move
+        return self.incoming_replica if role is Role.REPLICA else self.move
 
-    def lapse(self, row: Transition) -> None:
-        self.world.lapse(self.world.copy(self.of(row.role)).node)
+    def expire_node_lease(self, transition: Transition) -> None:
+        self.world.expire_node_lease(self.world.get_copy(self.copy_with_role(transition.role)).node)
 
-    def come_back(self, row: Transition) -> None:
-        self.lapse(row)
-        self.world.register(self.world.copy(self.of(row.role)).node)
+    def rejoin_node(self, transition: Transition) -> None:
+        self.expire_node_lease(transition)
+        self.world.register(self.world.get_copy(self.copy_with_role(transition.role)).node)
 
-    def create(self, row: Transition) -> None:
-        if row.state in READABLE:
+    def recreate_group(self, transition: Transition) -> None:
+        if transition.state in READABLE:
             for name in (N1, N3):
-                self.world.lapse(name)
+                self.world.expire_node_lease(name)
         self.world.create("A", N2)
 
-    def forget(self, row: Transition) -> None:
+    def delete_record(self, transition: Transition) -> None:
         self.world.tick()
 
-    def due(self, row: Transition) -> None:
-        self.world.do(c.Unpin(self.pin))
+    def end_grace_period(self, transition: Transition) -> None:
+        self.world.execute(commands.Unpin(self.pin))
         self.world.advance(600)
 
-    def gone(self, row: Transition) -> None:
-        copy = self.of(row.role)
-        node = N1 if self.world.copy(copy).store else self.world.copy(copy).node
+    def report_copy_gone(self, transition: Transition) -> None:
+        copy = self.copy_with_role(transition.role)
+        node = N1 if self.world.get_copy(copy).store else self.world.get_copy(copy).node
         fact = (
-            reports.Freed(copy) if row.role is Role.FREEING else reports.CopyLost(copy, Reason.LOST)
+            reports.Freed(copy)
+            if transition.role is Role.FREEING
+            else reports.CopyLost(copy, Reason.LOST)
         )
-        self.world.report(node, fact)
+        self.world.send_report(node, fact)
 
-    def found(self, row: Transition) -> None:
+    def report_unrecorded_copy(self, transition: Transition) -> None:
         """Restore the directory, and let n2 report an unrecorded copy.
 
         In some states n1 first reports an older copy, which rebuilds the group's record.
@@ -136,56 +138,70 @@ class Scene:
         world = self.world
         world.restore()
         newest = world.state.restored[SELF_KEY].revision
-        if row.state in (State.LOCAL, State.MIGRATING_OUT, State.EVICTING):
-            self._tells(N1, CopyId(0, newest - 1, 0), MANIFEST)
-        if row.state is State.EVICTING:
-            world.do(c.Evict(id_of("A")))
-        if row.state in MOVING:
+        if transition.state in (State.LOCAL, State.MIGRATING_OUT, State.EVICTING):
+            self._send_inventory(N1, CopyId(0, newest - 1, 0), MANIFEST)
+        if transition.state is State.EVICTING:
+            world.execute(commands.Evict(group_id_of("A")))
+        if transition.state in MOVING:
             world.register(N6)
             world.advance(300)
-            world.move("A", N6)
-        self._tells(
-            N2, CopyId(0, newest, 0), MANIFEST if row.role is Role.REPLICA else OTHER_MANIFEST
+            world.start_move("A", N6)
+        self._send_inventory(
+            N2,
+            CopyId(0, newest, 0),
+            MANIFEST if transition.role is Role.REPLICA else OTHER_MANIFEST,
         )
 
-    def _tells(self, node: NodeName, copy: CopyId, manifest: bytes) -> None:
+    def _send_inventory(self, node: NodeName, copy: CopyId, manifest: bytes) -> None:
         self.world.register(node, ready=False)
-        self.world.inventory(node, [evolve(entry(copy, manifest=manifest), spec=spec_of("A"))])
+        self.world.send_inventory(
+            node, [evolve(make_inventory_entry(copy, manifest=manifest), spec=make_spec("A"))]
+        )
 
-    def leave(self, row: Transition) -> None:
-        if row.state is not State.WRITING:
+    def defer_eviction(self, transition: Transition) -> None:
+        if transition.state is not State.WRITING:
             self.world.ref("A")
-        assert self.world.do(c.Evict(id_of("A"), wait=True)).waiting
+        assert self.world.execute(commands.Evict(group_id_of("A"), wait=True)).waiting
 
 
-HAPPEN: dict[On, Callable[[Scene, Transition], object]] = {
-    On.CREATE: Scene.create,
-    On.SEALED: lambda scene, row: scene.world.sealed(scene.move),
-    On.PIN: lambda scene, row: scene.world.pin("A"),
-    On.REF: lambda scene, row: scene.world.ref("A"),
-    On.MOVE: lambda scene, row: scene.world.move("A", N2, allow_pinned=True),
-    On.ADOPT: lambda scene, row: scene.world.do(c.Move(id_of("A"), N3, allow_pinned=True)),
-    On.COPY_DONE: lambda scene, row: scene.world.done(scene.incoming(row.role)),
-    On.ENDED: lambda scene, row: scene.world.failed(scene.incoming(row.role)),
-    On.LEAVE: Scene.leave,
-    On.EVICT: lambda scene, row: scene.world.do(c.Evict(id_of("A"))),
-    On.DUE: Scene.due,
-    On.GONE: Scene.gone,
-    On.FOUND: Scene.found,
-    On.LAPSE: Scene.lapse,
-    On.RETURN: Scene.come_back,
-    On.REPLICATE: lambda scene, row: scene.world.do(c.Replicate(id_of("A"), N6)),
-    On.DROP_REPLICA: lambda scene, row: scene.world.do(c.DropReplica(id_of("A"), scene.replica)),
-    On.DELETE: Scene.forget,
+TRIGGERS: dict[On, Callable[[TransitionSetup, Transition], object]] = {
+    On.CREATE: TransitionSetup.recreate_group,
+    On.SEALED: lambda setup, transition: setup.world.report_sealed(setup.move),
+    On.PIN: lambda setup, transition: setup.world.pin("A"),
+    On.REF: lambda setup, transition: setup.world.ref("A"),
+    On.MOVE: lambda setup, transition: setup.world.start_move("A", N2, allow_pinned=True),
+    On.ADOPT: lambda setup, transition: setup.world.execute(
+        commands.Move(group_id_of("A"), N3, allow_pinned=True)
+    ),
+    On.COPY_DONE: lambda setup, transition: setup.world.report_copy_done(
+        setup.incoming_copy(transition.role)
+    ),
+    On.ENDED: lambda setup, transition: setup.world.report_copy_failed(
+        setup.incoming_copy(transition.role)
+    ),
+    On.LEAVE: TransitionSetup.defer_eviction,
+    On.EVICT: lambda setup, transition: setup.world.execute(commands.Evict(group_id_of("A"))),
+    On.DUE: TransitionSetup.end_grace_period,
+    On.GONE: TransitionSetup.report_copy_gone,
+    On.FOUND: TransitionSetup.report_unrecorded_copy,
+    On.LAPSE: TransitionSetup.expire_node_lease,
+    On.RETURN: TransitionSetup.rejoin_node,
+    On.REPLICATE: lambda setup, transition: setup.world.execute(
+        commands.Replicate(group_id_of("A"), N6)
+    ),
+    On.DROP_REPLICA: lambda setup, transition: setup.world.execute(
+        commands.DropReplica(group_id_of("A"), setup.replica)
+    ),
+    On.DELETE: TransitionSetup.delete_record,
 }
 """For each event, the commands, reports or passage of time that trigger it."""
 
 
-@pytest.mark.parametrize("row", TRANSITIONS, ids=lambda row: row.name)
-def test_the_row_is_reached_through_the_door(row: Transition) -> None:
-    scene = Scene(row.state)
+@pytest.mark.parametrize("transition", TRANSITIONS, ids=lambda transition: transition.name)
+def test_transition_is_reached_through_step(transition: Transition) -> None:
+    setup = TransitionSetup(transition.state)
     with record_coverage() as coverage:
-        HAPPEN[row.event](scene, row)
-    assert row.name in coverage.taken, (
-        f"not reached: {row.name}; reached were {sorted(coverage.taken)}"
+        TRIGGERS[transition.event](setup, transition)
+    assert transition.name in coverage.taken, (
+        f"not reached: {transition.name}; reached were {sorted(coverage.taken)}"
     )

@@ -3,11 +3,11 @@
 import pytest
 from attrs import evolve
 
-from pinfold.core import commands as c
+from pinfold.core import commands as commands
 from pinfold.core.ids import Layout, group_id
-from tests.support.directory_harness import CLIENT, World, id_of, spec_of
+from tests.support.directory_harness import CLIENT, DirectoryHarness, group_id_of, make_spec
 
-LONG, SPEC = "x" * 8_193, spec_of("B")
+LONG, SPEC = "x" * 8_193, make_spec("B")
 KEYS = [
     evolve(SPEC.key, layout=layout)
     for layout in (Layout(LONG), Layout(order=LONG), Layout(shape=(1,) * len(LONG)))
@@ -18,30 +18,30 @@ KEYS = [
     "body",
     [
         *[
-            c.Create(evolve(SPEC, key=key, group=group_id(key)))
+            commands.Create(evolve(SPEC, key=key, group=group_id(key)))
             for key in (*KEYS, evolve(SPEC.key, root=LONG))
         ],
         *[
-            c.Create(evolve(SPEC, **more))
+            commands.Create(evolve(SPEC, **more))
             for more in ({"sequence": LONG}, {"checksum": LONG}, {"block_ids": (LONG,)})
         ],
-        *[c.Create(SPEC, **{name: LONG}) for name in ("node", "request", "promise", "host")],
-        c.Pin(id_of("A"), request=LONG),
-        c.Ref(id_of("A"), LONG),
-        c.Move(id_of("A"), LONG),
-        c.Drain(LONG),
+        *[commands.Create(SPEC, **{name: LONG}) for name in ("node", "request", "promise", "host")],
+        commands.Pin(group_id_of("A"), request=LONG),
+        commands.Ref(group_id_of("A"), LONG),
+        commands.Move(group_id_of("A"), LONG),
+        commands.Drain(LONG),
     ],
 )
 def test_long_text_is_refused_and_not_stored(body):
-    world = World()
+    world = DirectoryHarness()
     world.put("A")
-    world.refused(body, "TooLarge")
+    world.expect_refusal(body, "TooLarge")
     assert LONG not in repr(world.store.load())
 
 
-def test_long_text_in_a_query_is_refused():
+def test_long_text_in_query_is_refused():
     for query in (
-        c.Await(CLIENT, LONG, "gone", id_of("A")),
-        c.ListGroups(CLIENT, "q", tenant=LONG),
+        commands.Await(CLIENT, LONG, "gone", group_id_of("A")),
+        commands.ListGroups(CLIENT, "q", tenant=LONG),
     ):
-        assert World().ask(query).refusal.reason == "TooLarge"
+        assert DirectoryHarness().send_request(query).refusal.reason == "TooLarge"

@@ -10,99 +10,100 @@ from pinfold.core.effects import CloneInstance
 from pinfold.core.ids import Tier
 from tests.support.node_harness import (
     WRITER,
-    NodeWorld,
-    config_of,
-    copy_id,
-    fetch_of,
-    instances,
+    NodeHarness,
+    instances_of,
+    make_config,
+    make_copy_id,
+    make_fetch,
+    make_write,
     manifest_of,
-    write_of,
 )
 
-NEW = copy_id(5)
+NEW = make_copy_id(5)
 
 
-def full_dram(**config):
-    world = NodeWorld(config_of(ssd=32, **config))
+def make_node_with_full_dram(**config):
+    world = NodeHarness(make_config(ssd=32, **config))
     world.register()
     for number in range(1, 5):
-        world.put(copy_id(number), "g")
+        world.put(make_copy_id(number), "g")
     return world
 
 
 def start_put(world, copy, blocks=2, tier=Tier.DRAM):
     world.reserve(copy, "g", blocks, tier)
-    request = evolve(write_of(copy, "g", range(blocks)), manifest=manifest_of("g", blocks))
+    request = evolve(make_write(copy, "g", range(blocks)), manifest=manifest_of("g", blocks))
     world.step(request)
     return request
 
 
-def test_a_burst_goes_to_dram():
-    world = full_dram()
-    burst = [copy_id(number) for number in (5, 6, 7)]
+def test_burst_of_writes_waits_for_dram():
+    world = make_node_with_full_dram()
+    burst = [make_copy_id(number) for number in (5, 6, 7)]
     for copy in burst:
         world.reserve(copy, "g")
     world.complete_all()
-    assert [instance.tier for copy in burst for instance in instances(world, copy)] == [
+    assert [instance.tier for copy in burst for instance in instances_of(world, copy)] == [
         Tier.DRAM
     ] * 3
 
 
-def test_a_parked_write_is_answered_once():
-    world = full_dram()
+def test_parked_write_gets_one_response():
+    world = make_node_with_full_dram()
     world.replies.clear()
-    world.changes_nothing(start_put(world, NEW))
+    world.expect_no_change(start_put(world, NEW))
     assert not world.replies
     world.complete_all()
-    assert [type(answer) for _, answer in world.replies] == [requests.WriteEnded]
+    assert [type(response) for _, response in world.replies] == [requests.WriteEnded]
 
 
 def test_parked_writes_are_bounded():
-    world = full_dram(writes_max=1)
+    world = make_node_with_full_dram(writes_max=1)
     start_put(world, NEW)
-    world.refused(write_of(NEW, "g", token="other"), "Overloaded", "writes_max")
+    world.expect_refusal(make_write(NEW, "g", token="other"), "Overloaded", "writes_max")
 
 
 @pytest.mark.parametrize("reason", ["Freeing", "Cancelled"])
-def test_a_parked_write_is_refused_when_its_copy_ends(reason):
-    world = full_dram()
+def test_parked_write_is_refused_when_its_copy_ends(reason):
+    world = make_node_with_full_dram()
     request = start_put(world, NEW)
     if reason == "Freeing":
-        world.order(orders.Free(NEW))
+        world.send_order(orders.Free(NEW))
     else:
         world.step(requests.AbortWrite(WRITER, "abort", NEW))
     world.complete_all()
-    assert [(one.token, one.refusal.reason) for one in world.answers(requests.NodeRefused)] == [
-        (request.token, reason)
-    ]
+    assert [
+        (response.token, response.refusal.reason)
+        for response in world.sent_responses(requests.NodeRefused)
+    ] == [(request.token, reason)]
 
 
-def test_failed_demotions_end_the_wait():
-    world = full_dram()
+def test_failed_demotions_send_parked_write_to_ssd():
+    world = make_node_with_full_dram()
     start_put(world, NEW)
-    for clone in world.running(CloneInstance):
-        world.fail(clone)
+    for clone in world.pending_operations(CloneInstance):
+        world.fail_io(clone)
     world.complete_all()
     assert world.read(NEW).tier is Tier.SSD
-    assert reports.TierChanged(NEW, Tier.SSD) in world.facts()
+    assert reports.TierChanged(NEW, Tier.SSD) in world.reported_facts()
 
 
-def test_a_fetch_starts_when_it_has_space():
-    world = full_dram()
-    world.order(fetch_of("g", NEW))
-    assert not world.messages(requests.Read)
+def test_fetch_starts_once_it_has_space():
+    world = make_node_with_full_dram()
+    world.send_order(make_fetch("g", NEW))
+    assert not world.sent_messages(requests.Read)
     world.complete_all()
-    assert len(world.messages(requests.Read)) == 1
+    assert len(world.sent_messages(requests.Read)) == 1
 
 
-def test_an_order_waits_for_slots_that_moves_have_borrowed():
-    world = NodeWorld(config_of(ssd=4))
+def test_order_waits_for_slots_used_by_tier_moves():
+    world = NodeHarness(make_config(ssd=4))
     world.register()
     for number in range(1, 5):
-        world.put(copy_id(number), "g")
+        world.put(make_copy_id(number), "g")
     start_put(world, NEW, tier=Tier.SSD)
     world.complete_all()
-    assert reports.Sealed(NEW, manifest_of("g")) in world.facts()
+    assert reports.Sealed(NEW, manifest_of("g")) in world.reported_facts()
 
 
 ACTIONS = st.tuples(
@@ -112,19 +113,22 @@ ACTIONS = st.tuples(
 
 @given(st.integers(1, 10), st.integers(4, 10), st.lists(ACTIONS, min_size=30))
 def test_every_order_within_capacity_succeeds(dram, ssd, actions):
-    world = NodeWorld(config_of(dram, ssd))
+    world = NodeHarness(make_config(dram, ssd))
     world.register()
     copies = world.node.state.copies
     for number, (action, pick) in enumerate(actions, 1):
         free = world.node.config.capacity - sum(copy.spec.slots for copy in copies.values())
         if action == "put" and free:
             start_put(
-                world, copy_id(number), min(free, pick % 4 + 1), Tier.DRAM if pick < 6 else Tier.SSD
+                world,
+                make_copy_id(number),
+                min(free, pick % 4 + 1),
+                Tier.DRAM if pick < 6 else Tier.SSD,
             )
-        elif action == "complete" and world.works:
-            world.complete(list(world.works.values())[pick % len(world.works)])
+        elif action == "complete" and world.operations:
+            world.complete_io(list(world.operations.values())[pick % len(world.operations)])
         elif action == "free" and copies:
-            world.order(orders.Free(list(copies)[pick % len(copies)]))
+            world.send_order(orders.Free(list(copies)[pick % len(copies)]))
     world.complete_all()
-    assert not [fact for fact in world.facts() if isinstance(fact, reports.CopyFailed)]
+    assert not [fact for fact in world.reported_facts() if isinstance(fact, reports.CopyFailed)]
     assert all(copy.condition is reports.Condition.VERIFIED for copy in copies.values())

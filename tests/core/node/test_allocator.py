@@ -17,10 +17,10 @@ from pinfold.core.node.allocator import (
     slots_per_page,
     split_into_pages,
 )
-from tests.support.node_harness import slots_in
+from tests.support.node_harness import slot_numbers
 
 
-def pages_of(runs, capacity):
+def make_bitmap(runs, capacity):
     """Return the pages of a bitmap in which exactly the slots of `runs` are set."""
     size = slots_per_page(capacity)
     pages = [0] * -(-capacity // size)
@@ -29,40 +29,40 @@ def pages_of(runs, capacity):
     return tuple(pages)
 
 
-def taken(slots: SlotPool, count: int) -> tuple[SlotPool, Runs]:
+def must_allocate(slots: SlotPool, count: int) -> tuple[SlotPool, Runs]:
     result = allocate_slots(slots, count)
     assert result is not None
     return result
 
 
-def test_the_lowest_free_slots_are_taken_first_and_named_in_runs() -> None:
-    slots, first = taken(make_slot_pool(5), 2)
-    slots, second = taken(slots, 2)
-    slots, third = taken(release_slots(slots, first), 3)
+def test_allocator_returns_lowest_free_slots_as_runs() -> None:
+    slots, first = must_allocate(make_slot_pool(5), 2)
+    slots, second = must_allocate(slots, 2)
+    slots, third = must_allocate(release_slots(slots, first), 3)
     assert (first, second, third) == (((0, 2),), ((2, 2),), ((0, 2), (4, 1)))
 
 
-def test_a_group_gets_all_of_its_room_or_none() -> None:
-    slots, _ = taken(make_slot_pool(3), 2)
+def test_allocation_is_all_or_nothing() -> None:
+    slots, _ = must_allocate(make_slot_pool(3), 2)
     assert allocate_slots(slots, 2) is None
     assert slots.free_slots == 1
 
 
-def test_taking_leaves_the_old_value_as_it_was() -> None:
+def test_allocation_does_not_mutate_the_pool() -> None:
     before = make_slot_pool(4)
-    taken(before, 4)
+    must_allocate(before, 4)
     assert before == make_slot_pool(4)
 
 
-def test_a_run_goes_on_from_page_to_page() -> None:
+def test_slot_run_spans_bitmap_pages() -> None:
     size = 3 * PAGE_SLOTS + 5
-    slots, first = taken(make_slot_pool(size), 10)
-    slots, second = taken(slots, size - 10)
+    slots, first = must_allocate(make_slot_pool(size), 10)
+    slots, second = must_allocate(slots, size - 10)
     assert (first, second) == (((0, 10),), ((10, size - 10),))
     assert release_slots(release_slots(slots, second), first) == make_slot_pool(size)
 
 
-def test_however_large_a_tier_is_its_pages_are_few() -> None:
+def test_bitmap_page_count_is_bounded() -> None:
     for capacity in (1, PAGE_SLOTS**2 - 1, PAGE_SLOTS**2, 2**29, 2**33):
         assert capacity / slots_per_page(capacity) <= PAGE_SLOTS
 
@@ -81,8 +81,8 @@ def test_however_large_a_tier_is_its_pages_are_few() -> None:
         ((1, -1),),
     ],
 )
-def test_a_slot_that_was_not_taken_is_never_given_back(back: Runs) -> None:
-    slots, _ = taken(make_slot_pool(4), 2)
+def test_releasing_unallocated_slots_raises(back: Runs) -> None:
+    slots, _ = must_allocate(make_slot_pool(4), 2)
     with pytest.raises(InvariantViolation, match="USE-1"):
         release_slots(slots, back)
 
@@ -90,17 +90,17 @@ def test_a_slot_that_was_not_taken_is_never_given_back(back: Runs) -> None:
 @pytest.mark.parametrize(
     "bad", [((3, 1),), ((0, 1), (3, 1)), ((4, 1),), ((-1, 1),), ((1, 1), (1, 1))]
 )
-def test_only_a_taken_slot_is_quarantined(bad: Runs) -> None:
+def test_quarantining_unallocated_slots_raises(bad: Runs) -> None:
     """A free slot counted as quarantined would be allocated, and released twice after the
     quarantine.
     """
-    slots, _ = taken(make_slot_pool(4), 3)
+    slots, _ = must_allocate(make_slot_pool(4), 3)
     with pytest.raises(InvariantViolation, match="USE-1"):
         quarantine_slots(slots, bad)
 
 
-def test_quarantined_slots_stay_used_until_they_are_lifted() -> None:
-    slots, runs = taken(make_slot_pool(2), 2)
+def test_quarantined_slots_stay_used_until_lifted() -> None:
+    slots, runs = must_allocate(make_slot_pool(2), 2)
     slots = quarantine_slots(slots, runs)
     assert (slots.used, slots.quarantined, slots.free_slots) == (2, 2, 0)
     assert allocate_slots(slots, 1) is None
@@ -108,7 +108,7 @@ def test_quarantined_slots_stay_used_until_they_are_lifted() -> None:
 
 
 @given(st.lists(st.integers(0, PAGE_SLOTS), max_size=40))
-def test_no_slot_has_two_owners_whatever_is_taken_and_given(counts: list[int]) -> None:
+def test_allocated_slots_never_overlap(counts: list[int]) -> None:
     """Also, every free slot can be allocated, however fragmented the pool is."""
     slots = make_slot_pool(2 * PAGE_SLOTS + 8)
     owned: list[Runs] = []
@@ -120,7 +120,7 @@ def test_no_slot_has_two_owners_whatever_is_taken_and_given(counts: list[int]) -
             owned.append(result[1])
         elif owned:
             slots = release_slots(slots, owned.pop(len(counts) % len(owned)))
-        numbers = [number for runs in owned for number in slots_in(runs)]
+        numbers = [number for runs in owned for number in slot_numbers(runs)]
         assert len(numbers) == len(set(numbers)) == slots.used
-        free = pages_of([run for runs in owned for run in runs], slots.capacity)
+        free = make_bitmap([run for runs in owned for run in runs], slots.capacity)
         assert all(page & other == 0 for page, other in zip(slots.free_bitmap, free, strict=True))

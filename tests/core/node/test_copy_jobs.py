@@ -19,123 +19,122 @@ from tests.support.node_harness import (
     NODE2,
     STORE,
     WRITER,
-    NodeWorld,
+    NodeHarness,
+    block_content,
     checksums_of,
-    config_of,
-    content,
-    copy_id,
-    fetch_of,
-    instances,
+    instances_of,
+    make_config,
+    make_copy_id,
+    make_fetch,
+    make_read,
+    make_spec,
     manifest_of,
-    read_of,
-    spec_of,
 )
 
-C1, C2, C3, C9 = copy_id(1), copy_id(2), copy_id(3), copy_id(9)
+C1, C2, C3, C9 = make_copy_id(1), make_copy_id(2), make_copy_id(3), make_copy_id(9)
 
 
 @pytest.fixture
-def world() -> NodeWorld:
-    world = NodeWorld()
+def world() -> NodeHarness:
+    world = NodeHarness()
     world.register()
     return world
 
 
-def blocks_of(world: NodeWorld, name: str, *blocks: int) -> requests.Blocks:
+def make_fetch_response(world: NodeHarness, name: str, *blocks: int) -> requests.Blocks:
     """Build the source's response to the node's last `Read`."""
-    ask = world.messages(requests.Read)[-1]
-    numbers = blocks or ask.blocks
-    sums, data = checksums_of(name, 8), tuple(content(name, b) for b in numbers)
+    request = world.sent_messages(requests.Read)[-1]
+    numbers = blocks or request.blocks
+    checksums, data = checksums_of(name, 8), tuple(block_content(name, block) for block in numbers)
     return requests.Blocks(
         N2,
-        ask.token,
+        request.token,
         C9,
         numbers,
         tuple(map(len, data)),
         "crc32",
-        tuple(sums[b] for b in numbers),
+        tuple(checksums[block] for block in numbers),
         Tier.DRAM,
         data,
     )
 
 
-def test_a_fetch_asks_in_chunks_verifies_and_says_done() -> None:
-    world = NodeWorld(config_of(fetch_chunk=2, fetches_bytes_max=1))
+def test_fetch_reads_in_chunks_verifies_and_reports_done() -> None:
+    world = NodeHarness(make_config(fetch_chunk=2, fetches_bytes_max=1))
     world.register()
-    world.order(fetch_of("a", C1, 3))
-    assert world.messages(requests.Read)[-1].blocks == (0, 1)
-    world.step(blocks_of(world, "a"))
-    assert world.messages(requests.Read)[-1].blocks == (2,)
-    world.step(blocks_of(world, "a"))
-    world.refused(read_of(C1), "NotVerified")
+    world.send_order(make_fetch("a", C1, 3))
+    assert world.sent_messages(requests.Read)[-1].blocks == (0, 1)
+    world.step(make_fetch_response(world, "a"))
+    assert world.sent_messages(requests.Read)[-1].blocks == (2,)
+    world.step(make_fetch_response(world, "a"))
+    world.expect_refusal(make_read(C1), "NotVerified")
     world.complete_all()
-    assert world.facts() == [CopyDone(C1, manifest_of("a", 3))]
-    assert world.read(C1, 0, 1, 2).data == tuple(content("a", b) for b in range(3))
+    assert world.reported_facts() == [CopyDone(C1, manifest_of("a", 3))]
+    assert world.read(C1, 0, 1, 2).data == tuple(block_content("a", block) for block in range(3))
     assert world.node.state.jobs == {}
 
 
-def test_the_next_blocks_are_asked_for_while_others_come_but_no_more_than_others_can_wait_for() -> (
-    None
-):
-    size = len(content("a", 0))
-    world = NodeWorld(config_of(fetch_bytes=size, fetches_bytes_max=2 * size))
+def test_fetch_requests_are_pipelined_within_byte_limit() -> None:
+    size = len(block_content("a", 0))
+    world = NodeHarness(make_config(fetch_bytes=size, fetches_bytes_max=2 * size))
     world.register()
-    world.order(fetch_of("a", C1, 3))
-    world.order(fetch_of("b", C2, 1))
-    asked = world.messages(requests.Read)
-    assert [ask.blocks for ask in asked] == [(0,), (1,)]
-    world.step(blocks_of(world, "a", 0))
-    asked = world.messages(requests.Read)
-    assert [ask.blocks for ask in asked] == [(0,), (1,), (2,)]
-    world.step(blocks_of(world, "a", 1, 2))  # the first fetch is complete, so the second may start
-    asked = world.messages(requests.Read)
-    assert (asked[3].blocks, asked[3].token) == ((0,), world.node.state.jobs[C2].token)
+    world.send_order(make_fetch("a", C1, 3))
+    world.send_order(make_fetch("b", C2, 1))
+    reads = world.sent_messages(requests.Read)
+    assert [request.blocks for request in reads] == [(0,), (1,)]
+    world.step(make_fetch_response(world, "a", 0))
+    reads = world.sent_messages(requests.Read)
+    assert [request.blocks for request in reads] == [(0,), (1,), (2,)]
+    # The first fetch is complete, so the second may start.
+    world.step(make_fetch_response(world, "a", 1, 2))
+    reads = world.sent_messages(requests.Read)
+    assert (reads[3].blocks, reads[3].token) == ((0,), world.node.state.jobs[C2].token)
     world.complete_all()
-    assert world.facts() == [CopyDone(C1, manifest_of("a", 3))]
+    assert world.reported_facts() == [CopyDone(C1, manifest_of("a", 3))]
 
 
-def test_who_waits_for_others_goes_on_when_they_fail() -> None:
-    world = NodeWorld(config_of(fetches_bytes_max=1))
+def test_queued_fetch_starts_when_running_fetch_fails() -> None:
+    world = NodeHarness(make_config(fetches_bytes_max=1))
     world.register()
-    world.order(fetch_of("a", C1, 2))
-    world.order(fetch_of("b", C2, 2))
-    [ask] = world.messages(requests.Read)
-    world.step(requests.NodeRefused(N2, ask.token, C9, Refusal("StaleCopy")))
-    assert world.facts() == [CopyFailed(C1, Reason.FAILED)]
-    assert len(world.messages(requests.Read)) == 2
+    world.send_order(make_fetch("a", C1, 2))
+    world.send_order(make_fetch("b", C2, 2))
+    [request] = world.sent_messages(requests.Read)
+    world.step(requests.NodeRefused(N2, request.token, C9, Refusal("StaleCopy")))
+    assert world.reported_facts() == [CopyFailed(C1, Reason.FAILED)]
+    assert len(world.sent_messages(requests.Read)) == 2
 
 
-def test_late_repeated_and_foreign_blocks_are_dropped(world: NodeWorld) -> None:
-    world.order(fetch_of("a", C1))
-    first = blocks_of(world, "a", 0)
+def test_fetch_drops_late_duplicate_and_foreign_blocks(world: NodeHarness) -> None:
+    world.send_order(make_fetch("a", C1))
+    first = make_fetch_response(world, "a", 0)
     world.step(first)
-    world.changes_nothing(first)
-    world.changes_nothing(
+    world.expect_no_change(first)
+    world.expect_no_change(
         requests.Blocks(N2, "other", C9, (1,), (0,), "crc32", (0,), Tier.DRAM, (b"",))
     )
-    world.changes_nothing(
+    world.expect_no_change(
         requests.Blocks(N2, first.token, C2, (1,), (0,), "crc32", (0,), Tier.DRAM, (b"",))
     )
-    world.changes_nothing(
+    world.expect_no_change(
         requests.Blocks(N2, first.token, C9, (7,), (0,), "crc32", (0,), Tier.DRAM, (b"",))
     )
-    world.changes_nothing(
+    world.expect_no_change(
         requests.Blocks(N2, first.token, C9, (1,), (0,), "crc32", (), Tier.DRAM, (b"",))
     )
-    rest = blocks_of(world, "a", 0, 1)
-    world.step(rest)
-    assert world.running(StoreBlocks)[-1].blocks == (1,)
+    all_blocks = make_fetch_response(world, "a", 0, 1)
+    world.step(all_blocks)
+    assert world.pending_operations(StoreBlocks)[-1].blocks == (1,)
     world.complete_all()
-    assert world.facts() == [CopyDone(C1, manifest_of("a"))]
-    world.changes_nothing(rest)
+    assert world.reported_facts() == [CopyDone(C1, manifest_of("a"))]
+    world.expect_no_change(all_blocks)
 
 
-def test_only_missing_blocks_are_asked_for_again(world: NodeWorld) -> None:
-    world.order(fetch_of("a", C1))
-    world.step(blocks_of(world, "a", 1))
+def test_fetch_retries_only_missing_blocks(world: NodeHarness) -> None:
+    world.send_order(make_fetch("a", C1))
+    world.step(make_fetch_response(world, "a", 1))
     world.tick(1_000)
-    assert world.messages(requests.Read)[-1].blocks == (0,)
-    world.changes_nothing(events.PeerUnreachable(Peer("node/n7")))
+    assert world.sent_messages(requests.Read)[-1].blocks == (0,)
+    world.expect_no_change(events.PeerUnreachable(Peer("node/n7")))
     world.step(events.PeerUnreachable(NODE2))
     assert world.ready.alarm == world.now + 50
 
@@ -144,149 +143,154 @@ def test_only_missing_blocks_are_asked_for_again(world: NodeWorld) -> None:
     ("refusal", "reason"),
     [("StaleCopy", Reason.FAILED), ("Freeing", Reason.FAILED), ("Corrupt", Reason.CORRUPT)],
 )
-def test_a_final_refusal_of_the_source_ends_the_fetch(
-    world: NodeWorld, refusal: str, reason: Reason
+def test_permanent_refusal_by_source_fails_fetch(
+    world: NodeHarness, refusal: str, reason: Reason
 ) -> None:
-    world.order(fetch_of("a", C1))
-    token = world.messages(requests.Read)[-1].token
+    world.send_order(make_fetch("a", C1))
+    token = world.sent_messages(requests.Read)[-1].token
     world.step(requests.NodeRefused(N2, token, C9, Refusal(refusal)))
-    assert world.facts() == [CopyFailed(C1, reason)]
-    assert world.used() == 2
-    world.order(fetch_of("a", C1))  # a repeated order does not restart the failed job
-    assert world.facts() == [CopyFailed(C1, reason)] * 2
-    assert len(world.messages(requests.Read)) == 1
+    assert world.reported_facts() == [CopyFailed(C1, reason)]
+    assert world.used_slots() == 2
+    world.send_order(make_fetch("a", C1))  # a repeated order does not restart the failed job
+    assert world.reported_facts() == [CopyFailed(C1, reason)] * 2
+    assert len(world.sent_messages(requests.Read)) == 1
 
 
-def test_a_passing_refusal_of_the_source_is_waited_out(world: NodeWorld) -> None:
-    world.order(fetch_of("a", C1))
-    token = world.messages(requests.Read)[-1].token
+def test_transient_refusal_by_source_retries_fetch(world: NodeHarness) -> None:
+    world.send_order(make_fetch("a", C1))
+    token = world.sent_messages(requests.Read)[-1].token
     world.step(requests.NodeRefused(N2, token, C9, Refusal("Overloaded")))
-    assert world.facts() == []
+    assert world.reported_facts() == []
     world.tick(50)
-    assert len(world.messages(requests.Read)) == 2
+    assert len(world.sent_messages(requests.Read)) == 2
 
 
-def test_a_source_that_never_answers_is_given_up(world: NodeWorld) -> None:
-    world.order(fetch_of("a", C1, deadline_ms=60_000))
+def test_fetch_from_silent_source_fails(world: NodeHarness) -> None:
+    world.send_order(make_fetch("a", C1, deadline_ms=60_000))
     for _ in range(10):
         world.tick(1_000)
-    assert world.facts() == [CopyFailed(C1, Reason.FAILED)]
-    assert len(world.messages(requests.Read)) == 10
+    assert world.reported_facts() == [CopyFailed(C1, Reason.FAILED)]
+    assert len(world.sent_messages(requests.Read)) == 10
 
 
-def test_a_deadline_ends_the_job_but_not_its_running_store(world: NodeWorld) -> None:
-    world.order(fetch_of("a", C1))
-    world.step(blocks_of(world, "a"))
+def test_expired_fetch_keeps_slots_until_write_ends(world: NodeHarness) -> None:
+    world.send_order(make_fetch("a", C1))
+    world.step(make_fetch_response(world, "a"))
     world.tick(5_000)
-    assert world.facts() == [CopyFailed(C1, Reason.DEADLINE)]
-    world.order(orders.Free(C1))
-    assert not world.running(ReleaseInstance)
+    assert world.reported_facts() == [CopyFailed(C1, Reason.DEADLINE)]
+    world.send_order(orders.Free(C1))
+    assert not world.pending_operations(ReleaseInstance)
     world.complete_all()
-    assert world.facts()[-1] == Freed(C1)
+    assert world.reported_facts()[-1] == Freed(C1)
 
 
-def test_wrong_bytes_from_the_source_never_become_readable(world: NodeWorld) -> None:
-    world.order(fetch_of("a", C1))
-    world.step(blocks_of(world, "b"))
+def test_fetch_of_wrong_data_fails_as_corrupt(world: NodeHarness) -> None:
+    world.send_order(make_fetch("a", C1))
+    world.step(make_fetch_response(world, "b"))
     world.complete_all()
-    assert world.facts() == [CopyFailed(C1, Reason.CORRUPT)]
+    assert world.reported_facts() == [CopyFailed(C1, Reason.CORRUPT)]
 
 
-def test_a_copy_comes_back_from_a_store(world: NodeWorld) -> None:
+def test_fetch_from_shared_store_restores_copy(world: NodeHarness) -> None:
     world.put(C9, "a")
-    world.order(orders.Spill(C2, spec_of("a"), manifest_of("a"), C9, STORE, 5_000))
+    world.send_order(orders.Spill(C2, make_spec("a"), manifest_of("a"), C9, STORE, 5_000))
     world.complete_all()
-    fetch = orders.Fetch(C1, spec_of("a"), manifest_of("a"), C2, STORE, Peer(""), Tier.DRAM, 5_000)
-    world.order(fetch)
-    world.complete(world.work(CloneInstance))
-    assert world.facts()[-1] == CopyDone(C1, manifest_of("a"))
-    world.step(read_of(C1, 1))
+    fetch = orders.Fetch(
+        C1, make_spec("a"), manifest_of("a"), C2, STORE, Peer(""), Tier.DRAM, 5_000
+    )
+    world.send_order(fetch)
+    world.complete_io(world.oldest_operation(CloneInstance))
+    assert world.reported_facts()[-1] == CopyDone(C1, manifest_of("a"))
+    world.step(make_read(C1, 1))
     # The block checksums are unknown, so all blocks are loaded to verify the manifest.
-    assert world.work(LoadBlocks).blocks == (0, 1)
+    assert world.oldest_operation(LoadBlocks).blocks == (0, 1)
     world.complete_all()
-    assert world.replies[-1][1].data == (content("a", 1),)
-    world.step(read_of(C1, 1))
-    assert world.work(LoadBlocks).blocks == (1,)
-    world.order(evolve(fetch, copy=C3, source=NodeName("no")))
-    assert world.facts()[-1] == CopyFailed(C3, Reason.FAILED)
+    assert world.replies[-1][1].data == (block_content("a", 1),)
+    world.step(make_read(C1, 1))
+    assert world.oldest_operation(LoadBlocks).blocks == (1,)
+    world.send_order(evolve(fetch, copy=C3, source=NodeName("no")))
+    assert world.reported_facts()[-1] == CopyFailed(C3, Reason.FAILED)
 
 
-def test_the_first_read_of_a_copy_from_a_store_loads_only_its_blocks(world: NodeWorld) -> None:
+def test_first_read_is_partial_if_store_gave_checksums(world: NodeHarness) -> None:
     world.put(C9, "a")
-    world.order(orders.Spill(C2, spec_of("a"), manifest_of("a"), C9, STORE, 5_000))
+    world.send_order(orders.Spill(C2, make_spec("a"), manifest_of("a"), C9, STORE, 5_000))
     world.complete_all()
-    world.order(
-        orders.Fetch(C1, spec_of("a"), manifest_of("a"), C2, STORE, Peer(""), Tier.DRAM, 5_000)
+    world.send_order(
+        orders.Fetch(C1, make_spec("a"), manifest_of("a"), C2, STORE, Peer(""), Tier.DRAM, 5_000)
     )
     step, checksums = world.step, world.node.state.copies[C9].checksums
     with patch.object(world, "step", lambda cloned: step(evolve(cloned, checksums=checksums))):
-        world.complete(world.work(CloneInstance))
-    world.step(read_of(C1, 1))
-    assert world.work(LoadBlocks).blocks == (1,)
+        world.complete_io(world.oldest_operation(CloneInstance))
+    world.step(make_read(C1, 1))
+    assert world.oldest_operation(LoadBlocks).blocks == (1,)
 
 
-def spill_of(name: str = "a", source: Any = C1) -> orders.Spill:
-    return orders.Spill(C2, spec_of(name), manifest_of(name), source, STORE, 5_000)
+def make_spill_order(name: str = "a", source: Any = C1) -> orders.Spill:
+    return orders.Spill(C2, make_spec(name), manifest_of(name), source, STORE, 5_000)
 
 
-def test_a_spill_guards_its_source_and_leaves_no_record(world: NodeWorld) -> None:
+def test_spill_guards_its_source_and_leaves_no_record(world: NodeHarness) -> None:
     world.put(C1, "a")
-    world.order(spill_of())
-    world.order(orders.Free(C1))
-    assert not world.running(ReleaseInstance)
-    world.complete(world.work(CloneInstance))
-    assert world.facts()[-1] == CopyDone(C2, manifest_of("a"))
+    world.send_order(make_spill_order())
+    world.send_order(orders.Free(C1))
+    assert not world.pending_operations(ReleaseInstance)
+    world.complete_io(world.oldest_operation(CloneInstance))
+    assert world.reported_facts()[-1] == CopyDone(C2, manifest_of("a"))
     assert C2 not in world.node.state.copies
     world.complete_all()
-    assert world.facts()[-1] == Freed(C1)
+    assert world.reported_facts()[-1] == Freed(C1)
 
 
 @pytest.mark.parametrize(
     ("source", "name", "reason"), [(C9, "a", Reason.LOST), (C1, "b", Reason.CORRUPT)]
 )
-def test_a_spill_without_its_source_fails(
-    world: NodeWorld, source: Any, name: str, reason: Reason
+def test_spill_without_valid_source_fails(
+    world: NodeHarness, source: Any, name: str, reason: Reason
 ) -> None:
     world.put(C1, "a")
-    world.order(spill_of(name, source))
-    assert world.facts()[-1] == CopyFailed(C2, reason)
-    world.order(orders.Free(C2))
-    assert world.facts()[-1] == Freed(C2)
+    world.send_order(make_spill_order(name, source))
+    assert world.reported_facts()[-1] == CopyFailed(C2, reason)
+    world.send_order(orders.Free(C2))
+    assert world.reported_facts()[-1] == Freed(C2)
 
 
-def test_a_spill_past_its_deadline_takes_its_late_object_away_again(world: NodeWorld) -> None:
+def test_expired_spill_deletes_its_late_object(world: NodeHarness) -> None:
     world.put(C1, "a")
-    world.order(spill_of())
-    clone = world.work(CloneInstance)
+    world.send_order(make_spill_order())
+    clone = world.oldest_operation(CloneInstance)
     world.tick(5_000)
-    assert world.facts()[-1] == CopyFailed(C2, Reason.DEADLINE)
-    world.order(spill_of())
-    assert world.facts()[-1] == CopyFailed(C2, Reason.DEADLINE)
-    world.complete(clone)
-    assert world.work(ReleaseInstance).instance == clone.target
+    assert world.reported_facts()[-1] == CopyFailed(C2, Reason.DEADLINE)
+    world.send_order(make_spill_order())
+    assert world.reported_facts()[-1] == CopyFailed(C2, Reason.DEADLINE)
+    world.complete_io(clone)
+    assert world.oldest_operation(ReleaseInstance).instance == clone.target
     world.complete_all()
     assert C2 not in world.node.state.copies
     assert [key for key in world.bytes if key[0] is Tier.REMOTE_SSD] == []
-    world.order(spill_of())
+    world.send_order(make_spill_order())
     # Each repeated order reports the failure again, without retrying the spill.
-    assert world.facts().count(CopyFailed(C2, Reason.DEADLINE)) == 3
-    assert not world.works
+    assert world.reported_facts().count(CopyFailed(C2, Reason.DEADLINE)) == 3
+    assert not world.operations
 
 
-def test_a_spill_that_finds_its_source_corrupt_has_lost_the_source(world: NodeWorld) -> None:
+def test_spill_of_corrupt_source_reports_source_lost(world: NodeHarness) -> None:
     world.put(C1, "a")
-    world.scribble(next(instances(world, C1)))
-    world.order(spill_of())
-    world.complete(world.work(CloneInstance))
-    assert world.facts()[-2:] == [CopyFailed(C2, Reason.CORRUPT), CopyLost(C1, Reason.CORRUPT)]
+    world.corrupt_blocks(next(instances_of(world, C1)))
+    world.send_order(make_spill_order())
+    world.complete_io(world.oldest_operation(CloneInstance))
+    assert world.reported_facts()[-2:] == [
+        CopyFailed(C2, Reason.CORRUPT),
+        CopyLost(C1, Reason.CORRUPT),
+    ]
 
 
-def test_a_freed_spill_is_told_once_its_object_is_gone(world: NodeWorld) -> None:
+def test_freed_spill_is_reported_after_object_deletion(world: NodeHarness) -> None:
     world.put(C1, "a")
-    world.order(spill_of())
-    world.order(orders.FreeObject(C2, STORE))
-    assert Freed(C2) not in world.facts()
-    world.refused(read_of(C2), "StaleCopy")
-    world.refused(requests.AbortWrite(WRITER, "t", C2), "StaleCopy")
+    world.send_order(make_spill_order())
+    world.send_order(orders.FreeObject(C2, STORE))
+    assert Freed(C2) not in world.reported_facts()
+    world.expect_refusal(make_read(C2), "StaleCopy")
+    world.expect_refusal(requests.AbortWrite(WRITER, "t", C2), "StaleCopy")
     world.complete_all()
-    assert world.facts()[-1] == Freed(C2)
+    assert world.reported_facts()[-1] == Freed(C2)
