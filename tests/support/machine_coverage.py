@@ -33,7 +33,7 @@ AREAS: Final[dict[str, tuple[str, ...]]] = {
     "transcripts": ("core/test_scenarios",),
     "directory": (
         "core/directory/test_transitions",
-        "core/directory/test_purge_requires_tenant_and_respects_purges_max",
+        "core/directory/test_limits",
         "core/directory/test_queries",
         "core/directory/test_creation",
         "core/directory/test_reconcile",
