@@ -99,10 +99,11 @@ def test_operations_on_one_copy_keep_order_across_tiers(
     put(memory, sample)
     executor = make_executor({Tier.DRAM: memory, Tier.SSD: gated_tier}, workers=3)
     executor.submit(make_clone_to_ssd(1, sample))
-    # Normally inline, but the clone still reads it.
+    # A DRAM release normally runs inline, but this one must wait for the clone that reads the
+    # instance.
     executor.submit(ReleaseInstance(2, sample.instance))
     executor.submit(ReleaseInstance(3, make_instance(sample.copy, Tier.SSD)))
-    # Another copy, so not queued.
+    # This release is for a different copy, so it does not wait for the clone.
     executor.submit(ReleaseInstance(4, make_instance(CopyId(0, 5, 0), Tier.SSD)))
     assert wait_for_completions(executor, 1) == [InstanceReleased(4, CopyId(0, 5, 0))]
     assert executor.poll() == []

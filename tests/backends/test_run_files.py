@@ -1,6 +1,7 @@
-"""Tests of run files: copies written to the SSD tier together share one file and one sync.
+"""Tests of batched SSD writes: copies that are written together share one file and one sync.
 
-Each copy can still be read, corrupted or released independently.
+Such a file is called a run file. Each copy in it can still be read, corrupted or released
+independently.
 """
 
 import errno
@@ -165,7 +166,8 @@ def test_writes_batch_behind_slow_sync_and_reads_pass(tier_set, monkeypatch):
         assert list(map(type, done)) == [BlocksLoaded]
         unblocked.set()
         poll_until(until=lambda _: not executor.pending)
-        assert len(syncs) == 4  # file and folder, for the first clone and for the other six
+        # Two syncs (file and folder) for the first clone, and two for the other six.
+        assert len(syncs) == 4
     finally:
         unblocked.set()
         executor.close()

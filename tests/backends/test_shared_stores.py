@@ -120,7 +120,9 @@ class TestCompressedFolder(SharedStoreChecks, FileTierConformance):
 
 @pytest.mark.parametrize("stalls_before", range(5))
 def test_late_deletion_never_removes_adopted_object(stalls_before, monkeypatch):
-    """This holds whichever request of a late deletion stalls."""
+    """The deletion, which comes from an earlier term, is stalled before each of its S3 requests in
+    turn.
+    """
     memory, requests, adopted = MemoryStore(), count(), []
     monkeypatch.setattr(objects, "S3Store", lambda *_, **__: memory)
     steward, late, other = (BucketStore("s3://bucket") for _ in range(3))

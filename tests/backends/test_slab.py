@@ -146,7 +146,7 @@ class AlwaysEqualChecksums(tuple[int, ...]):
 def run_interleaved(
     reader: Callable[[], Any], steps: list[Callable[[], None]], at: tuple[int, ...]
 ) -> tuple[Any, int]:
-    """Run `reader`, and run `steps[i]` before its line number `at[i]`.
+    """Run `reader`, and interrupt it with `steps[i]` after it has executed `at[i]` source lines.
 
     Return the reader's result and the number of lines that it executed.
     """

@@ -81,7 +81,7 @@ def test_only_first_commit_of_term_waits_for_ceiling(harness: CeilingHarness) ->
 def test_purge_is_durable_before_commit_returns(harness: CeilingHarness) -> None:
     purged = (PURGES, "('t', '')", Purged("t", ""))
     harness.store._renew_at_revision = 0
-    harness.commit(1)  # leaves another write in flight
+    harness.commit(1)  # leaves a background write of the ceiling in flight
     assert harness.commit(2, purged) is Outcome.DONE
     assert harness.inner.load()[PURGES] == {purged[1]: purged[2]}
     harness.inner.full = True
@@ -168,7 +168,9 @@ def test_folder_marks_survive_failed_ceiling_write(harness: CeilingHarness) -> N
 
 
 def test_ceiling_store_loads_as_empty_restore(harness: CeilingHarness) -> None:
-    """Both an in-memory and a persistent directory can start from this state."""
+    """A directory can start from the loaded state, whether it keeps its metadata in memory or on
+    disk.
+    """
     tables = harness.store.load()
     assert tables[RESTORED] == {SELF_KEY: Restored(HEADROOM)}
     state = Directory.load(tables)

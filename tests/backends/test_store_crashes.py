@@ -59,9 +59,9 @@ def test_killed_writer_keeps_confirmed_commits_whole(tmp_path: Path) -> None:
 
 @pytest.mark.processes
 def test_file_size_limit_refuses_commits_without_loss(tmp_path: Path) -> None:
-    """Case C92, with a file size limit instead of a full disk.
+    """A file size limit stands in for a full disk (case C92).
 
-    A short write has no error number of its own.
+    The limit causes a short write, for which the system reports no specific error number.
     """
     assert run_store_process("fill", tmp_path / "s", 400_000) == [
         "NOT_DONE StoreError True",
@@ -127,7 +127,7 @@ def small_disk() -> Iterator[Path]:
 
 
 def test_commits_fail_on_full_disk_until_space_is_freed(small_disk: Path) -> None:
-    """Covers case C92 on a real file system."""
+    """Fill a real file system, instead of simulating a full disk (case C92)."""
     (small_disk / "ballast").write_bytes(bytes(300_000))
     store = LmdbStore(small_disk / "s", KIT_SCHEMA)
     done = 0

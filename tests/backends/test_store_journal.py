@@ -49,7 +49,8 @@ def test_full_journaled_store_keeps_confirmed_commits(tmp_path):
             is Outcome.DONE
         ):
             confirmed += 100
-    assert confirmed > 1_000  # commits continued after a journal fold failed for lack of space
+    # Commits continued after the journal could not be merged for lack of space.
+    assert confirmed > 1_000
     with LmdbStore(tmp_path, SCHEMA, **limits) as store:
         assert len(store.load()["rows"]) == confirmed
 

@@ -182,7 +182,9 @@ def test_block_runs_keep_order_and_size_limit(
 
 
 def test_loaded_blocks_are_sent_without_another_copy() -> None:
-    """Loaded blocks are sent without another copy only once, and only all together and in order."""
+    """Sending avoids a memory copy only the first time, and only if all loaded blocks are sent
+    together and in order.
+    """
     tier, sample = DramTier(4), make_sample(1, (100, 4_096, 60), slots=(0, 1, 2), tier=Tier.DRAM)
     TierConformance.put(tier, sample)
     _, data = tier.load(sample.instance, sample.spec, (0, 1, 2))

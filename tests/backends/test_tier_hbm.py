@@ -44,7 +44,7 @@ class TestHbmTier(TierConformance):
 
 
 class DelayedCopyEngine(CpuCopyEngine):
-    """A copy engine that defers its copies until `held` is cleared."""
+    """A copy engine that defers its memory transfers until `held` is cleared."""
 
     def __init__(self) -> None:
         self.waiting: list[Callable[[], Any]] = []
@@ -75,7 +75,9 @@ def test_blocks_larger_than_staging_are_copied_in_parts(monkeypatch: pytest.Monk
 
 
 def test_release_waits_for_in_flight_device_copy() -> None:
-    """The release is queued behind the copy, so that its slots are not reused while it runs."""
+    """The release waits for the GPU transfer, so that the slots are not reused during the
+    transfer.
+    """
     engine = DelayedCopyEngine()
     tier, sample = HbmTier(8, engine=lambda: engine, device="cpu"), make_hbm_sample(1)
     executor = ThreadedExecutor({Tier.HBM: tier})

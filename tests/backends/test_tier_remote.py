@@ -1,5 +1,6 @@
-"""Tests of a shared store in a folder that several processes use, with only a steward to clean
-up.
+"""Tests of a shared store in a folder that several processes use.
+
+Only the steward cleans up the folder.
 """
 
 import subprocess

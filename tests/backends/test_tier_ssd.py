@@ -399,6 +399,6 @@ def test_kill_at_any_step_leaves_whole_copy_or_none(tmp_path: Path) -> None:
         tier.close()
     tier.close()
     # A kill before `create` leaves nothing. A kill before any of the next eight steps (4 writes,
-    # read-back, header, sync, rename) leaves a part file. A kill before the directory sync leaves
+    # read-back, header, sync, rename) leaves a temporary file. A kill before the folder sync leaves
     # the published copy.
     assert outcomes == [(1, ())] + [(1, ("c0.2.0.part",))] * 8 + [(2, ())]

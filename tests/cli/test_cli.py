@@ -170,7 +170,9 @@ def test_help_and_version_work_without_a_cluster(standalone_cli: Cli) -> None:
 
 
 def test_refusals_map_to_exit_codes() -> None:
-    """The code is 3, unless no peer was reached (4) or the process was superseded (5)."""
+    """A refusal exits with code 3, unless no peer was reached (4) or the process was superseded
+    (5).
+    """
     for reason in REFUSALS:
         code = exit_code(Refusal(reason), definite=False)
         assert code in (3, 4, 5), reason
@@ -315,6 +317,7 @@ def retry_until_accepted(cli: Cli, *arguments: str) -> CliResult:
     """
 
     def attempt() -> CliResult | None:
+        """Run the command once. Return its result, or None if it must be retried."""
         result = cli(*arguments, code=None)
         return result if result.code == 0 else None
 

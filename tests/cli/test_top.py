@@ -44,8 +44,9 @@ REPORT = StatusReport((NODE,), 2, 7, 13, 0, "s", (), holders=HOLDERS)
 
 
 def make_summary(report: StatusReport = REPORT) -> ClusterSummary:
-    """Summarize a minute with a slow SSD and, each second, 3 hits, a miss, a move and 2
-    refusals.
+    """Summarize one simulated minute with a slow SSD.
+
+    Each second has 3 hits, 1 miss, 1 move and 2 refusals.
     """
     window = SummaryWindow()
     directory, node = Stats(), Stats()

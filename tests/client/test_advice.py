@@ -144,8 +144,8 @@ def post_completion(url: str, prompt: str) -> bytes:
 
 
 def count_cached_characters(policy: str) -> int:
-    """Return the cached characters after 7 conversations of 6 requests each, routed to two
-    engines.
+    """Route 7 conversations of 6 requests each to two engines, and return how many prompt
+    characters were cache hits.
     """
     engine_a, engine_b = make_engine(), make_engine()
     with (

@@ -93,7 +93,9 @@ def test_cancelled_async_connect_closes_the_late_connection() -> None:
 def test_cancelled_read_waits_for_writes_to_its_buffer(
     is_local: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Covers a copy from shared memory and a copy from a node's response."""
+    """The buffer is filled from shared memory in one case, and from a node's response in the
+    other.
+    """
     copying, proceed = threading.Event(), threading.Event()
 
     def blocking_copy(*_: Any) -> None:
@@ -171,7 +173,7 @@ def test_async_and_blocking_clients_have_the_same_methods() -> None:
     def public_names(kind: type) -> set[str]:
         return {name for name in vars(kind) if not name.startswith("_")}
 
-    # asyncio uses tasks instead of these methods.
+    # The asyncio client lacks these methods, because its callers use tasks instead.
     threads_only = {"fileno", "ended", "submit_put", "submit_get", "submit_get_into"}
     assert public_names(Connection) == public_names(AsyncConnection) | threads_only
 

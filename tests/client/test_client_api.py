@@ -124,8 +124,8 @@ def test_interrupt_during_verification_releases_the_pin(
 def test_interrupt_during_submission_releases_the_pin(
     harness: ConnectionHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The caller releases the GIL while waking the client thread, so the interrupt arrives
-    there.
+    """The interrupt arrives while the caller wakes the client thread, because the caller releases
+    the GIL at that point.
     """
     wake = harness.wire.wake
 

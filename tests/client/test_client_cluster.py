@@ -176,7 +176,9 @@ def test_shared_memory_hits_are_reported_on_close(cluster: LocalCluster, cache: 
 def test_client_never_reads_a_group_that_it_evicted(
     cluster: LocalCluster, cache: Connection
 ) -> None:
-    """Holds even though the paused node has not received the order to free the copy."""
+    """The read fails even though the paused node has not yet received the order to free the
+    copy.
+    """
     key = make_key("evicted local")
     cache.put_cache(key, make_blocks("evicted local"), node="n1")
     cache.get_cache(key)
@@ -197,9 +199,10 @@ def count_node_mappings() -> int:
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_close_unmaps_node_memory(cluster: LocalCluster) -> None:
-    """A forked child has no mapping either.
+    """A forked child does not inherit the mapping either.
 
-    Mapped memory is never freed, and a restarted node allocates the same amount again.
+    A leftover mapping would keep a dead node's memory allocated, while the restarted node allocates
+    the same amount again.
     """
     key, baseline = make_key("mapped"), count_node_mappings()
     with connect(cluster.endpoint) as cache:

@@ -87,7 +87,9 @@ def test_local_cache_supports_the_connection_api() -> None:
 
 
 def test_wrong_field_type_fails_only_its_own_call() -> None:
-    """Above all, a bytes or integer prefix hash would name different groups in each process."""
+    """A prefix hash of type bytes or int must be rejected, because it would give a different group
+    ID in each process.
+    """
     with pinfold.LocalCache(dram="1MiB") as cache:
         for prefix in (b"a hash", 7):
             with pytest.raises(MisuseError, match=r"Key\.prefix: expected str"):
@@ -97,9 +99,10 @@ def test_wrong_field_type_fails_only_its_own_call() -> None:
 
 
 def test_wake_after_close_writes_to_no_reused_descriptor(tmp_path: Path) -> None:
-    """A thread may submit just before another closes the cache, and wake it just after.
+    """One thread may submit a call just before another closes the cache, and wake the loop just
+    after.
 
-    By then the wake-up descriptor's number may belong to another file.
+    By then the number of the wake-up descriptor may belong to another file.
     """
     cache = pinfold.LocalCache(dram="1MiB")
     cache.close()

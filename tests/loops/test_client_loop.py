@@ -150,7 +150,7 @@ def test_abandoned_holds_are_released_even_when_closing(body: Any, closing: bool
 
 
 def test_releasing_holds_after_shutdown_does_not_raise() -> None:
-    """Closing the session releases the hold instead."""
+    """After shutdown, the hold is released by the closing of the session instead."""
     harness = ClientHarness()
     pinned = harness.run_until_done(harness.loop.submit(Do(commands.Pin(GROUP))))
     harness.loop.shut_down()

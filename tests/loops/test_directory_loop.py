@@ -152,7 +152,9 @@ def test_directory_checks_fencing_after_full_disk() -> None:
 
 
 def test_unknown_commit_during_recovery_ends_the_term() -> None:
-    """The commit with the unknown outcome is the one that starts a new term after a full disk."""
+    """After a full disk, the directory starts a new term, and that term's first commit has an
+    unknown outcome.
+    """
     harness = DirectoryHarness()
     harness.store.inject(*[Fault.REFUSED] * Driver.COMMIT_TRIES, Fault.UNKNOWN_LOST)
     harness.problems = [Problem(A, "BadBytes", "no message")]
@@ -178,9 +180,9 @@ def test_uncommitted_hold_is_not_reported_in_status() -> None:
 
 
 def test_directory_without_stored_term_refuses_changes() -> None:
-    """A Create probes the full store, and both its commit and the next term's commit fail.
+    """While the store is full, a `Create` fails to commit, and so does the start of the next term.
 
-    Answering a query in between must not make the directory accept changes again.
+    Answering a query afterwards must not make the directory accept changes again.
     """
     harness = DirectoryHarness()
     harness.run_iteration(OPEN_SESSION)

@@ -58,7 +58,9 @@ def test_unanswered_heartbeat_is_resent_to_standbys():
 
 
 def test_directory_is_unreachable_only_if_all_addresses_are():
-    """The return of any one address resets the circuit breakers of all addresses."""
+    """When any one address becomes reachable again, the circuit breakers of all addresses are
+    reset.
+    """
     network = FakeNetwork()
     network.lost = "b"
     assert network.wire.unreachable() == []

@@ -53,7 +53,10 @@ def tenant_isolation(node_machine):
 
 
 def test_deferred_requests_are_served_in_class_order(tenant_isolation):
-    """Each call serves one slice, in class order, until the remaining requests are overdue."""
+    """Each `take_deferred` call returns a limited batch, highest traffic class first.
+
+    Once the remaining requests are overdue, they are all returned together.
+    """
     requests = [
         Read("a", "1", LOW, (0,)),
         Read("n2", "2", HIGH, (0,), True),
@@ -111,7 +114,7 @@ def test_storage_io_ranks_by_class_then_by_tenant(node_machine, tenant_isolation
 
 def test_io_runs_by_deadline_and_bulk_waits_for_reads():
     disk, unblocked = MemoryTier(), Event()
-    # A release shares the read queue, so this blocks the reads.
+    # Releases use the same queue as reads, so a blocked release also blocks the reads.
     disk.release = lambda _instance: unblocked.wait(20)
     with closing(ThreadedExecutor({Tier.SSD: disk}, workers=1)) as executor:
         executor.urgency = lambda job: (60_000 * job.job, job.job == 9)

@@ -108,7 +108,10 @@ def test_hbm_latency_is_reported_as_the_device_stage() -> None:
 
 
 def test_move_latency_is_never_the_bottleneck() -> None:
-    """No caller waits for a move. Without reads, there is no hit rate either."""
+    """No caller waits for a move, so its latency is ignored.
+
+    The test performs no reads, so no hit rate is reported either.
+    """
     stats = Stats()
     stats.record_latency("process.move", 9_000_000)
     assert [step.step for step in compute_stage_latencies({"directory": stats.flatten()})] == [

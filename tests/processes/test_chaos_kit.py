@@ -1,4 +1,4 @@
-"""Each fault of `ChaosCluster` takes effect, spares the other processes, and heals.
+"""Each fault of `ChaosCluster` takes effect, leaves other processes unaffected, and can be undone.
 
 Only lower bounds on time are asserted.
 """

@@ -46,7 +46,9 @@ CREATE = commands.Create(commands.Spec(group_id(KEY), KEY, (4,)))
 
 @pytest.fixture(autouse=True)
 def disable_clock_based_ids(monkeypatch):
-    """Scripted messages name incarnations in advance, so IDs must not derive from the clock."""
+    """Make IDs independent of the clock, because the scripted messages contain fixed incarnation
+    numbers.
+    """
     monkeypatch.setattr("pinfold.processes.directory.floor_at", lambda _now: 0)
 
 
@@ -113,7 +115,9 @@ class RecordingStore(MemoryStore):
         return outcome
 
     def open_counted(self) -> "RecordingStore":
-        """Return this store as if it had been opened again."""
+        """Simulate opening the store: count the call, reopen the store after the first call, and
+        return it.
+        """
         self.opened += 1
         if self.opened > 1:
             self.reopen()
@@ -271,7 +275,7 @@ def test_status_includes_directory_process_counters() -> None:
 
 
 def test_overloaded_directory_sheds_pins_but_accepts_unpins() -> None:
-    """Shed commands do not use up their sequence numbers."""
+    """A command that is refused because of overload does not use up its sequence number."""
     pins = [make_command(n, PIN) for n in range(2, 12)]
     exempt = [
         make_command(1, UNPIN),
@@ -295,7 +299,7 @@ def test_overloaded_directory_sheds_pins_but_accepts_unpins() -> None:
     )
     assert all(response.answer.refusal.retry_after_ms > 0 for response in overloaded)
     answered = [response for _, response in wire.sent if getattr(response, "sequence", 0) == 1]
-    # The unpin was applied, so its sequence number is used.
+    # The unpin was applied, so it has used up its sequence number.
     assert [response.answer.refusal.reason for response in answered] == ["UnknownHold"]
     assert any(
         isinstance(getattr(response, "answer", None), answers.KeptAlive)
@@ -453,7 +457,7 @@ def test_superseded_directory_exits_with_code_5() -> None:
     exit_code, log_text = run_directory(store, wire)
     assert exit_code == 5
     assert wire.sent == []
-    assert store.opened == 1  # the directory does not try to reclaim the store
+    assert store.opened == 1  # the directory does not reopen the store to start another term
     assert "term 7 has claimed this store" in log_text
 
 

@@ -94,9 +94,10 @@ def test_node_accepts_a_custom_disk_tier_and_store(tmp_path: Path) -> None:
 
 
 def join_cluster(loop: NodeLoop, cluster: str, *marked: NodeName) -> None:
-    """Deliver the directory's cluster ID, after a stale response that the node must ignore.
+    """Send the node a stale response that it must ignore, and then the directory's cluster ID.
 
-    `marked` names the node and stores whose folders the directory expects to have a mark.
+    `marked` names the node and the stores whose folders the directory expects to contain a mark
+    file.
     """
     (directory,) = loop.machine.config.directories
     for boot, name in (("an earlier one", "c0"), (loop.machine.boot, cluster)):
@@ -231,9 +232,10 @@ def test_ssd_tier_stays_open_for_a_running_worker(tmp_path: Path) -> None:
 
 
 def test_node_registers_before_verifying_disk_contents(tmp_path: Path) -> None:
-    """Verifying a large disk first could take so long that the directory gives the node up.
+    """Verifying a large disk first could take so long that the directory declares the node's copies
+    lost.
 
-    The first read detects corruption instead.
+    Corruption is detected by the first read instead.
     """
     sample = make_sample(1)
     with open_node(tmp_path) as (loop, disk, _):
@@ -324,7 +326,8 @@ def test_stopping_node_flushes_memory_within_its_time_limit(after: int, lost: in
     )
     assert 0 in (loop.run_once() for _ in range(1_000))
     assert len(list_memory_only_copies(world.node.state)) == lost
-    assert wire.sent[-1].last  # the final heartbeat frees the node's name
+    # The final heartbeat lets another process register under the node's name.
+    assert wire.sent[-1].last
 
 
 def test_stopped_node_leaves_no_worker_threads(

@@ -136,7 +136,7 @@ def test_copied_local_cache_opens_with_stale_metadata(tmp_path):
         with pinfold.LocalCache("1MiB", "4MiB", tmp_path / "cache") as cache:
             cache.put_cache(make_cache_key(name), [name.encode()])
         shutil.copytree(tmp_path / "cache" / part, tmp_path / "copy" / part)
-    time.sleep(0.6)  # each opening reserves half a second's worth of revisions
+    time.sleep(0.6)  # each time the cache opens, it reserves revisions for the next half second
     with pinfold.LocalCache("1MiB", "4MiB", tmp_path / "copy") as cache:
         assert [
             bytes(cache.get_cache(make_cache_key(name)).data[0]) for name in ("first", "second")

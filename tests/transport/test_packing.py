@@ -1,6 +1,7 @@
-"""Tests that `Packer` matches the plain form for every message and record type.
+"""Tests that `Packer` agrees with the reference `pack` and `unpack` for every message and record
+type.
 
-The two must also agree on mutated input.
+The two implementations must also agree on mutated input.
 """
 
 from collections.abc import Iterator

@@ -243,8 +243,8 @@ def test_silent_server_fails_only_after_unanswered_hello() -> None:
     assert link.on_welcome("1", 0)
     link.on_activity(50)
     assert link.take_due_hello("me", 50 + LIMITS.heartbeat_ms - 1) is None
-    # This process stalled for a long time. It sent no Hello, so the server has not failed to
-    # respond.
+    # Simulate a long stall of this process. The link sent no Hello during the stall, so the
+    # server's silence does not count as a timeout.
     late = 50 + 10 * LIMITS.heartbeat_timeout_ms
     assert link.detect_timeout(late) is None
     assert link.take_due_hello("me", late) == Hello("me", "1")

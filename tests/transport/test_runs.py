@@ -1,4 +1,8 @@
-"""Tests of write runs: borrowed buffers, receiver-chosen destinations and shared memory regions."""
+"""Tests of batched zero-copy writes (`WriteRun`).
+
+They cover buffers borrowed from the caller, destinations that the receiver chooses, and shared
+memory regions.
+"""
 
 import os
 from pathlib import Path

@@ -33,8 +33,9 @@ from tests.support.zmq_harness import (
 
 @pytest.mark.parametrize("wires", ["near"], indirect=True)
 def test_proxied_address_uses_no_direct_socket(wires: Callable[..., Any]) -> None:
-    """A different address may be a tunnel or a fault-injecting proxy, which must not be
-    bypassed.
+    """If the client dials an address other than the server's own, it must not open a direct socket.
+
+    That address may be a tunnel or a fault-injecting proxy, which a direct socket would bypass.
     """
     server, client, other = (
         wires(ServerWire),

@@ -197,8 +197,9 @@ def test_server_counts_malformed_frames_and_continues(
             dealer.send_multipart(frames)
         poll_until(server, until=lambda _: sum(server.counters.problems.values()) == len(bad))
         assert set(server.counters.problems) == {"BadBytes"}
-        # Send an orphan payload frame, a frame of the wrong size, a message that another head
-        # interrupts, and a message with an unrelated message between its frames.
+        # Send four kinds of bad input: a payload frame without a header, a frame of the wrong size,
+        # a message that another header interrupts, and a message with an unrelated message between
+        # its frames.
         dealer.send(pack_part_header(1, 9) + b"x")
         dealer.send(head)
         dealer.send(pack_part_header(1, 1) + b"too short")

@@ -427,7 +427,7 @@ def count_symmetries(file: WorldFile) -> int:
 
 
 def test_shipped_worlds_have_no_symmetry() -> None:
-    """Symmetry reduction would therefore save nothing."""
+    """No shipped world is symmetric, so symmetry reduction would not shrink any search."""
     twins = TINY.replace("a = [", 'z = ["create g at n1"]\nb = ["create g at n1"]\na = [')
     assert count_symmetries(parse_world("twins", twins)) > 1
     twin_nodes = TINY.replace(

@@ -9,7 +9,7 @@ from pinfold.verify.mutants.patching import Patcher
 
 ORIGINAL_MAY_TAKE_EFFECT = sequencing.may_take_effect
 MUTANTS = {
-    # Only the model checker is known to kill this one (specs/explorer.md).
+    # Only the model checker is known to detect this mutant (see specs/explorer.md).
     "a sealed put surely failed": (
         "client_put_cancelled",
         "failed definitely",

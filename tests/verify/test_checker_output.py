@@ -129,7 +129,10 @@ def test_liveness_trace_marks_start_of_cycle() -> None:
 
 
 def scenario_steps(result: WorldResult) -> list[str]:
-    """Return the steps of the counterexample's scenario, without header, output or final `rest`."""
+    """Return the steps of the counterexample's scenario file.
+
+    The header, the expected output and the final `rest` command are left out.
+    """
     lines, is_script = [], True
     for line in result.scenario.splitlines():
         is_script = line != "----" and (is_script or not line)

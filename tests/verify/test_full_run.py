@@ -1,4 +1,6 @@
-"""The model checker's deep run: saved results, their invalidation, the results page, and topics."""
+"""The model checker's deep run: saved results, their invalidation, the results page, and which
+topics (faults and features) the worlds cover.
+"""
 
 from __future__ import annotations
 
@@ -230,7 +232,10 @@ def test_checker_reports_only_topics_that_world_covers(world: str, topics: set[s
 
 
 def test_shipped_worlds_cover_every_topic() -> None:
-    """`make explore` lists uncovered topics. Partial searches of these worlds cover them all."""
+    """Even partial searches of these worlds cover every topic (a fault or feature to exercise).
+
+    `make explore` lists any topic that is not covered.
+    """
     names = (
         "client_dies",
         "deposed_directory",
@@ -267,7 +272,9 @@ def test_deep_worlds_report_no_false_eviction(world, states):
 
 
 def test_checker_workers_exit_with_their_parent() -> None:
-    """Workers exit even if the parent is killed; otherwise an abandoned run continues for hours."""
+    """The subprocesses exit even if the parent is killed. Otherwise an abandoned search would
+    continue for hours.
+    """
     script = (
         "import os, time\nfrom pinfold.verify.workers import make_worker_pool\n"
         "pool = make_worker_pool(1)\n"

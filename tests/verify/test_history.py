@@ -164,8 +164,8 @@ def test_separate_clocks_check_only_per_client_order() -> None:
 
 
 def test_history_allows_stale_term_only_for_unaware_query() -> None:
-    """A deposed directory may answer a query, but not a command or a client that saw a newer
-    term.
+    """A superseded directory may answer a query, but only from a client that has not seen a newer
+    term. It may never answer a command.
     """
     stale = locate_op((5, 6), 12, 7, client="c")
     assert check_ops(locate_op((1, 2), 14, 7, term=2), stale).status == "ok"
@@ -459,8 +459,9 @@ def test_sorting_rules_agree_with_exhaustive_search(history: History) -> None:
 
 
 def test_generated_histories_cover_both_verdicts() -> None:
-    """Both verdicts occur often in `test_sorting_rules_agree_with_exhaustive_search`, which runs
-    first.
+    """The random histories must include many valid ones and many invalid ones.
+
+    The counts come from `test_fast_ordering_rules_agree_with_exhaustive_search`, which runs first.
     """
     if sum(VERDICT_COUNTS.values()):
         assert min(VERDICT_COUNTS.values()) > 50, VERDICT_COUNTS

@@ -1,4 +1,6 @@
-"""Recording of notifications that the directory sends unasked, as promised by a `Create`."""
+"""Recording of the notifications that a `Create` subscribes to, which the directory may send before
+the client's `Await`.
+"""
 
 from __future__ import annotations
 
@@ -17,8 +19,10 @@ GROUP, SPEC = group_id_of("A"), make_spec("A")
 
 
 def test_promised_notification_is_recorded_from_its_create() -> None:
-    """The response may be sent before the `Await`, so it may be older than state that other clients
-    saw before the `Await`.
+    """The directory may send the notification before the client sends its `Await`.
+
+    The notification may then be older than what other clients saw before the `Await`, so the
+    recorded operation must start at the `Create`.
     """
     await_ = commands.Await(Peer("client/a"), "t1", "readable", GROUP)
     create = commands.Command(

@@ -217,7 +217,7 @@ def test_same_seed_records_same_history() -> None:
 
 
 def test_history_can_be_taken_incrementally() -> None:
-    """Runs that are too long to keep in memory need this."""
+    """Reading the history in pieces is needed for runs that are too long to keep in memory."""
     pieces, whole = RecordedRun(5), RecordedRun(5)
     taken = []
     for _ in range(3):
@@ -250,8 +250,8 @@ def test_recorder_does_not_change_the_run() -> None:
 
 
 def test_late_command_of_previous_process_is_not_applied() -> None:
-    """The command gets no response, and arrives after the next process has resumed the session
-    name.
+    """The old process's command arrives after a new process has opened a session with the same
+    name. The command gets no response.
     """
     cluster = EmbeddedCluster(EmbeddedConfig(nodes=("n1",)))
     cluster.advance(500)
@@ -332,7 +332,9 @@ def pick_op(history: History, wanted: Callable[[Op], bool]) -> tuple[int, Op]:
 
 
 def inject_stale_read(history: History) -> History:
-    """Answer a query from a state that a client had seen superseded before the query began."""
+    """Corrupt the history so that a query returns state that a client already knew to be outdated
+    when the query began.
+    """
 
     def is_superseded(op: Op) -> bool:
         earlier = (
@@ -350,7 +352,9 @@ def inject_stale_read(history: History) -> History:
 
 
 def inject_old_epoch(history: History) -> History:
-    """Answer a pin with an epoch that other clients had seen superseded."""
+    """Corrupt the history so that a pin returns an epoch that other clients already knew to be
+    outdated.
+    """
 
     def has_shared_epoch(op: Op) -> bool:
         return any(

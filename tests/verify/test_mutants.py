@@ -1,4 +1,7 @@
-"""Tests of the kill matrix: its registry, its oracles, its forked jobs and its verdicts."""
+"""Tests of the kill matrix, which records which checks detect which mutants.
+
+They cover the mutant registry, the test oracles, the forked jobs and the verdicts.
+"""
 
 from __future__ import annotations
 
@@ -40,13 +43,14 @@ from tests.mutation.guards import load_guards
 
 ROOT = Path(__file__).resolve().parents[2]
 QUICK_MUTANT = "evicts_ignore_refs"
-"""A mutant that its killers detect quickly."""
+"""A mutant that its recorded checks detect quickly."""
 RULES_WITH_SOURCE_EDITS = {"Purge"}
 """The protocol rules whose mutants are in tests/mutation/guards.toml instead."""
 LAST_RATIONALE = "Paused directory"
-"""The last row of specs/why.md that needs a mutant.
+"""The title of the last entry in specs/why.md that needs a mutant.
 
-The rows down to it describe failures that violate an invariant, leak, block or retry forever.
+The entries up to this one describe failures that violate an invariant, leak, block or retry
+forever.
 """
 
 
@@ -204,7 +208,9 @@ def make_fake_check(name: str, driver: str, oracle: str, is_broken: Any) -> Chec
 
 
 def replay_with_check(check: Check) -> list[str]:
-    """Return the fast run's problems for a mutant whose killers are a working check and `check`."""
+    """Replay two checks against one mutant, a working check and `check`, and return the reported
+    problems.
+    """
     mutant = load_mutants()[model.epoch_never_rises.name]
     shipped = transitions.with_new_epoch
     good = make_fake_check("good", "a", "a.py", lambda: transitions.with_new_epoch is not shipped)
@@ -258,7 +264,9 @@ def test_verdict_lists_survivors_and_idle_checks() -> None:
 
 
 def test_saved_killers_are_independent_pairs() -> None:
-    """`make mutants` checks that every mutant has such a pair."""
+    """Only the saved pairs are examined here. `make mutants` checks that every mutant has a pair of
+    independent checks that kill it.
+    """
     killers = fast.load_killers()
     assert [
         name for name, (first, second) in killers.items() if not are_independent(first, second)

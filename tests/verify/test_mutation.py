@@ -197,8 +197,9 @@ def test_mutation_configuration_names_existing_files() -> None:
 
 
 def test_guard_edits_apply_and_their_tests_exist() -> None:
-    """`make mutants` runs the guards. This test quickly detects a guard whose source line
-    changed.
+    """Detect quickly when a source line that `guards.toml` edits has changed.
+
+    The mutants themselves run in `make mutants`.
     """
     suite_sources = "".join(path.read_text() for path in (ROOT / "pinfold/testing").glob("*.py"))
     for guard in load_guards().values():

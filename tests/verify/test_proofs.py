@@ -54,7 +54,7 @@ def test_each_obligation_has_contracts_with_functions() -> None:
         obligations.all_contracts()
     )
     for contract in obligations.all_contracts():
-        # CrossHair reads the source text.
+        # The contract must be in the source text, because CrossHair reads it from there.
         text = inspect.getsource(getattr(contract_functions, contract.function))
         assert text.count("    pre: ") == 2
         call = f'invariant_holds("{contract.breaks}", ' if contract.breaks else "postcondition("

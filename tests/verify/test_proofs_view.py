@@ -1,6 +1,7 @@
-"""The proofs reason about views; these tests tie views to real records, `ledger` and invariants.
+"""Tests that tie the proofs to real records, `ledger` and the invariants.
 
-A result proved for every view then holds for every record, because:
+The proofs reason about views: fixed-size abstractions of a record. A result proved for every view
+holds for every record, because:
 
 - A record that satisfies the invariants has only views that satisfy the preconditions.
 - A transition in the ledger is the same transition in each view.
@@ -59,14 +60,16 @@ BY_STATE = {
     for state in State
 }
 PINNING_EVENTS = (On.PIN, On.CREATE)
-"""Events after whose transition `step()` takes a pin on the affected copy."""
+"""The events for which `step()` pins the affected copy after applying the transition."""
 
 TransitionCase = tuple[Transition, Record, Copy, dict[str, Any], Facts]
 
 
 @st.composite
 def transition_cases(draw: st.DrawFn) -> TransitionCase:
-    """Generate a transition, a record in its source state, an eligible copy, and the facts."""
+    """Generate a transition, a record in its source state, an eligible copy, and the transition's
+    inputs (`Facts`).
+    """
     transition = draw(st.sampled_from(TRANSITIONS))
     record = draw(any_record(transition.state))
     eligible = affected_copy_candidates(transition, record)
@@ -217,7 +220,8 @@ def test_random_walk_transitions_satisfy_the_proofs(
     observer = TransitionObserver()
     monkeypatch.setattr(ledger, "apply_transition", observer)
     walk = DirectoryWalk(7, **WORLDS[world])
-    # Many steps, because a restarted node is unreachable for a lease and little happens meanwhile.
+    # Run many steps, because a restarted node is unreachable for a whole lease period, during which
+    # little happens.
     walk.run(3_000)
     walk.settle()
     assert sum(observer.transition_counts.values()) > 100, observer.transition_counts

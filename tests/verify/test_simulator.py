@@ -94,8 +94,9 @@ def test_simulation_fails_if_required_fault_never_occurs(monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize(("seed", "profile"), [(20, "storm"), (35, "mixed")])
 def test_loaded_state_is_durable_if_first_commit_fails(seed: int, profile: str) -> None:
-    """A commit with unknown outcome took effect. The restarted directory loaded it, and its own
-    first commit, of the leases, failed too.
+    """A commit with an unknown outcome took effect, and the restarted directory loaded it.
+
+    The restarted directory's first commit, which writes the leases, then failed too.
     """
     assert_passed(run_plan(make_plan(seed, steps=150, profile=profile)))
 
@@ -109,7 +110,9 @@ def test_duplicate_response_cannot_revive_released_guard() -> None:
 
 
 def test_content_adopted_first_is_not_assumed_newest():
-    """A client reads the adopted copy while an unregistered node holds a newer one."""
+    """A client reads an adopted copy while a node that has not registered yet has newer content for
+    the same group.
+    """
     assert_passed(simulate(112, steps=150, profile="shipped"))
 
 

@@ -115,7 +115,7 @@ def test_leader_without_input_resigns_for_a_standby(monkeypatch, nodes, standbys
         }
     )
     loop.run_once.side_effect = [None] * 99 + [0]
-    # The directory counts each of these 60-second stalls as one second.
+    # Each loop iteration stalls for 60 seconds, but the directory counts it as only one second.
     monkeypatch.setattr(standby, "boot_time_s", lambda: 60 * loop.run_once.call_count)
     with suppress(StoreFenced):
         standby.ElectedDirectory._run_leader_loop(

@@ -108,7 +108,8 @@ def test_ha_cluster_survives_each_kind_of_failure():
             cluster.wait_until(lambda: is_key_accepted(cluster, early))
             time_failover(cluster, workload, "pause")
             assert "write 1MiB/s" in run_cluster_command(cluster, "limits")
-            # Revoke the key as if from another host: the directories' own file still lists it.
+            # Revoke the key as if from another host, so that the directories' local allowlist file
+            # still lists the key.
             run_cluster_command(
                 cluster,
                 "keys",
@@ -267,7 +268,10 @@ def test_deployment_files_and_keys_configure_a_standby(etcd_server, tmp_path):
 
 @pytest.mark.nightly
 def test_writes_resume_after_etcd_quota_runbook(tmp_path):
-    """Queries continue at the quota. The runbook's steps are compact, defrag and disarm."""
+    """Queries still work while etcd is at its storage quota.
+
+    Writes resume after the documented recovery steps: compact, defragment and disarm the alarm.
+    """
     with EtcdServer(tmp_path, quota=2**21) as private_server:
         values = VALUES | {"etcd.endpoints": private_server.urls[0], "etcd.quota": "2MiB"}
         with ChaosCluster(ClusterOptions(("n1",), values=values)) as cluster:

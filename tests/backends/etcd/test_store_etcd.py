@@ -104,7 +104,8 @@ class TestEtcdStore(StoreConformance):
     def put(self, store, *writes):
         super().put(store, *writes)
         if store._fold_thread is not None:
-            # Otherwise the fold's memory would be attributed to the next scan.
+            # Wait for the background thread that folds the journal into the records. Otherwise the
+            # memory that it allocates would be attributed to the next scan.
             store._fold_thread.join()
 
     def usurp(self, store, term):
@@ -123,9 +124,10 @@ class TestEtcdStore(StoreConformance):
             )
 
     def test_a_commit_is_not_done_without_a_sync(self):
-        """etcd's equivalent of a sync is a quorum.
+        """In etcd, a commit is durable once a quorum has it.
 
-        One frozen member is bypassed; two leave the outcome unknown.
+        With one of three members frozen, a commit succeeds. With two frozen, its outcome is
+        unknown.
         """
         with EtcdServer(self.folder, members=3) as three, open_and_claim(three.client()) as store:
             three.processes[store.etcd._member].send_signal(signal.SIGSTOP)
@@ -135,9 +137,10 @@ class TestEtcdStore(StoreConformance):
             assert commit_record(store, 2, 2) is Outcome.UNKNOWN
 
     def test_a_killed_writer_leaves_whole_commits(self):
-        """The writer is a new process, because gRPC does not survive a fork.
+        """Run the writer as a new process, because gRPC does not survive a fork.
 
-        Each commit has several parts, and the journal is folded continuously.
+        Each commit is split over several requests, and the journal is continuously folded into the
+        records.
         """
         for kill in range(3):
             with subprocess.Popen(
@@ -154,7 +157,7 @@ class TestEtcdStore(StoreConformance):
 
 @pytest.mark.parametrize("applied", [False, True])
 def test_timed_out_commit_is_applied_exactly_once(etcd_server, applied):
-    """This holds even if the original request reaches etcd late."""
+    """The commit is applied once even if its timed-out request reaches etcd late."""
     late = []
     with open_and_claim(etcd_server.client()) as store:
         lose_response(store.etcd, lambda send: (late.append(send), applied and send()))
@@ -208,7 +211,9 @@ def test_large_key_range_is_read_completely_in_slices(etcd_server, monkeypatch):
 
 @pytest.mark.parametrize("compacted", [False, True])
 def test_standby_reloads_only_after_compaction(etcd_server, compacted):
-    """Until then the standby catches up incrementally, even across journal folds."""
+    """Until etcd compacts its history, the standby reads only new changes, even if the journal has
+    been folded into the records meanwhile.
+    """
     with (
         open_and_claim(etcd_server.client()) as leader,
         EtcdStore(leader.etcd, KIT_SCHEMA) as standby,
