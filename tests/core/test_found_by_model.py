@@ -31,9 +31,9 @@ GROUP = PUT.spec.group
 
 @pytest.mark.parametrize("fault", [Fault.UNKNOWN_LOST, Fault.UNKNOWN_DONE])
 def test_directory_starts_after_interrupted_term_claim(fault: Fault) -> None:
-    """A start that dies after claiming a term at the store leaves no record of that term.
+    """A directory that crashes just after claiming a term at the store leaves no record of it.
 
-    A next start that chose the same term would be fenced by its predecessor's claim.
+    If the next directory chose the same term, the earlier claim would fence it off.
     """
     cluster = EmbeddedCluster(EmbeddedConfig())
     cluster.settle()
@@ -50,10 +50,9 @@ def test_directory_starts_after_interrupted_term_claim(fault: Fault) -> None:
 
 
 def test_waiter_for_replaced_copy_gets_gone() -> None:
-    """A node with an expired lease seals a copy that has been replaced.
+    """A node whose lease has expired seals a copy, but another writer has rewritten the group.
 
-    The old writer must not receive "readable" just because the group is readable: the group has
-    another writer's data.
+    The first writer must not receive "readable", because the group has the other writer's data.
     """
     world = DirectoryHarness(N1, N2)
     old = world.create("A", N1).copy
@@ -96,7 +95,7 @@ def make_open_script(**changes: object) -> ClientHarness:
 
 
 def test_client_releases_hold_reported_as_lost() -> None:
-    """The directory keeps a lost hold until it is released, or else for the whole session."""
+    """The directory keeps a lost hold's record until the client releases it or the session ends."""
     script = make_open_script()
     hold = acquire_pin(script)
     script.advance(3_500)
@@ -124,9 +123,9 @@ def test_hold_reported_lost_early_ends_with_session() -> None:
 
 
 def test_idle_session_still_releases_lost_hold() -> None:
-    """The renewal that reports a lost hold may come so late that the session counts as idle.
+    """A lease renewal that reports a lost hold may arrive after the session has become idle.
 
-    The release of the hold must still be sent.
+    The client must still send the release of that hold.
     """
     script = make_open_script()
     hold = acquire_pin(script)
@@ -184,7 +183,7 @@ def test_late_pin_for_released_request_leaves_no_hold() -> None:
 
 
 def test_request_release_ends_inherited_holds() -> None:
-    """Holds inherited from a previous process are released even if their sequence is higher."""
+    """A previous process's holds are released even if they have higher sequence numbers."""
     script = ClientHarness(session_name="s")
     script.call("over", Do(commands.ReleaseRequest("r")))
     lines = [
@@ -202,7 +201,7 @@ def test_request_release_ends_inherited_holds() -> None:
 
 
 def test_abandoned_named_session_is_closed_before_reuse() -> None:
-    """Otherwise the session would be resumed with holds that the client has forgotten."""
+    """Otherwise the client would resume the session, with holds that it no longer tracks."""
     script = make_open_script(session_name="s", background_ms=2_000)
     hold = acquire_pin(script)
     script.call("back", Do(commands.Unpin(hold)), 500)
@@ -229,7 +228,7 @@ def test_await_without_copy_id_waits_for_the_group() -> None:
 
 
 def test_running_release_retry_requests_no_early_tick() -> None:
-    """While a retry runs, its time lies in the past and must not cause a tick after every tick."""
+    """A running retry's scheduled time lies in the past, which must not cause endless ticks."""
     node = NodeHarness()
     node.register()
     node.put(make_copy_id(1), "A")

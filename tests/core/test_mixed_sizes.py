@@ -1,5 +1,6 @@
-"""With very different block sizes, a node can still allocate all space that the directory counts as
-free.
+"""Test that very different block sizes do not fragment a node's memory.
+
+The node must be able to allocate all space that the directory counts as free.
 """
 
 from random import Random

@@ -51,9 +51,7 @@ def reported_shortfalls(world: NodeHarness) -> list[int]:
 
 
 def make_node_with_full_disk() -> NodeHarness:
-    """Return a node whose DRAM is above the high watermark and whose demotion found the SSD
-    full.
-    """
+    """Return a node that tried to demote a copy from DRAM, and found its SSD full."""
     world = NodeHarness(make_config(dram=8, ssd=8))
     world.register()
     for number in range(1, 5):
@@ -112,7 +110,7 @@ def test_node_below_group_size_reports_real_capacity():
         world.put(make_copy_id(number), "g")
     world.complete_io(world.oldest_operation(CloneInstance))
     world.fail_io(world.oldest_operation(CloneInstance), Reason.NO_SPACE)
-    # 16 slots in DRAM and 2 on disk, minus the scaled reserve.
+    # The usable capacity is 16 slots in DRAM plus 2 on disk, minus a slot kept in reserve.
     assert world.node.config.capacity - reported_shortfalls(world)[-1] == 17
 
 
@@ -138,9 +136,10 @@ def test_failed_demotion_records_shortfall_per_tier() -> None:
 
 
 def test_shortfall_clears_with_each_inventory() -> None:
-    """Each inventory period clears the shortfall, because no write would detect new space.
+    """The node resets its shortfall periodically, because no write would discover new disk space.
 
-    The directory respects the reduced capacity, so memory never fills and nothing is demoted.
+    The directory respects the reduced capacity, so memory never fills and nothing is written to
+    disk.
     """
     world = make_node_with_full_disk()
     world.complete_all()

@@ -356,8 +356,9 @@ def test_property_holds_for_symbolic_examples(wanted: Property) -> None:
 
 @pytest.mark.nightly
 def test_symbolic_backend_finds_rare_bug(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A bug that overfills a bucket at one rate in a million passes `PATHS` random examples, and
-    fails as many symbolic ones.
+    """Symbolic examples find a bug that the same number of random examples misses.
+
+    The injected bug overfills a token bucket at only one refill rate in a million.
     """
     real_bucket_level = pacing.bucket_level
 

@@ -139,7 +139,7 @@ def make_scripted_model(
 class ModelReplay:
     """A replay of a state machine's transcript, line by line.
 
-    `lines` holds the output that has not been taken yet.
+    `lines` buffers the output until the caller collects it.
     """
 
     def __init__(

@@ -194,7 +194,8 @@ class ClientModel(RecordingMachine):
             self.cluster.end_session(session)
 
     def step(self, event: Any) -> None:
-        self.harness.step(event)  # also audits the client, and rejects a second reply to a call
+        # Also checks the client's invariants, and that no call gets two replies.
+        self.harness.step(event)
         self.collect_outputs()
 
     def collect_outputs(self) -> None:
@@ -234,7 +235,7 @@ class ClientModel(RecordingMachine):
     def check_applied_at_most_once(self) -> None:
         if hasattr(self, "cluster"):
             for request, times in self.cluster.applied.items():
-                # A put or get may use several commands.
+                # Only a put or a get may apply more than one command under the same request name.
                 assert times <= 1 or request.startswith(("put", "get")), request
 
     def check_final_state(self) -> None:

@@ -54,7 +54,9 @@ FAILURES = st.sampled_from([Reason.FAILED, Reason.CORRUPT, Reason.LOST, Reason.N
 
 
 class RestartableNodeHarness(NodeHarness):
-    """A harness that tracks published SSD files, so that a restart can discard all other data."""
+    """A node harness that tracks complete SSD files, the only local data that survives a
+    restart.
+    """
 
     def __init__(self, config: NodeConfig, boot: str) -> None:
         super().__init__(config, boot)
@@ -84,7 +86,9 @@ class NodeModel(RecordingMachine):
         self.copies = 0
         self.tokens = 0
         self.contents: dict[CopyId, tuple[str, int]] = {}
-        """The content name and block count ordered for each copy. No other content may be read."""
+        """The expected content name and block count of each copy. Reads must return only this
+        content.
+        """
         self.complete_copies: dict[CopyId, None] = {}
         """The copies that the node has reported as sealed or done."""
         self.may_be_refused: dict[CopyId, None] = {}
@@ -387,9 +391,10 @@ class NodeModel(RecordingMachine):
     @precondition(lambda self: self.harness.node.state.copies)
     @rule(sure=st.integers(0, 3))
     def restart(self, sure: int) -> None:
-        """Restart the node, which loses volatile tiers and unfinished files, if `sure` is 0.
+        """Crash and restart the node if `sure` is 0, losing its memory and unfinished files.
 
-        If `sure` is 3, request a graceful stop instead. The node must keep serving.
+        If `sure` is 3, ask for a graceful stop, during which the node must keep serving. Other
+        values do nothing.
         """
         if sure == 3:
             self.harness.step(events.EndAsked())

@@ -35,7 +35,7 @@ def test_first_command_opens_session_with_sequence_one() -> None:
 
 
 def test_sequence_numbers_follow_call_order() -> None:
-    """Numbers follow the call order, and `low` is the lowest unanswered number."""
+    """Sequence numbers follow the call order, and `low` is the lowest one still unanswered."""
     harness = ClientHarness(batch_max=1)
     for call in range(4):
         harness.call(call, Do(commands.Ref(GROUP)))
@@ -163,7 +163,7 @@ def test_too_large_refusal_cancels_sequence_number() -> None:
     assert harness.failure_reason("x") == "TooLarge"
     cancel = harness.take_command(commands.Cancel)
     assert cancel.sequence == command.sequence
-    # The sequence number was used, so the refusal is repeated.
+    # The directory had used the sequence number, so it answers `Cancel` with the same refusal.
     harness.refuse_command(cancel, "TooLarge")
     assert not harness.client.state.numbers
 

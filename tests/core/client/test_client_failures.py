@@ -52,7 +52,7 @@ def put_and_get_with_fault(
             harness.cancel("put")
             harness.cancel("get")
     run_until_idle(harness, cluster)
-    # The next renewal reports lost holds.
+    # Wait for the next lease renewal, whose response lists the lost holds.
     harness.advance(harness.client.state.session.lease_ms // 3)
     run_until_idle(harness, cluster)
     values = [reply.value for reply in harness.replies.values() if isinstance(reply, Done)]

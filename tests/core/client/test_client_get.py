@@ -301,7 +301,7 @@ def test_waiting_get_pins_again_after_move(policy: MovePolicy) -> None:
     )
     harness.advance(30)
     again = harness.take_command(commands.Pin)
-    assert again.sequence == 2  # a retry after a response needs a new sequence number
+    assert again.sequence == 2  # retrying a refused command needs a new sequence number
     harness.answer_command(again, make_pinned(again, PUT))
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
     assert isinstance(harness.replies["x"], Done)
@@ -331,7 +331,8 @@ def test_get_replicates_stored_group_to_near_node() -> None:
     harness.call("x", GetGroup(GROUP, near=NodeName("n1")))
     harness.answer_locate(PUT, address=Peer(""))
     harness.open_session()
-    replicate = harness.take_command(commands.Replicate)  # the store keeps its copy
+    # Replicating leaves the shared store's copy in place.
+    replicate = harness.take_command(commands.Replicate)
     assert replicate.body == commands.Replicate(GROUP, NodeName("n1"))
     harness.answer_command(replicate, answers.ReplicaAccepted(GROUP, CopyId(0, 8, 0), 8))
     query = harness.take_message(commands.Await)
@@ -380,7 +381,7 @@ def test_pin_on_store_copy_is_released_before_load() -> None:
 
 
 def test_store_load_keeps_retrying_while_node_is_full() -> None:
-    """`NoSpace` from the preferred node uses no attempt, so only the deadline ends the wait."""
+    """A `NoSpace` refusal does not count as an attempt, so the get retries until its deadline."""
     harness = ClientHarness(route_attempts=2)
     harness.call("x", GetGroup(GROUP, near=NodeName("n1")))
     for attempt in range(6):
@@ -532,5 +533,6 @@ def test_local_only_mode_skips_pin_if_directory_is_silent() -> None:
     harness.advance(300)
     harness.step(make_blocks(harness.take_message(requests.Read), PUT))
     assert isinstance(harness.replies["y"], Done)
-    harness.answer_command(pin, make_pinned(pin, PUT))  # the pin was granted after all
+    # The directory grants the pin only after the get has completed.
+    harness.answer_command(pin, make_pinned(pin, PUT))
     expect_unpin(harness)

@@ -334,7 +334,7 @@ def test_older_route_does_not_replace_newer_route(newest: tuple[int, int]) -> No
 
 
 def test_dropped_route_still_rules_out_older_copies() -> None:
-    """The dropped route's revision remains the lower bound for reading a local copy."""
+    """After dropping a route, the client still rejects local copies older than the route's copy."""
     harness = ClientHarness()
     harness.call("q", GetGroup(PUT_GROUP))
     harness.answer_query(
@@ -388,8 +388,8 @@ def test_stale_copy_is_rejected_during_concurrent_step(
 ) -> None:
     """Another thread may call `is_copy_current` during a step, and must never accept an old copy.
 
-    If `interleaving` is 0, the check runs after each change that the step makes. Otherwise the step
-    runs before that lookup of the check.
+    If `interleaving` is 0, `is_copy_current` runs after each change that the step makes. If it is
+    n, the whole step runs just before the nth dictionary lookup in `is_copy_current`.
     """
     old, moved = CopyId(0, 5, 0), answers.MoveAccepted(PUT_GROUP, CopyId(0, 12, 0), 12, False, 12)
     harness = ClientHarness()

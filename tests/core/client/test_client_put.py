@@ -60,7 +60,7 @@ def acknowledge_write(harness: ClientHarness) -> requests.Write:
 def notify_outcome(
     harness: ClientHarness, create: commands.Command, outcome: str = "readable", revision: int = 9
 ) -> None:
-    """Send the directory's notification of the outcome that the `Create` asked to await."""
+    """Send the directory's notification that the copy reserved by `create` is readable or gone."""
     harness.answer_query(
         create.body.promise, answers.Awaited(GROUP, outcome, 1, 5, Reason.NONE), revision=revision
     )
@@ -352,9 +352,9 @@ def test_put_attempts_on_unresponsive_node_are_bounded() -> None:
 
 
 def test_retried_create_names_node_to_avoid() -> None:
-    """An unreachable node cannot receive an `AbortWrite` either.
+    """A node that the client cannot reach cannot receive an `AbortWrite` either.
 
-    Without `avoid`, the next attempt would wait for the first one until the deadline.
+    Without the `avoid` field, the retry would wait for the abandoned write until the deadline.
     """
     harness = ClientHarness(put_attempts=2, node_attempts=1)
     harness.call("x", PUT, timeout_ms=30_000)
@@ -373,7 +373,8 @@ def test_retried_create_names_node_to_avoid() -> None:
         revision=7,
     )
     harness.advance(100)
-    third = harness.take_command(commands.Create)  # joining the old write used no attempt
+    # Waiting for the abandoned write did not count as an attempt.
+    third = harness.take_command(commands.Create)
     assert third.body.avoid == N1
     accept_create(harness, third)
     harness.take_message(requests.Write)
@@ -460,7 +461,7 @@ def test_create_granted_after_cancel_is_aborted() -> None:
 
 
 def test_abort_is_sent_once_node_breaker_allows_it() -> None:
-    """Otherwise the next attempt would join the abandoned write and wait until its deadline."""
+    """Otherwise the put's next attempt would wait for the abandoned write until its deadline."""
     harness, create = start_put(breaker=BreakerLimits(failures=1, pause_ms=1_000))
     harness.step(PeerUnreachable(NODE))
     accept_create(harness, create)

@@ -152,7 +152,7 @@ def test_superseded_directory_cannot_resume_old_session() -> None:
 
 
 def test_resuming_named_session_inherits_its_holds() -> None:
-    """The client replaces the newest session of that name, and learns its holds."""
+    """The client replaces the newest session with its session name, and takes over the holds."""
     harness = ClientHarness(session_name="job")
     harness.call("x", Do(commands.Ref(GROUP)))
     first = harness.take_message(commands.OpenSession)
@@ -175,7 +175,10 @@ def test_resuming_named_session_inherits_its_holds() -> None:
 
 
 def test_replaced_engine_joins_session_to_release_holds() -> None:
-    """Releasing holds is often a replaced engine's last act. Its successor must be unaffected."""
+    """An engine that a new process has replaced may still release its holds before it exits.
+
+    Doing so must not end the new process's session.
+    """
     harness = ClientHarness(session_name="job")
     harness.call("x", Do(commands.Pin(PUT_GROUP)))
     harness.open_session(7)

@@ -239,7 +239,10 @@ def test_unreadable_copy_is_adopted_once_verified(restored_world: DirectoryHarne
 
 
 def test_failed_copy_is_freed_instead_of_awaited(restored_world: DirectoryHarness) -> None:
-    """A failed copy resembles a temporarily unreadable one: both are RESERVED without slots."""
+    """A failed copy must not be mistaken for a temporarily unreadable one.
+
+    An inventory lists both as RESERVED with zero slots.
+    """
     restored_world.register(N2, ready=False)
     restored_world.send_inventory(
         N2,
@@ -318,7 +321,7 @@ def test_unrecorded_store_objects_are_sought_and_adopted(restored_world: Directo
 
 
 def test_one_scan_seeks_all_unrecorded_objects(restored_world: DirectoryHarness) -> None:
-    """Each scan lists the whole store, so seeking a few at a time would take hours."""
+    """Each scan lists the whole store, so identifying a few objects per scan would take hours."""
     restored_world.register(N1)
     restored_world.advance(1_000)
     objects = tuple([CopyId(0, 1, number) for number in range(1_000)])

@@ -1,4 +1,7 @@
-"""Hot chains, balancing and synchronous copies, on the real state machines in virtual time."""
+"""Replication of frequently read chains, load balancing, and puts with several copies.
+
+The tests run the real state machines in virtual time.
+"""
 
 from collections import Counter
 
@@ -93,7 +96,7 @@ def test_tenant_sees_only_its_own_hot_chains(hot_cluster):
 
 
 def test_replicas_made_in_one_step_have_distinct_revisions(hot_cluster):
-    """The proofs distinguish copy IDs by revision alone."""
+    """The formal proofs assume that no two copy IDs have the same revision."""
     copies = hot_cluster.state.group_of
     assert {copy.ordinal for copy in copies} == {0, 1}
     assert len({copy.revision for copy in copies}) == len(copies)

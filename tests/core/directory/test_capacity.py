@@ -47,7 +47,7 @@ def test_crossing_high_watermark_requests_immediate_tick() -> None:
 
 
 def test_space_being_released_counts_toward_eviction_goal() -> None:
-    """FREEING copies still count as used, so each `Tick` could otherwise evict as much again."""
+    """FREEING copies still count as used space, but must not cause more evictions on each tick."""
     world = DirectoryHarness(N1, capacity=10, high=800, low=500)
     for name in "ABCDEFGHI":
         world.put(name)
@@ -254,7 +254,9 @@ def test_nothing_is_evicted_unless_enough_can_be_freed() -> None:
 
 
 def test_eviction_picks_node_that_can_free_enough() -> None:
-    """This holds even if the client prefers the other node and that node is less full."""
+    """The choice is the same even if the client prefers the other node, and that node is less
+    full.
+    """
     for preferred in (N1, N2, ""):
         world = DirectoryHarness(N1, N2, capacity=4, high=1000, low=1000)
         for name in "ABC":

@@ -1,4 +1,4 @@
-"""Run `check_walk`, which applies every event to every shape of a group's record."""
+"""Apply every event to every combination of a group's state and copies (see `check_walk`)."""
 
 from __future__ import annotations
 
@@ -6,5 +6,5 @@ from tests.support.check_walk import SHAPES, VARIATIONS, check_all_combinations
 
 
 def test_events_in_every_record_shape_keep_invariants() -> None:
-    """The walk also checks that a refused event changes nothing."""
+    """`check_all_combinations` also verifies that a refused event changes nothing."""
     assert check_all_combinations() > 60 * len(SHAPES) * len(VARIATIONS)

@@ -1,4 +1,7 @@
-"""Creating, joining, sealing and aborting the write of a group (see Writes in protocol.md)."""
+"""The start, completion and abort of a group's write, and concurrent writers.
+
+See Writes in protocol.md.
+"""
 
 from __future__ import annotations
 
@@ -249,7 +252,9 @@ def test_absent_copy_of_recreated_group_never_regains_ownership(world: Directory
 
 
 def test_move_never_reuses_copy_with_older_content(world: DirectoryHarness) -> None:
-    """A pinned old copy at the target has other bytes, so the move must transfer (BYTES-1)."""
+    """The move's target node has a pinned copy with older data, so the move must copy the new data
+    (BYTES-1).
+    """
     old = world.put("A")
     hold = world.pin("A")
     world.move_and_commit("A", N2, allow_pinned=True)
@@ -385,7 +390,7 @@ def test_recreating_absent_group_requires_space(moving: bool) -> None:
 
 @pytest.mark.parametrize("condition", ["lapsed", "draining", "too small"])
 def test_unusable_preferred_node_does_not_block_eviction(condition: str) -> None:
-    """Otherwise nothing could be freed at that node, and the client would retry forever."""
+    """Evicting at the unusable node would free nothing, and the client would retry forever."""
     world = DirectoryHarness(N1, N2, capacity=4, high=1000, low=1000)
     for name in ("A", "B"):
         world.put(name, N1, 2)

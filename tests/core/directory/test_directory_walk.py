@@ -72,7 +72,7 @@ def test_readable_groups_survive_metadata_loss(seed: int, backed_up: bool) -> No
 
 
 def test_random_walks_cover_moves_losses_and_expiries() -> None:
-    """A walk without commits, aborts, losses, returning nodes and ended sessions is vacuous."""
+    """The random walks prove little unless they include moves, lost copies and lease expiries."""
     totals: dict[str, int] = {}
     for seed in range(4):
         walk = DirectoryWalk(seed, restarts=False)

@@ -169,7 +169,7 @@ def test_ttl_evicts_expired_then_least_recently_used() -> None:
         ("recompute_cost", False),
         ("priority", False),
         ("locality", False),
-        ("last_access_ms", False),  # a later access is less cold
+        ("last_access_ms", False),  # a more recent access makes eviction less likely
     ],
 )
 def test_each_cost_factor_affects_eviction_unless_weight_is_zero(
@@ -223,7 +223,7 @@ def test_parent_of_held_child_is_evicted_after_all_leaves() -> None:
 
 def test_pick_victims_terminates_on_parent_cycle() -> None:
     ring = [make_candidate(1, children=1), make_candidate(2, children=1)]
-    # A cycle must not cause a hang.
+    # Make the two groups each other's parent, which must not cause an endless loop.
     ring[0].parent, ring[1].parent = make_group_id(2), make_group_id(1)
     assert eviction_order("lru", ring) == [1, 2]
 

@@ -31,7 +31,7 @@ FEW, MANY = 60, 240
 
 
 class FullHarness(DirectoryHarness):
-    """A world whose node n1 is full with `count` groups, each pinned if `held`.
+    """A directory harness whose node n1 is full with `count` groups, each pinned if `held`.
 
     Invariant checks are off, as in production.
     """
@@ -137,7 +137,8 @@ def test_eviction_batch_cost_is_independent_of_node_size(policy: str) -> None:
     for count in (FEW, MANY):
         world = FullHarness(count, high=500, low=100, eviction=policy)
         assert len(world.state.unranked) <= 8
-        ranking.rebuild_ranks(world.state, world.config)  # the same backlog at both sizes
+        # Rank all groups now, so that neither size has more ranking work pending.
+        ranking.rebuild_ranks(world.state, world.config)
         line_counts.append(
             max(
                 count_executed_lines(lambda world=world: world.step_unchecked(Tick()))
@@ -151,7 +152,7 @@ def test_eviction_batch_cost_is_independent_of_node_size(policy: str) -> None:
 def test_large_inventory_is_reconciled_in_batches() -> None:
     """A node with many copies does not block the directory, and is ready after the last batch.
 
-    The older inventory does not undo a change to a copy between two batches.
+    If a copy changes between two batches, the now outdated inventory does not undo the change.
     """
     world = DirectoryHarness(N1, N2, housekeeping_items=2)
     names = "ABCDEFGH"
@@ -197,7 +198,7 @@ def test_node_cannot_register_until_lease_expiry_is_processed() -> None:
 
 
 def test_holds_of_ended_session_are_released_in_batches() -> None:
-    """The release continues after a directory restart."""
+    """The directory continues to release the holds after it restarts."""
     world = DirectoryHarness(N1, housekeeping_items=2)
     for name in NAMES:
         world.put(name)

@@ -1,4 +1,7 @@
-"""Symptoms steer placement, spills and scans, but never leave the cluster without a target."""
+"""Health problems that nodes report steer placement, spills and scans away from those nodes.
+
+Unhealthy nodes are still used if there is no alternative.
+"""
 
 import pytest
 

@@ -132,7 +132,7 @@ def test_batched_eviction_cannot_bypass_holds(world: DirectoryHarness, kind: str
 
 
 def test_refusal_names_hold_taken_earlier_in_same_batch(world: DirectoryHarness) -> None:
-    """A batch's first refusal looks up the holders; holds taken after it must be found too."""
+    """The directory looks up holds at a batch's first refusal, but must find later holds too."""
     world.put("A")
     copy = world.put("B")
     world.pin("A")

@@ -107,8 +107,8 @@ def set_zero_capacity(world: DirectoryHarness) -> None:
 
 
 CORRUPTIONS: dict[str, tuple[str, str, Callable[[DirectoryHarness], object]]] = {
-    # Case name -> (invariant ID, message pattern, function that corrupts the state).
-    # The copies of A are, by index: 0 source, 1 replica, 2 target.
+    # Case name -> (invariant ID, message pattern, function that corrupts the state). Group A has
+    # three copies: the move's source at index 0, a replica at 1 and the move's target at 2.
     "two authorities": (
         "COPY-2",
         "2 authoritative",
@@ -314,7 +314,8 @@ def test_reviving_freeing_copy_is_violation() -> None:
 def test_every_directory_invariant_has_failing_case() -> None:
     """Coverage is counted by invariant ID, not by check function.
 
-    The single-state check of OWN-1 can fail only together with COPY-2, which is checked first.
+    `check_single_owner` (OWN-1) has no case here, because any state that fails it fails the earlier
+    COPY-2 check first.
     """
     raised = {case[0] for case in (*CORRUPTIONS.values(), *REGRESSIONS.values())}
     directory_checks = {

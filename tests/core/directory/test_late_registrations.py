@@ -33,7 +33,9 @@ def send_register(
 
 
 def expected_name_taken(world: DirectoryHarness, boot: str) -> orders.NameTaken:
-    """Build the `NameTaken` that `boot` should receive about the current holder of n1's name."""
+    """Build the `NameTaken` that a node process with ID `boot` should get when registering as
+    n1.
+    """
     holder, lease_ms = world.state.nodes[N1], world.config.node_lease_ms
     notice = orders.NameTaken(0, world.state.meta.term, N1, boot, holder.incarnation)
     if holder.alive:
@@ -54,7 +56,7 @@ def expected_name_taken(world: DirectoryHarness, boot: str) -> orders.NameTaken:
 def test_delayed_register_of_dead_boot_changes_nothing(
     world: DirectoryHarness, lease_expired: bool, over: str
 ) -> None:
-    """This holds for a boot that never registered too, and after the current lease has expired."""
+    """The boot may never have registered, and the current node's lease may have expired."""
     first = world.incarnation_of(N1)
     copy = world.put("A", N1)
     world.register(N1, "b2")
@@ -85,7 +87,9 @@ def test_new_boot_learns_old_incarnation_and_replaces_it(world: DirectoryHarness
 
 
 def test_node_name_cannot_be_taken_during_lease(world: DirectoryHarness) -> None:
-    """The live node keeps its name and copies, whatever the new boot gives in `over`."""
+    """The live node keeps its name and copies, whichever incarnation the new process asks to
+    replace.
+    """
     copy = world.put("A", N1)
     before = world.state.copy()
     for over in (0, world.incarnation_of(N1)):
@@ -162,7 +166,9 @@ def test_node_retries_register_with_holder_incarnation() -> None:
 
 
 def test_new_node_retries_register_only_after_holder_lease() -> None:
-    """A delayed renewal within the first observed lease does not prove the holder alive."""
+    """A lease renewal seen during the first lease may be delayed, so the old node may still be
+    dead.
+    """
     world = NodeHarness(boot="b2")
     world.tick()
     world.step(orders.NameTaken(0, 1, N1, "b2", 7, Peer("node/other"), 1_000, 3_000, 900))
@@ -180,7 +186,9 @@ def test_new_node_retries_register_only_after_holder_lease() -> None:
 
 
 def test_new_node_stops_if_name_holder_is_alive() -> None:
-    """The holder sent a message after the end of the lease that the new node first observed."""
+    """The node that has the name renewed its lease after the first observed lease would have
+    ended.
+    """
     world = NodeHarness(boot="b2")
     world.tick()
     world.step(orders.NameTaken(0, 1, N1, "b2", 7, Peer("node/other"), 1_000, 3_000))

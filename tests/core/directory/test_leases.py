@@ -1,7 +1,8 @@
 """Leases across directory restarts.
 
-A restart persists each lease's expiry, the holder's next message deletes that record, and later
-restarts do not extend it (see "Directory restart and restore" in protocol.md).
+A restart persists the expiry time of each lease, so that further restarts do not extend it. The
+next message from the session or node deletes that record (see "Directory restart and restore" in
+protocol.md).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Folder marks: a node cannot register another cluster's data, and a missing disk is not new.
+"""Marks stop a node from registering another cluster's data, or treating a missing disk as new.
 
 See "Node leases and rejoining" in protocol.md.
 """
@@ -19,7 +19,7 @@ DISK = (TierFill(Tier.DRAM, 8), TierFill(Tier.SSD, 8))
 
 @pytest.fixture
 def world() -> DirectoryHarness:
-    """A world whose node n1 and shared store predate marks, restarted as cluster c1."""
+    """A directory restarted as cluster c1, whose node n1 and shared store have no marks yet."""
     world = DirectoryHarness(N1, stores=10)
     world.cluster = "c1"
     world.restart()

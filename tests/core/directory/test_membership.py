@@ -91,7 +91,9 @@ def test_peers_get_peer_gone_when_node_is_replaced(world: DirectoryHarness) -> N
 
 
 def test_peer_gone_is_resent_while_heartbeats_list_peer(world: DirectoryHarness) -> None:
-    """`PeerGone` may be lost, so each heartbeat lists the peers that still own guards."""
+    """`PeerGone` may be lost, so each heartbeat lists the peer nodes that still have guards
+    there.
+    """
     old = world.incarnation_of(N1)
     current = world.register(N1, "b2")
     world.restart()

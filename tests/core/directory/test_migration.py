@@ -378,7 +378,9 @@ def test_move_and_replica_commands_refuse_unknown_group(world: DirectoryHarness)
 
 
 def test_incoming_copy_records_incarnation_of_its_node(world: DirectoryHarness) -> None:
-    """Reports from a later incarnation concern another registration. A shared store has none."""
+    """The incarnation distinguishes reports from a later registration. For a shared store it is
+    0.
+    """
     world.put("A")
     world.put("B")
     move = world.start_move("A")

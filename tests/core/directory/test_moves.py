@@ -195,7 +195,7 @@ def test_cancel_policy_aborts_move_and_reads_source(world: DirectoryHarness) -> 
 
 @pytest.mark.parametrize("case", ["the target", "nothing known", "a leaving group"])
 def test_refused_pin_does_not_cancel_move(world: DirectoryHarness, case: str) -> None:
-    """Check REFUSE-1 for the only command with two effects: canceling a move and pinning."""
+    """A refusal changes nothing (REFUSE-1), even for a `Pin` that would also cancel a move."""
     world.put("A")
     if case == "a leaving group":
         world.ref("A")

@@ -95,7 +95,7 @@ def test_power_of_two_picks_less_loaded_of_two_nodes(ascending: bool) -> None:
     drawn = Counter(
         place_copy(cluster, 1, PLACEMENTS["power_of_two"], number=n) for n in range(4_000)
     )
-    # The node with load rank i wins 4 - i of the ten pairs: those with a fuller node.
+    # Of the ten possible pairs, the node with load rank i wins the 4 - i that have a fuller node.
     assert drawn[NodeName(by_load[4])] == 0
     for i in range(4):
         assert drawn[NodeName(by_load[i])] == pytest.approx(400 * (4 - i), rel=0.15)
@@ -121,8 +121,8 @@ def test_placement_fails_without_capacity_or_nodes() -> None:
 
 
 def test_splitmix_matches_reference_outputs() -> None:
-    # The first outputs of the reference generator for seed 1234567. Its state advances by the
-    # golden gamma.
+    # The expected values are the reference SplitMix64's first outputs for seed 1234567. That
+    # generator adds the constant `gamma` to its state for each output.
     gamma = 0x9E3779B97F4A7C15
     outputs = [splitmix64(1234567 + gamma * n) for n in range(3)]
     assert outputs == [6457827717110365317, 3203168211198807973, 9817491932198370423]

@@ -26,9 +26,10 @@ from tests.support.directory_harness import (
 )
 
 GRACE_MS = 5_000
-"""Longer than a node lease, so that a silent crash is detected while the old copy exists.
+"""A grace period longer than a node lease, so that the old copy still exists when a crash is
+detected.
 
-A shorter grace period covers only losses that a node reports or that a new boot reveals.
+With a shorter one, the old copy would help only if a node reported the loss or restarted in time.
 """
 
 
@@ -263,7 +264,9 @@ def test_pinned_older_content_stays_listed_after_rejoin(world: DirectoryHarness)
 
 
 def test_retained_retiring_copy_is_not_counted_as_free_soon() -> None:
-    """One of two slots is kept for an unreachable owner, so a create evicts the other group."""
+    """The RETIRING copy is kept while the owner is unreachable, so a create evicts another
+    group.
+    """
     world = DirectoryHarness(N1, N2, capacity=2, high=1000, low=1000, grace_ms=GRACE_MS)
     old, _ = put_and_move(world)
     other = world.put("B", N1)

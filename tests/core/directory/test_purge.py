@@ -75,7 +75,7 @@ def test_waiter_is_notified_when_purge_completes() -> None:
 
 
 def test_purge_refuses_creates_only_during_eviction_pass() -> None:
-    """Groups that are created after the pass survive the purge."""
+    """Groups that are created after the purge has visited all existing groups are kept."""
     world = DirectoryHarness()
     world.put("A")
     name = start_purge(world)

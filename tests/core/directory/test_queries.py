@@ -314,7 +314,7 @@ SCENARIOS = (
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_explain_agrees_with_real_command(scenario: str) -> None:
-    """`Explain` predicts each command's refusal, and its first failed check is the refusing one."""
+    """`Explain` predicts each command's refusal, and the precondition that causes it."""
     world = DirectoryHarness(N1, N2, N3, stores=50)
     if scenario == "full":
         world = DirectoryHarness(N1, N2, N3, capacity=1, stores=50)

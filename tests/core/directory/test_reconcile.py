@@ -44,7 +44,9 @@ def test_heartbeat_repeats_lost_facts_and_is_acknowledged(world: DirectoryHarnes
 
 @pytest.mark.parametrize("stale", ["number", "term"])
 def test_verified_copy_counts_even_in_stale_inventory(world: DirectoryHarness, stale: str) -> None:
-    """Even an old inventory replaces a lost `CopyDone`, since verified copies stay verified."""
+    """Even an old inventory can stand in for a lost `CopyDone`, since verified copies stay
+    verified.
+    """
     world.put("A")
     move = world.start_move("A")
     created = world.create("B", N2)
@@ -201,7 +203,11 @@ def test_readable_copy_listed_as_freeing_is_lost(world: DirectoryHarness) -> Non
 
 
 def test_inventory_taken_before_seal_loses_nothing(world: DirectoryHarness) -> None:
-    """`Sealed` overtook the inventory. No order came between, so order numbers cannot show that."""
+    """The `Sealed` report overtakes the inventory.
+
+    The directory sent no order in between, so it cannot detect from order numbers that the
+    inventory is older.
+    """
     copy = world.put("A")
     world.send_inventory(N1, [make_inventory_entry(copy, Condition.RESERVED)])
     assert world.role_of(copy) is Role.AUTHORITATIVE
@@ -246,7 +252,7 @@ def send_inventory_part(
 
 
 def test_inventory_applies_once_all_parts_have_arrived(world: DirectoryHarness) -> None:
-    """The parts may arrive in any order and more than once."""
+    """The messages of one inventory may arrive in any order and more than once."""
     copies = [world.put(name) for name in "ABC"]
     send_inventory_part(world, 2, 3, make_inventory_entry(copies[2]))
     send_inventory_part(world, 2, 3, make_inventory_entry(copies[2]))
@@ -328,9 +334,9 @@ def test_copies_of_other_shards_are_ignored(world: DirectoryHarness) -> None:
 
 
 def test_inventory_effects_do_not_hide_metadata_rollback() -> None:
-    """Losing one copy raises the revision to that of a newer, unknown copy.
+    """Handling a lost copy raises the directory's revision to that of a newer, unknown copy.
 
-    The newer copy must not be mistaken for an old one and freed.
+    The directory must still detect the rollback, instead of freeing the unknown copy as an old one.
     """
     world = DirectoryHarness()
     world.put("A")

@@ -1,4 +1,6 @@
-"""The directory detects IDs from a history that its metadata store has lost."""
+"""The directory detects a rollback of its metadata store from IDs that it has no record of
+issuing.
+"""
 
 import pytest
 

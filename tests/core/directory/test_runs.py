@@ -1,6 +1,6 @@
-"""Multi-part holds: `PinPrefix` pins a run of groups with one record (HOLD-1).
+"""`PinPrefix` pins several consecutive groups with one hold record (HOLD-1).
 
-Each part can be released, moved or lost separately (see Holds in protocol.md).
+Each group's pin can be released, moved or lost separately (see Holds in protocol.md).
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def test_lost_part_of_prefix_pin_leaves_others_held(world: DirectoryHarness) -> 
 
 
 def test_prefix_pin_with_lost_parts_can_be_released(world: DirectoryHarness) -> None:
-    """Lose the first part, then two middle parts, then all parts."""
+    """Lose the first pinned group, then two in the middle, then all of them."""
     for lost in ("A", "CD", NAMES):
         run = pin_prefix(world)
         for name in lost:

@@ -1,4 +1,4 @@
-"""Named sessions: resuming a name, joining it, and sharing its holds.
+"""Named sessions: replacing a session, opening several with one name, and sharing their holds.
 
 See "Exactly-once, ordered commands" and Holds in protocol.md.
 """
@@ -156,7 +156,7 @@ def test_holds_end_with_last_session_of_their_name(world: DirectoryHarness) -> N
 
 
 def test_client_cannot_use_session_of_another_client(world: DirectoryHarness) -> None:
-    """A metadata store that has lost its last commit issues a session ID a second time."""
+    """Two clients can get the same session ID if the metadata store has lost its last commit."""
     world.put("A")
     other_client, session = Peer("client/stranger"), world.session
     command = commands.Command(

@@ -66,9 +66,9 @@ def test_refusal_is_replayed_even_if_command_would_now_succeed(world: DirectoryH
 
 
 def test_late_duplicate_commands_never_run_twice(world: DirectoryHarness) -> None:
-    """A duplicate whose response was discarded must not pass as new, even with a window of 2.
+    """A late duplicate must not run again after the directory has discarded its stored response.
 
-    See "Repeated command" in why.md.
+    The window here is only two commands (see "Repeated command" in why.md).
     """
     world = DirectoryHarness(window=2)
     world.put("A")
@@ -348,7 +348,9 @@ def test_command_of_unknown_session_is_refused(world: DirectoryHarness) -> None:
 
 
 def test_opening_or_resuming_session_sets_expiry_alarm(world: DirectoryHarness) -> None:
-    """HOLD-2 depends on this alarm: with no other timer pending, the session would never expire."""
+    """Without this alarm, an idle directory would never expire the session or its holds
+    (HOLD-2).
+    """
     world.tick()
     due = world.config.session_lease_ms_min
     for token in ("first", "again"):

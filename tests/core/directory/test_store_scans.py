@@ -92,7 +92,7 @@ def test_scan_is_accepted_only_up_to_scan_objects_max() -> None:
 
 
 def test_scan_removes_missing_freeing_object_after_restart(remote_world: DirectoryHarness) -> None:
-    """This holds even if no order about the object has been sent since the restart."""
+    """The object's record is removed even if no order about it has been sent since the restart."""
     copy = stored_copy(remote_world)
     remote_world.execute(commands.Evict(group_id_of("A")))
     assert remote_world.role_of(copy) is Role.FREEING

@@ -1,4 +1,4 @@
-"""The transition table is complete, and the ledger agrees with an oracle derived from it."""
+"""The transition table is complete, and the code that applies it agrees with a reference model."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def build_state(case: TransitionCase) -> DirectoryState:
 
 
 def apply_event(case: TransitionCase, on: On) -> tuple[str, State]:
-    """Apply `on` through the real ledger, and return the refusal reason and the resulting state.
+    """Apply event `on` with the production code, and return the refusal reason and the new state.
 
     The reason is "" on success. A refusal must change nothing.
     """
@@ -278,11 +278,11 @@ ONE_SIDED = {
     ),
     ("WRITING/ENDED/INCOMING", "is_target"),
 }
-"""Preconditions that never fail, because `find_transition` has already decided them.
+"""Preconditions that never fail, because `find_transition` has already checked the same condition.
 
-Of the two transitions for an INCOMING copy, one is for the move's target. The preconditions repeat
-that distinction so that each transition is correct by itself. The next two tests use another role
-or another target.
+An INCOMING copy has two transitions: one for a move's target and one for a new replica. Each
+repeats that distinction as a precondition, so that it is correct by itself. The next two tests
+cover the cases in which these preconditions would be false.
 """
 
 
@@ -315,8 +315,8 @@ def test_ledger_and_oracle_refuse_events_without_transition() -> None:
                 if (state, on, role) in TABLE:
                     continue
                 assert reference.evaluate_event(state, on, role, {}, state) == ("no row", state)
-                # An INCOMING copy is made the target, so that COPY_DONE and ENDED are looked up
-                # under that role.
+                # Make an INCOMING copy the move's target. Otherwise COPY_DONE and ENDED would use
+                # the transitions for a new replica.
                 transition = Transition(
                     state, on, role, (state,), (), transitions.keep_record_unchanged
                 )

@@ -163,7 +163,9 @@ def test_status_hides_stuck_guards_from_tenants(world: TwoTenants) -> None:
 
 
 def test_write_rate_limit_ignores_explain_and_refuses_creates() -> None:
-    """An older client, whose `Create` has no `wait`, gets `NoSpace`, which it knows to retry."""
+    """An older client does not set `wait` in `Create`. It gets `NoSpace`, a refusal that it
+    retries.
+    """
     world = DirectoryHarness(N1)
     world.execute(commands.SetLimits("t", write_bytes_per_s=4_096))
     world.tick(100)  # accumulate the burst allowance

@@ -60,9 +60,9 @@ def make_facts(**changes: Any) -> Facts:
 
 
 def expected_decision(before: Group, state: State, **changes: Any) -> Group:
-    """Return `before` as a decision leaves it: a new epoch and cause, no reason and no move.
+    """Return the group `before` as expected after a transition that raises its epoch.
 
-    `changes` overrides any of these fields.
+    The result has a new cause, and no reason or move. `changes` overrides any field.
     """
     default: dict[str, Any] = {
         "reason": Reason.NONE,
@@ -217,7 +217,7 @@ def test_aborted_move_counts_failure_and_sets_backoff(
 
 @pytest.mark.parametrize(("store", "state"), [(False, State.LOCAL), (True, State.REMOTE)])
 def test_replica_is_promoted_when_source_is_lost(store: bool, state: State) -> None:
-    """Promotion occurs at the loss, or when a move without a source aborts.
+    """A replica is promoted when the source is lost, or when the move later aborts.
 
     The replica's location decides whether the group becomes LOCAL or REMOTE.
     """
@@ -380,9 +380,9 @@ def test_role_change_keeps_deadline_of_absent_copy(absent: bool) -> None:
 def test_last_promotable_copy_is_kept(
     role: Role, absent: bool, revision: int, readable: int
 ) -> None:
-    """A promotable copy is a REPLICA or RETIRING, present, and not older than the last `Create`.
+    """A copy can be promoted if it is a REPLICA or RETIRING, is not absent, and has current data.
 
-    The last `Create` has revision 7 here.
+    Its data is current if it is not older than the group's last `Create`, here revision 7.
     """
     subject = make_copy(role, id=CopyId(0, revision, 1), absent=absent)
     promotable = role in (Role.REPLICA, Role.RETIRING) and not absent and revision == 7

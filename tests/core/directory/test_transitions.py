@@ -97,7 +97,9 @@ class TransitionSetup:
         }.get(role, self.first)
 
     def incoming_copy(self, role: Role | None) -> CopyId:
-        """Return the subject of COPY_DONE or ENDED: the incoming replica, or else the target."""
+        """Return the copy that a COPY_DONE or ENDED event concerns: the new replica or the move's
+        target.
+        """
         return self.incoming_replica if role is Role.REPLICA else self.move
 
     def expire_node_lease(self, transition: Transition) -> None:

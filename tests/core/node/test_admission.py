@@ -1,4 +1,4 @@
-"""Orders that wait at a node while local moves free space."""
+"""Orders that wait at a node while the node frees space by moving copies between its tiers."""
 
 import pytest
 from attrs import evolve

@@ -1,4 +1,4 @@
-"""The slot allocator: a slot has one owner until its release, and none while quarantined."""
+"""The slot allocator never hands out a slot that is in use or quarantined."""
 
 import pytest
 from hypothesis import given
@@ -21,7 +21,7 @@ from tests.support.node_harness import slot_numbers
 
 
 def make_bitmap(runs, capacity):
-    """Return the pages of a bitmap in which exactly the slots of `runs` are set."""
+    """Return the pages of a bitmap in which exactly the slot ranges `runs` are set."""
     size = slots_per_page(capacity)
     pages = [0] * -(-capacity // size)
     for number, bits in split_into_pages(runs, size):
@@ -91,9 +91,7 @@ def test_releasing_unallocated_slots_raises(back: Runs) -> None:
     "bad", [((3, 1),), ((0, 1), (3, 1)), ((4, 1),), ((-1, 1),), ((1, 1), (1, 1))]
 )
 def test_quarantining_unallocated_slots_raises(bad: Runs) -> None:
-    """A free slot counted as quarantined would be allocated, and released twice after the
-    quarantine.
-    """
+    """Otherwise a slot could be both free and quarantined, and later be released twice."""
     slots, _ = must_allocate(make_slot_pool(4), 3)
     with pytest.raises(InvariantViolation, match="USE-1"):
         quarantine_slots(slots, bad)
@@ -109,7 +107,9 @@ def test_quarantined_slots_stay_used_until_lifted() -> None:
 
 @given(st.lists(st.integers(0, PAGE_SLOTS), max_size=40))
 def test_allocated_slots_never_overlap(counts: list[int]) -> None:
-    """Also, every free slot can be allocated, however fragmented the pool is."""
+    """The test also checks that every free slot can be allocated, however fragmented the pool
+    is.
+    """
     slots = make_slot_pool(2 * PAGE_SLOTS + 8)
     owned: list[Runs] = []
     for count in counts:

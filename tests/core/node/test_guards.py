@@ -1,6 +1,6 @@
-"""Guards of processes and peers, which keep a copy's data in place while it is accessed.
+"""Guards, which keep a copy's data in place while a local process or a peer node accesses it.
 
-Only the holder's release, or proof that the holder is gone, ends a guard.
+A guard ends only when that process or node releases it, or is known to be gone.
 """
 
 import pytest
@@ -82,7 +82,7 @@ def test_invalid_guard_requests_are_refused_by_name(world: NodeHarness) -> None:
 
 
 def test_default_node_settings_grant_no_guards() -> None:
-    """A node process cannot detect a holder's death, so it accepts no guard owners."""
+    """A node process cannot detect that a guard's user has died, so it grants no guard requests."""
     world = NodeHarness(make_config(owners=load({}).settings.node_config(Peer("")).owners))
     world.register()
     world.put(C1, "a")

@@ -90,7 +90,7 @@ def test_demotion_keeps_old_instance_until_read_ends() -> None:
     assert tiers_of_copy(world, C1) == [Tier.DRAM, Tier.SSD]
     assert not world.pending_operations(ReleaseInstance)
     world.step(make_read(C1, token="second"))
-    # New guards use the new instance.
+    # Reads and guards that start after the demotion use the new instance on SSD.
     assert world.pending_operations(LoadBlocks)[-1].instance.tier is Tier.SSD
     world.step(requests.Acquire(READER, "g", "process:1/1", C1))
     guard = world.sent_responses(requests.Guarded)[-1]
@@ -239,9 +239,7 @@ def test_tenant_dram_never_holds_other_tenants_groups(tenant: str, there: list[T
 
 
 def make_node_with_spares(*copies: CopyId, ssd: int = 8) -> NodeHarness:
-    """Return a node on which each copy has two blocks on SSD, and a read has promoted it to
-    DRAM.
-    """
+    """Return a node on which a read has promoted each copy from SSD to DRAM, leaving a spare."""
     world = NodeHarness(make_config(ssd=ssd))
     world.register()
     for copy in copies:
@@ -262,7 +260,7 @@ def test_promoted_copy_survives_crash_in_its_spare() -> None:
     world = make_node_with_spares(C1)
     assert stages_by_tier(world, C1) == WITH_SPARE
     assert world.read(C1).tier is Tier.DRAM
-    # The spare does not count as used.
+    # The spare file on SSD does not count as used space.
     assert (world.used_slots(Tier.DRAM), world.used_slots(Tier.SSD)) == (2, 0)
     restarted = NodeHarness(boot="b2")
     restarted.bytes = {key: data for key, data in world.bytes.items() if key[0] is Tier.SSD}
@@ -450,9 +448,9 @@ def test_demotion_starts_when_blocking_guards_end(guards: int, owner: str, endin
 
 
 def test_requested_tier_demotes_to_fit_a_new_copy() -> None:
-    """Groups of a third of the tier never exceed its high watermark.
+    """Two groups of this size leave no space for a third, yet stay within the high watermark.
 
-    Without demotion on demand, all further groups would bypass the tier forever.
+    Unless a new copy triggers a demotion, all further groups would bypass DRAM forever.
     """
     world = NodeHarness(make_config(dram=8, ssd=32))
     world.register()

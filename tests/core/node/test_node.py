@@ -122,7 +122,9 @@ def test_write_to_copy_without_space_is_refused(world: NodeHarness) -> None:
 
 
 def test_unplaced_copy_is_not_listed_as_unreadable_file() -> None:
-    """A copy without space is listed with the tier HBM, unlike an unreadable SSD file."""
+    """An inventory lists a copy that got no space under HBM, to distinguish it from an unreadable
+    SSD file.
+    """
     world = NodeHarness(make_config(tiers=(TierRoom(Tier.SSD, 8, slab=False),)))
     world.register()
     world.reserve(C9, "large", 5)
@@ -136,9 +138,9 @@ def test_group_above_size_limit_gets_no_space(world: NodeHarness) -> None:
 
 
 def test_reservations_within_capacity_always_fit() -> None:
-    """CAP-1: groups of up to four slots that sum to the declared capacity all fit.
+    """Groups of up to four slots all fit if their total is the node's declared capacity (CAP-1).
 
-    This holds in the worst order, and during a move between tiers.
+    They fit even in the worst order, and during a move between tiers.
     """
     config = make_config(dram=8, ssd=8)
     assert config.capacity == 16 - 4

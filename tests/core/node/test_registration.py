@@ -140,7 +140,7 @@ def test_heartbeats_repeat_fact_until_acknowledged() -> None:
     world.expect_no_change(orders.HeartbeatSeen(0, 0, 1, False, (sealed,)))
     world.send_order(orders.Free(C1))
     world.complete_all()
-    # A late acknowledgment of `Sealed` does not acknowledge the copy's newer fact.
+    # A late acknowledgment of the `Sealed` fact does not cover the newer `Freed` fact.
     world.step(orders.HeartbeatSeen(0, 1, 1, False, (sealed,)))
     world.tick(1_000)
     assert world.sent_messages(Heartbeat)[-1].facts == (Freed(C1),)
@@ -256,7 +256,7 @@ def test_recovered_copies_are_scrubbed_one_at_a_time() -> None:
 
 
 def test_large_recovered_copy_allows_partial_reads() -> None:
-    """The scrub of the whole copy still runs beside the partial read."""
+    """The background check of the whole copy runs concurrently with the partial read."""
     world = NodeHarness(make_config(tiers=(TierRoom(Tier.SSD, 4_096, slab=False),)))
     spec = evolve(make_spec("a"), sizes=(1 << 20, 1 << 20))
     large = Found(C1, spec, manifest_hash(spec.checksum, spec.sizes, (1, 2)), (1, 2))
