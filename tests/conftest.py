@@ -31,7 +31,7 @@ settings.register_profile(
     derandomize=False,
     max_examples=5_000,
     stateful_step_count=200,
-    # Replay earlier failures first.
+    # Save failing examples, so that the next run tries them first.
     database=DirectoryBasedExampleDatabase(ROOT / ".hypothesis" / "examples"),
 )
 settings.load_profile("ci")
@@ -62,9 +62,9 @@ def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
 
 
 def pytest_terminal_summary(terminalreporter, config):
-    """List the skipped tests in the cache folder.
+    """Write the IDs of the skipped tests to a file in pytest's cache folder.
 
-    CI runs them again once it has installed what they need.
+    CI reruns those tests after it has installed their dependencies.
     """
     if hasattr(config, "cache"):
         skipped = sorted({report.nodeid for report in terminalreporter.stats.get("skipped", [])})
@@ -96,7 +96,7 @@ def traces(request: pytest.FixtureRequest) -> Path:
     Tests must reach the traces only through this fixture, so that `--require-traces` detects every
     skip.
     """
-    # An absolute value replaces ROOT.
+    # If PINFOLD_TRACES is an absolute path, the `/` operator ignores ROOT.
     folder = ROOT / os.environ.get("PINFOLD_TRACES", "../shared/data")
     if not (folder / "conversation_trace.jsonl").is_file():
         reason = f"no request traces in {folder}: set PINFOLD_TRACES to the folder that has them"
