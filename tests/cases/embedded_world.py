@@ -1,4 +1,4 @@
-"""An in-process cluster with real data, for cases that need a directory, nodes and clients."""
+"""An in-process cluster with real data, for bug cases that need a directory, nodes and clients."""
 
 from __future__ import annotations
 

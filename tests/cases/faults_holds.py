@@ -21,7 +21,7 @@ from pinfold.core.ids import GroupId
 from tests.cases.switches import declare_case_mutant, wrap_function
 
 USES_AFTER_READ = 3
-"""The use count of a group that was put, pinned and then read."""
+"""The directory's access count for a group that was put, pinned and then read once."""
 
 
 @declare_case_mutant(

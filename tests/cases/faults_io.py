@@ -273,7 +273,8 @@ def network_input_is_unpickled(patch: pytest.MonkeyPatch) -> None:
         data = bytes(frame)
         if b"\x80" in data[:5]:
             try:
-                pickle.loads(data[data.index(b"\x80") :])  # noqa: S301  the fault itself
+                # Unpickling is this mutant's bug.
+                pickle.loads(data[data.index(b"\x80") :])  # noqa: S301
             except (ValueError, pickle.UnpicklingError, EOFError, IndexError):
                 return original(frame, **kwargs)
         return original(frame, **kwargs)

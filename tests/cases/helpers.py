@@ -1,4 +1,4 @@
-"""Helpers that the cases share, for the directory and node harnesses."""
+"""Helpers that the bug cases share, built on the directory and node test harnesses."""
 
 from __future__ import annotations
 
@@ -105,7 +105,10 @@ def occupied_slots(world: NodeHarness, copy: CopyId) -> set[tuple[Tier, int]]:
 
 
 def make_small_node(slots: int = 4, **overrides: Any) -> NodeHarness:
-    """Return a registered node with one slab of `slots` slots, and so no moves between tiers."""
+    """Return a registered node whose only tier is DRAM with `slots` slots.
+
+    With a single tier, the node never demotes or promotes a copy.
+    """
     world = NodeHarness(make_config(**{"tiers": (TierRoom(Tier.DRAM, slots),), **overrides}))
     world.register()
     return world

@@ -31,7 +31,10 @@ MUTANTS: list[Mutant] = sorted(
     [*(mutant for mutant in SHIPPED.values() if mutant.case), *TEST_ONLY],
     key=lambda mutant: int(mutant.case.removeprefix("C")),
 )
-"""All mutants that belong to a case, including shipped ones, in the order of their cases."""
+"""All mutants that belong to a bug case, sorted by case number.
+
+This includes those that ship in `pinfold.verify.mutants`.
+"""
 
 
 @contextmanager

@@ -16,13 +16,16 @@ from pinfold.verify.mutants.declaration import Mutant
 from tests.mutants.record import declare_test_mutant
 
 MUTANT_ENV_VAR = "PINFOLD_CASE_MUTANT"
-"""The environment variable that names the mutant that child processes must inject too."""
+"""The environment variable that passes the active mutant's name to child processes."""
 
 
 def declare_case_mutant(
     case: str, family: str, breaks: str, what: str, **options: Any
 ) -> Callable[[Callable[[pytest.MonkeyPatch], None]], Mutant]:
-    """Like `declare_test_mutant`, for the mutant of a bug case. Child processes inherit it."""
+    """Return a decorator that declares the mutant of a bug case.
+
+    It works like `declare_test_mutant`, and also passes the mutant's name to child processes.
+    """
 
     def declare(apply: Callable[[pytest.MonkeyPatch], None]) -> Mutant:
         @wraps(apply)

@@ -1,4 +1,4 @@
-"""Atomicity: no observer may see half of a decision."""
+"""Bug cases about atomicity: a partially applied state change must never be visible."""
 
 import random
 
@@ -99,8 +99,9 @@ def test_c105_concurrent_decisions_are_atomic() -> None:
     kinds = [type(item) for item in batch.items]
     assert kinds == [MoveAccepted, Refused, Refused]
 
-    # A `Cancel` uses its command's sequence number. If the `Cancel` arrives first, the command has
-    # no effect. Otherwise the `Cancel` gets the command's response.
+    # A `Cancel` has the same sequence number as the command that it cancels. If the `Cancel`
+    # arrives first, the command has no effect. If it arrives second, it gets the command's
+    # response.
     before = current_epoch(world)
     early = world.next_command(commands.Cancel(), other)
     assert isinstance(world.send_command(early).answer, CommandCancelled)

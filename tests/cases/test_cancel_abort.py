@@ -35,10 +35,10 @@ STAGES = ("asked", "queued", "landed", "checking", "done")
 
 
 def make_fetching_node(stage: str) -> tuple[NodeHarness, Any]:
-    """Return a node that has fetched G into half of its slots, up to `stage`.
+    """Return a node that is fetching group G, stopped at `stage`, and a pending completion.
 
-    The second result is the completion of a finished write that the node has not received yet, or
-    None.
+    G occupies half of the node's slots. The completion is that of a finished write, which the node
+    has not received yet. It is None if there is no such write.
     """
     node = make_small_node(4)
     node.send_order(make_fetch("G", C1))
@@ -217,7 +217,7 @@ def deliver_next_event(cluster: Cluster) -> bool:
 
 
 PHASES = 30
-"""An upper bound on the number of steps in each tested call."""
+"""An upper bound on the number of events that each tested put or get takes."""
 
 
 def abandon_call_at(phase: int, op: Any, how: str) -> None:
@@ -238,7 +238,8 @@ def abandon_call_at(phase: int, op: Any, how: str) -> None:
         hold = reply.value.hold if isinstance(reply, Done) else None
         if hold is not None:
             assert isinstance(hold, HoldId)
-            # A pin returned to the caller lasts until its release.
+            # The call finished before the cancellation, so its pin lasts until the caller unpins
+            # it.
             assert hold in cluster.state.holds
             cluster.advance(500)
             assert hold in cluster.state.holds

@@ -49,7 +49,7 @@ def test_c05_second_release_leaves_other_pins_intact() -> None:
     world.expect_refusal(commands.Unref(ref), "AlreadyDone")
     assert world.state.referred == {}
 
-    # A get that releases its own pin does so once, even if it is cancelled at the same instant.
+    # A get releases its pin exactly once, even if it is cancelled just as its read completes.
     script, put = ClientHarness(), make_put("g")
     script.call(1, GetGroup(put.spec.group, MovePolicy.WAIT))
     script.open_session()
@@ -103,11 +103,11 @@ def test_c12_duplicate_in_release_batch_frees_once() -> None:
     for _ in range(2):
         node.send_order(orders.Free(C1))
     node.complete_io(node.oldest_operation(LoadBlocks))
-    node.send_order(orders.Free(C1))  # while the copy's data is being released
+    node.send_order(orders.Free(C1))  # repeated while the copy is being freed
     release = node.oldest_operation(ReleaseInstance)
     node.complete_all()
     node.expect_no_change(InstanceReleased(release.job, C1))
-    node.send_order(orders.Free(C1))  # after the release: reports `Freed` again, but frees no slots
+    node.send_order(orders.Free(C1))  # already freed: reports `Freed` again, frees no slots
     node.complete_all()
     assert node.node.state.slots[Tier.DRAM].free_slots == free_before + 2
     assert count_freed_reports(node, C1) == 2

@@ -145,7 +145,7 @@ def test_c19_new_group_is_pinned_from_creation() -> None:
     world.expect_refusal(commands.Evict(group_id_of(G)), "Pinned")
     world.expect_refusal(commands.Create(make_spec(H, 5)), "TooLarge")
     for name in (F, H, "I"):
-        # Three more groups fit, and then the nodes are full.
+        # Fill the nodes with three more groups.
         world.execute(commands.Create(make_spec(name)))
     world.expect_refusal(commands.Create(make_spec("J")), "NoSpace")
     world.advance(1_000)

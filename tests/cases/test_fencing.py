@@ -117,7 +117,7 @@ def test_c49_stale_write_grant_is_refused_by_the_node() -> None:
     assert isinstance(world.execute(commands.Create(make_spec("G")), second), Joined)
     world.step(commands.Await(CLIENT, "wait", "readable", group_id_of("G"), timeout_ms=20_000))
     expire_session(world, second, first)
-    # The first writer gives up the group.
+    # The first writer closes its session, which aborts its write.
     world.send_request(commands.CloseSession(CLIENT, "bye", first))
     world.expect_refusal(commands.Create(make_spec("G")), "SessionEnded", second)
     third = world.open_session()
@@ -132,7 +132,7 @@ def test_c49_stale_write_grant_is_refused_by_the_node() -> None:
 
     node = make_small_node(8)
     node.reserve(C8, "G")
-    node.send_order(orders.Free(C8))  # the grant of C8 has not reached its writer yet
+    node.send_order(orders.Free(C8))  # freed before its writer has received the `Created` response
     node.reserve(C9, "G")
     node.complete_all()
     node.expect_refusal(make_write(C8, "G"), "StaleCopy")

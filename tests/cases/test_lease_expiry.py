@@ -71,7 +71,7 @@ def test_c52_failovers_extend_a_lease_only_once() -> None:
             world.send_request(commands.KeepAlive(CLIENT, "k", renewed))
             world.send_heartbeat(N2)
             world.tick()
-        world.restart(pause_ms=3_600_000)  # no directory runs, so this hour counts against no lease
+        world.restart(pause_ms=3_600_000)  # downtime does not count against leases
         assert remaining_lease_ms(world, renewed) == LEASE_MS
         assert world.state.node_due[N2] - world.state.meta.clock_ms == world.config.node_lease_ms
         for holder, deadline in (
@@ -107,7 +107,8 @@ def test_c52_lease_expires_across_short_idle_terms() -> None:
             world.tick(500)
         terms += 1
         assert terms <= 1 + LEASE_MS // world.config.lease_save_ms
-    # Each term of 1,500 ms has persisted 1,000 ms of elapsed time.
+    # Each term lasts 1,500 ms, but the directory saves its clock only after the first 1,000 ms. So
+    # each term uses up 1,000 ms of the lease.
     assert terms == LEASE_MS // world.config.lease_save_ms
     assert world.state.holds == {}
 
@@ -221,8 +222,8 @@ def test_c55_all_read_paths_give_the_same_refusal() -> None:
             assert node.reported_facts()[-1].reason in (Reason.LOST, Reason.CORRUPT)
         assert set(verdicts.values()) == {verdict}
 
-    # The client's read paths: with a pin, by a cached route without a pin, and by the caller's
-    # route.
+    # The client fails a refused read in the same way, whether it got the route from a pin, from its
+    # route cache or from its caller.
     put = make_put("g")
     for route_source in ("pinned", "known route", "own route"):
         script = ClientHarness(route_attempts=1)

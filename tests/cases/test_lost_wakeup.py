@@ -141,7 +141,7 @@ def test_c67_maintenance_runs_without_new_requests() -> None:
     assert node.reported_facts()[-1] == TierChanged(C1, Tier.SSD)
     assert C1 not in [copy for copy, _ in node.node.state.guard_counts]
     node.complete_io(node.oldest_operation(ReleaseInstance))
-    # Still above the low watermark, so the next demotion starts.
+    # DRAM usage is still above the low watermark, so the node starts the next demotion.
     assert node.pending_operations(CloneInstance)
     node.complete_all()
     assert node.used_slots(Tier.DRAM) == 4
@@ -226,7 +226,7 @@ def test_c69_put_without_space_fails_instead_of_hanging() -> None:
                     high,
                     store_slots,
                 )
-                if high == 1_000:  # a lower watermark would have evicted the group
+                if high == 1_000:  # with a lower high watermark, H is already evicted
                     assert cluster.get("H", near="n1") == ""
                 cluster.settle_and_audit()
 
@@ -237,9 +237,7 @@ def test_c69_put_without_space_fails_instead_of_hanging() -> None:
 
 
 def make_spilling_node() -> tuple[NodeHarness, list[CopyId]]:
-    """Return a node that is spilling three groups to the shared store, and the targets' copy
-    IDs.
-    """
+    """Return a node that is copying three groups to the shared store, and the new copies' IDs."""
     node = make_small_node(8, stores=(NODE_STORE,))
     targets = []
     for number in (1, 2, 3):
@@ -338,7 +336,8 @@ def test_c71_message_arriving_during_send_is_read() -> None:
             send_and_flush(server, "client/a", make_let_go(number))
         time.sleep(0.1)
         for _ in range(5):
-            server._router.socket.getsockopt(zmq.EVENTS)  # also consumes the edge
+            # Reading this option also resets the edge-triggered FD.
+            server._router.socket.getsockopt(zmq.EVENTS)
         assert len(zmq_world.poll_until(server, until=lambda received: len(received) == 50)) == 50
         assert len(zmq_world.poll_until(client, until=lambda received: len(received) == 50)) == 50
         small_batches = attrs.evolve(LONG_TIMEOUTS, poll_batch=3)
@@ -348,5 +347,6 @@ def test_c71_message_arriving_during_send_is_read() -> None:
         for number in range(20):
             send_and_flush(client, slow.address, make_node_stat(number))
         client.poll(50)
-        # The messages are read in several batches, without another wakeup.
+        # The server must read all 20 messages in batches of three, although no new traffic wakes
+        # it.
         assert len(zmq_world.poll_until(slow, until=lambda received: len(received) == 20)) == 20

@@ -1,4 +1,4 @@
-"""Moves that race with a write, another move or a neighboring group."""
+"""Moves that race with a write, with another move, or with the release of another group."""
 
 import random
 from pathlib import Path
@@ -206,7 +206,7 @@ def test_c36_releasing_one_ssd_copy_keeps_the_others(tmp_path: Path) -> None:
         full = True
     assert full
     tier.verify(first.instance, first.spec, first.manifest)
-    tier.release(first.instance)  # announced, used and evicted before the others are published
+    tier.release(first.instance)  # evicted before the other two files are published
     assert tier.used_bytes == capacity - compute_file_layout(first.copy, first.spec).file_bytes
     tier.verify(second.instance, second.spec, second.manifest)
     assert (

@@ -57,7 +57,7 @@ def test_c01_request_release_ends_unused_pins_too() -> None:
     expire_session(world, world.session, other)
     assert list(world.state.holds) == [kept]
     assert world.get_counter("sessions_ended") == 1
-    assert world.get_counter("holds_expired") == 4  # a counter shows the size of the leak
+    assert world.get_counter("holds_expired") == 4  # this counter reveals how many pins had leaked
     world.expect_refusal(commands.Evict(group_id_of("G1")), "Pinned", other)
     assert isinstance(world.execute(commands.Evict(group_id_of("G2")), other), EvictAccepted)
 

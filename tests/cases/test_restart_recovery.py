@@ -91,7 +91,8 @@ def test_c61_rejoining_node_gets_a_new_incarnation() -> None:
     hold = world.pin("G")
     world.execute(commands.Unpin(hold))
 
-    # A new process registers: the previous registration is closed first, and its copies are absent.
+    # A new process registers under the same node name. The directory ends the previous
+    # registration, and marks that registration's copies as absent.
     second_incarnation = world.incarnation_of(N1)
     move = world.start_move("F", N1)
     world.register(N1, boot="b2", ready=False)
@@ -111,13 +112,14 @@ def test_c61_rejoining_node_gets_a_new_incarnation() -> None:
     send_heartbeats(world)
     assert used_slots(world, N1) == 1
 
-    # A delayed registration from the first process is not mistaken for a third process, so the
-    # second process stays registered.
+    # A delayed `Register` from the first process arrives. The directory ignores it, so the second
+    # process stays registered.
     world.expect_no_change(Register(N1, "b1", Peer("node/n1"), 100))
     assert isinstance(world.send_heartbeat(N1), orders.HeartbeatSeen)
 
     node = NodeHarness(boot="b2")
     node.incarnation = 2
     node.register()
-    node.expect_refusal(make_read(make_copy_id(1)), "StaleCopy")  # a route from before the restart
+    # A read of a copy from before the restart.
+    node.expect_refusal(make_read(make_copy_id(1)), "StaleCopy")
     assert isinstance(node.replies[-1][1], requests.NodeRefused)

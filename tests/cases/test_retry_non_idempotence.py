@@ -69,7 +69,7 @@ def test_c40_retried_move_has_no_second_effect() -> None:
     assert world.is_in_state("G", State.LOCAL)
 
     node = make_small_node(4)
-    for stage in range(4):  # requested, write queued, verifying, done
+    for stage in range(4):  # repeat the order while fetching, writing, verifying and done
         node.send_order(make_fetch("G", C1))
         assert node.used_slots() == 2
         if stage == 0:
@@ -82,7 +82,7 @@ def test_c40_retried_move_has_no_second_effect() -> None:
     assert node.read(C1).data == (block_content("G", 0), block_content("G", 1))
     node.send_order(make_fetch("H", C2, deadline_ms=1))
     node.tick(1)
-    node.send_order(make_fetch("H", C2))  # a failed copy ID stays failed
+    node.send_order(make_fetch("H", C2))  # repeating a failed order repeats its failure report
     assert node.reported_facts()[-2:] == [reports.CopyFailed(C2, Reason.DEADLINE)] * 2
 
 
@@ -108,7 +108,7 @@ def test_c77_duplicate_completion_is_counted_and_ignored() -> None:
     assert world.get_counter("stale_facts") == 3
     assert world.state.copies[group_id_of("G")] == before
     assert not world.sent_orders(orders.Free, N2)
-    # About an earlier copy, which has been freed.
+    # A late report about the move's source copy, which has already been freed.
     world.send_report(N1, reports.Sealed(copy, b"m" * 16))
     assert world.get_counter("stale_facts") == 4
     assert world.state.copies[group_id_of("G")] == before

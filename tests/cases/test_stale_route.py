@@ -116,10 +116,10 @@ def test_c44_stale_inventory_never_overrides_newer_state() -> None:
     assert world.state.links[N1].seen == numbers
     world.send_inventory(N1, all_entries, number=numbers - 1)
     assert world.state.links[N1].seen == numbers
-    # Requests no further inventory.
+    # The response to the heartbeat does not request another inventory.
     assert world.send_heartbeat(N1) == orders.HeartbeatSeen(0, term, incarnation, False)
 
-    # In a client, an older response does not replace the route from a newer one.
+    # A client keeps the route from the newer response, even if an older response arrives later.
     script, put = ClientHarness(batch_max=1), make_put("g")
     for call in (1, 2):
         script.call(call, GetGroup(put.spec.group, keep_pin=True))

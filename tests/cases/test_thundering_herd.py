@@ -25,7 +25,10 @@ def waiter_outcomes(world: DirectoryHarness) -> list[str]:
 
 
 def create_concurrently(world: DirectoryHarness, name: str) -> tuple[list[SessionId], list[object]]:
-    """Create one group from `CLIENT_COUNT` sessions, and make the joiners wait for the group."""
+    """Send a `Create` for one group from each of `CLIENT_COUNT` sessions.
+
+    Each session that does not become the writer waits for the group to be readable.
+    """
     sessions = [world.open_session() for _ in range(CLIENT_COUNT)]
     responses = [
         world.execute(commands.Create(make_spec(name), N1), session) for session in sessions
@@ -83,7 +86,8 @@ def test_c83_concurrent_creates_share_one_writer() -> None:
     retries = [world.execute(commands.Create(make_spec("K"), N1), session) for session in sessions]
     assert [type(response) for response in retries] == [Created] + [Joined] * (CLIENT_COUNT - 2)
 
-    # A load from the shared store is a single move, which continues after its requester has left.
+    # Concurrent loads of a group from the shared store share one move. That move continues even
+    # after the session that requested it has closed.
     cold = DirectoryHarness(N1, stores=10)
     cold.put("G")
     cold.move_and_commit("G", STORE)

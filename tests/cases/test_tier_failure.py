@@ -158,8 +158,8 @@ def test_c82_undersized_device_triggers_eviction() -> None:
     )
     held = [cluster.put(f"g{number}", keep_pin=True).hold for number in range(5)]
     before = cluster.used_slots()
-    # The device refuses the first write. After that, the directory knows the shortfall, and the
-    # caller waits for space until its own deadline.
+    # The full device fails the first write, and the node reports its reduced capacity to the
+    # directory. Later puts then wait for free space until their deadline.
     for limit_ms in (5_000, 10_000, 10_000):
         began = cluster.now
         reply = cluster.call("client/a", make_put("one more"))
@@ -189,8 +189,8 @@ def test_c82_undersized_device_triggers_eviction() -> None:
 
 
 def reported_shortfall(cluster: Cluster) -> int:
-    """Wait for a heartbeat, and return the shortfall that the node has reported to the
-    directory.
+    """Wait for a heartbeat, and return how much configured capacity the node reports as
+    unusable.
     """
     cluster.advance(1_500)
     return sum(fill.short for fill in cluster.state.links[N1].tiers)

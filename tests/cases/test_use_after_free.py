@@ -54,7 +54,7 @@ def test_c24_slots_stay_guarded_until_last_write_ends() -> None:
     first, second = node.pending_operations(StoreBlocks)
     written_slots = occupied_slots(node, C1)
     node.complete_io(first)
-    node.send_order(orders.Free(C1))  # the result of step k ends the request
+    node.send_order(orders.Free(C1))  # the request ends while its second write is still pending
     assert not node.pending_operations(ReleaseInstance)
     node.send_order(make_fetch("H", C2))
     assert not occupied_slots(node, C2) & written_slots

@@ -36,7 +36,10 @@ def now_ms() -> int:
 
 @contextmanager
 def disable_direct_sockets() -> Iterator[None]:
-    """Disable direct sockets, so that all traffic uses ZeroMQ, as between firewalled hosts."""
+    """Force all traffic through ZeroMQ, as between firewalled hosts.
+
+    The transport would otherwise open plain Unix or TCP sockets to its peers.
+    """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("pinfold.transport.dialer.connect_unix", lambda *_: None)
         patch.setattr("pinfold.transport.dialer.connect_tcp", lambda *_: None)
