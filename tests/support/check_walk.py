@@ -1,8 +1,9 @@
-"""Exercise the transition preconditions on every record shape, variation and event.
+"""Test the transition preconditions on every combination of record, variation and event.
 
-A shape brings one group into a state of the transition table through real commands and reports. A
-variation then changes one condition, such as adding a pin. Finally, each event that concerns the
-group is applied to a separate copy of the directory. A refusal must change nothing.
+Each function in `SHAPES` brings one group's record into a state of the transition table, through
+real commands and reports. Each function in `VARIATIONS` then changes one condition, such as adding
+a pin. Finally, each event that concerns the group is applied to a separate copy of the directory. A
+refusal must change nothing.
 """
 
 from __future__ import annotations
@@ -124,9 +125,9 @@ def set_up_second_move(harness: DirectoryHarness) -> None:
 
 
 def set_up_returning_source(harness: DirectoryHarness) -> None:
-    """Bring back a RETIRING source that was absent when the authoritative copy was lost.
+    """Leave a move's RETIRING source on a node that rejoins after the authoritative copy is lost.
 
-    The loss occurs during a move from the shared store to a node.
+    The authoritative copy is in the shared store, and is lost while the group is moving to a node.
     """
     set_up_uploaded(harness)
     harness.expire_node_lease(N1)
@@ -343,7 +344,7 @@ def generate_events(harness: DirectoryHarness) -> Iterator[tuple[Any, int]]:
 
 
 def check_all_combinations() -> int:
-    """Try every combination of shape, variation and event, and return the number of steps.
+    """Try every combination of `SHAPES`, `VARIATIONS` and events, and return the number of steps.
 
     After each step, check all invariants, that no version or counter regresses, and that a refusal
     changes no record.

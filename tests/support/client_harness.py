@@ -57,7 +57,7 @@ def make_config(**changes: Any) -> ClientConfig:
 class ClientHarness:
     """A client state machine with a virtual clock, its sent messages and its replies to calls.
 
-    `sent` holds only the messages that the test has not yet taken.
+    `sent` contains only the messages that the test has not yet removed with `take_message`.
     """
 
     def __init__(self, **changes: Any) -> None:
@@ -149,7 +149,10 @@ class ClientHarness:
         return reply.refusal.reason
 
     def answer_locate(self, *puts: PutGroup, revision: int = 6, **changes: Any) -> commands.Locate:
-        """Answer the client's `Locate` with routes for `puts`, and other groups as unknown."""
+        """Answer the client's `Locate` with routes to the groups in `puts`.
+
+        All other requested groups are reported as missing.
+        """
         query: commands.Locate = self.take_message(commands.Locate)
         routes = {put.spec.group: make_route(put, **changes) for put in puts}
         missing = tuple(

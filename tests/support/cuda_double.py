@@ -212,7 +212,11 @@ class FakeGpu:
 
 
 class RealGpu:
-    """A real GPU that counts the bytes of `copy_` and `cpu`, pinfold's only bus transfers."""
+    """A real GPU that counts the bytes transferred over the bus.
+
+    It patches `Tensor.copy_` and `Tensor.cpu`, because pinfold transfers data only through those
+    two.
+    """
 
     def __init__(self, monkeypatch):
         self.bus_bytes = self.pageable_bytes = 0

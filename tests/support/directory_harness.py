@@ -87,7 +87,8 @@ INDEXES = (
     "last_used",
     "prioritized",
 )
-# These refusals leave the sequence number unused. `BadRequest` may or may not use it.
+# A command refused for one of these reasons does not consume its sequence number. One refused with
+# `BadRequest` may or may not consume it.
 ADMISSION_REFUSALS = ("Early", "WindowFull", "Overloaded", "SessionEnded")
 
 
@@ -232,8 +233,8 @@ class DirectoryHarness:
                 assert getattr(self.state, name) == getattr(before, name), (
                     f"REFUSE-1: {name} has changed"
                 )
-        # Any message from a holder deletes its persisted lease, whatever the response (see
-        # "Directory restart and restore" in protocol.md).
+        # Any message from a session or node deletes its persisted lease deadline, even if the
+        # message is refused (see "Directory restart and restore" in protocol.md).
         for name in LEASES:
             previous, current = getattr(before, name), getattr(self.state, name)
             assert current == {key: previous.get(key) for key in current}, (
@@ -386,7 +387,9 @@ class DirectoryHarness:
         term: int | None = None,
         incarnation: int = 0,
     ) -> Ready:
-        """Send a complete inventory in one part, by default a current and accurate one."""
+        """Send a node's inventory as a single message. By default it matches the directory's
+        records.
+        """
         self.snapshots += 1
         return self.step(
             Inventory(

@@ -48,7 +48,7 @@ NAMES = ("A", "B", "C", "D")
 class NodeCopy:
     """A simulated node's state for one copy.
 
-    `job` means that the copy is still being made, which ends in `CopyDone` or `CopyFailed`.
+    `job` is true while the node is still creating the copy, until it reports success or failure.
     """
 
     condition: Condition
@@ -59,7 +59,9 @@ class NodeCopy:
 
 @define
 class NodeStub:
-    """A node as seen by the directory: it executes orders by number and reports truthfully."""
+    """A simulated node, which executes the directory's orders in sequence and reports
+    truthfully.
+    """
 
     name: NodeName
     boot: int = 1
@@ -187,7 +189,10 @@ class DirectoryWalk:
             node.term, node.incarnation, node.number = term, incarnation, 0
 
     def pick_queue_index(self, queue: list[Any]) -> int:
-        """Pick a queue index, usually the oldest, because constant reordering prevents progress."""
+        """Pick the index of the next message to deliver.
+
+        It is usually the oldest message, because the system makes no progress if all are reordered.
+        """
         return 0 if self.random.random() < 0.8 else self.random.randrange(len(queue))
 
     def pick_or_none(self, items: Any) -> Any:
@@ -574,7 +579,7 @@ class DirectoryWalk:
             self.route_messages()
 
     def readable_groups(self) -> dict[GroupId, bytes]:
-        """Return the manifest of each group that has an intact copy where its record says."""
+        """Return the manifest hash of each readable group whose recorded copy really exists."""
         state = self.harness.state
         present = {
             copy
@@ -591,7 +596,7 @@ class DirectoryWalk:
         }
 
     def find_mismatched_copies(self) -> list[str]:
-        """Return the copies that only the directory, or only a node or the store, has."""
+        """List the copies on which the directory's records disagree with the nodes or the store."""
         state = self.harness.state
         found = []
         for name, node in self.nodes.items():

@@ -1,4 +1,4 @@
-"""An in-process cluster that several adapters share."""
+"""An in-process cluster that several engine adapters share in a test."""
 
 from __future__ import annotations
 

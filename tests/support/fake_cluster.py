@@ -39,7 +39,7 @@ class FakeCopy:
 class FakeCluster:
     """A directory that applies commands exactly once and in order, and a node that stores blocks.
 
-    `applied` maps the request name of a command body to the number of times it was applied.
+    `applied` counts the applied commands by the value of their `request` field.
     """
 
     window: int = 32
@@ -260,7 +260,7 @@ class FakeCluster:
         )
 
     def evict(self, group: GroupId) -> None:
-        """Evict a group without notifying the client, unless the group is held."""
+        """Evict a group without notifying the client. Do nothing if the group has a hold."""
         held = any(group == held for _, held, _ in self.holds.values())
         if not held and group in self.groups:
             self.revision += 1

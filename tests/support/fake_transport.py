@@ -12,7 +12,11 @@ from tests.support.fake_cluster import FakeCluster
 
 
 class QueueWire:
-    """A transport whose next `poll` returns `cluster`'s responses, unless `silent` is set."""
+    """A fake transport that passes each sent message to `cluster`, and returns responses from
+    `poll`.
+
+    While `silent` is set, it drops all sent messages.
+    """
 
     def __init__(self, cluster: FakeCluster) -> None:
         self.cluster = cluster

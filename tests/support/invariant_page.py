@@ -57,10 +57,10 @@ def invariants_in_files(files: tuple[str, ...]) -> set[str]:
 
 
 def count_mutant_kills() -> dict[str, tuple[int, int, list[str]]]:
-    """Map each invariant to statistics of the mutants that break it.
+    """Map each invariant to statistics of the mutants that violate it.
 
-    The values are the number of mutants, the number with at least two known killers, and the names
-    of the checks that kill those.
+    Each value has the number of such mutants, the number that at least two checks detect, and the
+    names of the detecting checks.
     """
     killers = json.loads(KILLERS.read_text(encoding="utf-8"))
     found: dict[str, tuple[int, int, list[str]]] = {}

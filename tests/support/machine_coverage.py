@@ -61,7 +61,10 @@ AREAS: Final[dict[str, tuple[str, ...]]] = {
         "core/client/test_cluster_change",
     ),
 }
-"""Test files by area. They are a fast subset of the suite that covers every reachable item."""
+"""Test files by area: a fast subset of the test suite.
+
+Together they reach every reachable transition, precondition, refusal and event.
+"""
 
 MUTANT_TESTS: Final = (
     "tests/core/test_scenarios.py::test_counterexample_fails_under_its_mutant",
@@ -96,7 +99,10 @@ UNREACHABLE: Final[dict[str, str]] = {
     "EVICTED/DELETE: unreferenced": "refs block eviction, and become LOST with the last copy",
     "NotStored": "the directory's event loop returns it, not a state machine",
 }
-"""Patterns of unreachable items, each with the reason. Reaching such an item fails a test."""
+"""Glob patterns of the transitions, preconditions and refusals that cannot occur, with reasons.
+
+The coverage test fails if any of them does occur.
+"""
 
 KINDS: Final = ("rows", "checks", "reasons", "events")
 TABLE_HEADINGS: Final = {
@@ -108,7 +114,7 @@ TABLE_HEADINGS: Final = {
 
 
 def list_items(kind: str) -> list[str]:
-    """Return all items of one kind, such as all transitions, in a fixed order."""
+    """Return all transitions, preconditions, refusal reasons or events, as selected by `kind`."""
     if kind == "rows":
         return [transition.name for transition in table.TRANSITIONS]
     if kind == "checks":
@@ -124,10 +130,11 @@ def unreachable_reason(item: str) -> str:
 
 
 def reached_by_tests() -> dict[str, dict[str, list[str]]]:
-    """Run the tests in `AREAS`, and return the areas that reach each item, by kind and item.
+    """Run the tests in `AREAS`, and return the test areas that cover each item, by kind and item.
 
-    For a refusal reason, the list holds the state machines that return it, each with its areas.
-    Test failures are ignored here, because the normal test run reports them.
+    An item is a transition, precondition, refusal reason or event. For a refusal reason, the list
+    has the state machines that return it, each with its areas. Test failures are ignored here,
+    because the normal test run reports them.
     """
     files = [f"tests/{name}.py" for names in AREAS.values() for name in names]
     environment = {
@@ -178,7 +185,11 @@ def reached_by_tests() -> dict[str, dict[str, list[str]]]:
 
 
 def reached_by_model_checker(document: dict[str, Any]) -> dict[str, dict[str, str]]:
-    """Return, by kind and item, the number of worlds that reach it and the smallest of them."""
+    """Return the model checker's coverage of each transition, precondition, refusal and event.
+
+    The result is by kind and item. Each value has the number of worlds that reach the item, and the
+    name of the smallest one.
+    """
     names = {
         "rows": "rows_taken",
         "checks": "checks_refused",
@@ -202,9 +213,10 @@ def reached_by_model_checker(document: dict[str, Any]) -> dict[str, dict[str, st
 
 
 def read_page() -> dict[str, dict[str, tuple[str, str]]]:
-    """Parse the page into the model checker's cell and the tests' cell, by kind and item.
+    """Parse the tables of `specs/coverage.md` into `(model checker, tests)` columns by kind and
+    item.
 
-    For an unreachable item, the tests' cell holds the reason.
+    For an unreachable item, the tests column has the reason.
     """
     found: dict[str, dict[str, tuple[str, str]]] = {kind: {} for kind in KINDS}
     kind = ""

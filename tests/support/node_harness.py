@@ -1,8 +1,8 @@
 """A test harness for the node state machine, in which the test completes storage I/O in any order.
 
-Blocks are real but small, and are stored in a dictionary. Its key is the tier and slot or, for
-tiers that name files by copy ID, the tier, place, copy ID and block. Reusing a slot during a read
-therefore returns wrong bytes, as it would in real memory.
+Blocks are real but small, and are stored in a dictionary. Memory tiers key a block by tier and
+slot, so reusing a slot during a read returns wrong bytes, as it would in real memory. File tiers
+key a block by tier, store name, copy ID and block number.
 """
 
 from __future__ import annotations
@@ -74,7 +74,10 @@ def manifest_of(name: str, blocks: int = 2) -> bytes:
 
 
 def make_config(dram: int = 8, ssd: int = 8, **more: Any) -> NodeConfig:
-    """Return the configuration of a node with a slab tier, a file tier and round watermarks."""
+    """Return the configuration of a node with a DRAM tier and an SSD tier.
+
+    The DRAM watermarks are 75% and 50%.
+    """
     values: dict[str, Any] = {
         "name": NodeName("n1"),
         "address": Peer("node/n1"),
@@ -91,7 +94,7 @@ def make_config(dram: int = 8, ssd: int = 8, **more: Any) -> NodeConfig:
 
 
 def slot_numbers(runs: Runs) -> list[int]:
-    """Return the slot numbers that `runs` covers."""
+    """Expand `(first slot, count)` ranges into a list of slot numbers."""
     return [first + i for first, count in runs for i in range(count)]
 
 
@@ -291,7 +294,10 @@ class NodeHarness:
         assert reports.Sealed(copy, manifest_of(name, blocks)) in self.reported_facts()
 
     def step_and_complete(self, event: Any) -> None:
-        """Deliver an event, and complete the storage operations it starts, except for clones."""
+        """Deliver an event, and complete the storage operations that it starts.
+
+        `CloneInstance` operations, which copy data between tiers, stay pending.
+        """
         for operation in self.step(event).transfer:
             if not isinstance(operation, CloneInstance):
                 self.complete_io(operation)

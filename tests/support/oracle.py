@@ -176,7 +176,10 @@ DIMENSIONS: Final[dict[On, dict[str, tuple[tuple[str, str, Any], ...]]]] = {
         "target": (("group", "target", NO_COPY), ("group", "target", OTHER_COPY)),
     },
 }
-"""For each event, the other inputs that determine the next state. All combinations are tried."""
+"""For each event, the inputs other than preconditions that determine the next state.
+
+`generate_cases` tries every combination of their values.
+"""
 
 
 def generate_cases(
@@ -258,7 +261,11 @@ class Oracle:
                 self._add_transition(transition, trigger_name(transition.event, role))
 
     def _add_transition(self, transition: Transition, trigger: str) -> None:
-        """Add library transitions: one that refuses per precondition, and one per next state."""
+        """Add one transition of pinfold's table to the `transitions` library's state machine.
+
+        It becomes one refusing transition per precondition, plus one transition per possible next
+        state.
+        """
         earlier: list[Callable[[], bool]] = []
         for check in transition.checks:
             condition = self._make_condition(check.name)

@@ -1,9 +1,10 @@
 """Generate `docs/learn/checks.md`: the smallest world that detects each disabled precondition.
 
-Each precondition in turn is forced to pass, and the fast worlds in which it ever fails are
-explored, smallest first. This takes about 15 minutes:
+Each precondition in turn is forced to pass. The model checker then explores the worlds in which
+that precondition normally fails, smallest first. It uses only the worlds tagged "fast". This takes
+about 15 minutes:
 
-  python -m tests.support.precondition_page
+    python -m tests.support.precondition_page
 """
 
 from __future__ import annotations
@@ -82,7 +83,7 @@ def explore_world(world: str) -> SearchResult:
 
 
 def find_refusing_worlds() -> dict[str, list[str]]:
-    """Map each precondition to the fast worlds in which it fails, smallest first."""
+    """Map each precondition to the worlds tagged "fast" in which it fails, smallest first."""
     found: dict[str, list[tuple[int, str]]] = {check: [] for check in precondition_refusals()}
     for world in world_names():
         if load_world(world).tier == "fast":
@@ -105,7 +106,10 @@ def find_counterexample(check: str, refusal: str, worlds: list[str]) -> TableRow
 
 
 def explain_unreachable(check: str) -> str:
-    """Explain why a precondition never fails, or return "" unless every use has a listed reason."""
+    """Return the reason from `UNREACHABLE` why a precondition never fails.
+
+    Return "" unless `UNREACHABLE` has a reason for every transition that uses the precondition.
+    """
     uses = [name for name in all_preconditions() if name.endswith(f": {check}")]
     why = [
         next(

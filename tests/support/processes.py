@@ -92,7 +92,7 @@ def wait_until(condition: Callable[[], Any], description: str, wait_s: float = W
 def prefix_paths(folder: Path, text: str) -> str:
     """Return `text` with `folder` prepended to each absolute path.
 
-    Tests use this to run the commands in `deploy/` without their usual supervisor.
+    Tests use this to run the commands in `deploy/` without systemd or a container.
     """
     return re.sub(r"(?<![\w/.:])/(?=\w)", f"{folder}/", text)
 

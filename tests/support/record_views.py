@@ -1,4 +1,7 @@
-"""Generate real directory records, and convert them to the views that the proofs reason about."""
+"""Generate real directory records, and convert them to views.
+
+A view is the simplified form of a record that the proofs reason about.
+"""
 
 from __future__ import annotations
 
@@ -102,7 +105,10 @@ def build_record(
 
 
 def _other_copy_roles(state: State) -> list[Role]:
-    """Return the roles allowed in `state` for copies other than the target and the owner's."""
+    """Return the roles that a group in `state` allows for its additional copies.
+
+    These are all copies except the authoritative one and the target of a write or move.
+    """
     if state is State.EVICTED:
         return []
     return (
@@ -206,7 +212,7 @@ def _draw_copy(draw: st.DrawFn, state: State, role: Role, name: CopyId, *, targe
 
 
 def affected_copy_candidates(transition: Transition, record: Record) -> list[Copy]:
-    """Return the copies that the ledger's callers could pass as a transition's affected copy."""
+    """Return the copies to which the directory could apply `transition` in this record."""
     if transition.event in proof_view.NO_COPY_EVENTS:
         return [NULL_COPY]
     if transition.event is On.FOUND:
@@ -249,11 +255,11 @@ def affected_copy_candidates(transition: Transition, record: Record) -> list[Cop
 
 
 def draw_fact_overrides(draw: st.DrawFn, transition: Transition, record: Record) -> dict[str, Any]:
-    """Draw the facts that the ledger's callers supply for this transition's event."""
+    """Draw the `Facts` fields that the directory's handlers set explicitly for this event."""
     overrides: dict[str, Any] = {}
     if transition.event is On.EVICT:
         state = record.state
-        # The same count as in `migration.try_evict_group`.
+        # Count the remaining copies in the same way as `migration.try_evict_group`.
         overrides["others"] = sum(
             1 for copy in record.copies if not copy.absent or copy.id in state.pinned
         )
@@ -287,7 +293,10 @@ def draw_fact_overrides(draw: st.DrawFn, transition: Transition, record: Record)
 def gather_record_facts(
     transition: Transition, record: Record, copy: Copy, overrides: dict[str, Any]
 ) -> Facts:
-    """Return the facts that the ledger would pass. `NO_SCAN_EVENTS` get none from the copy list."""
+    """Return the `Facts` that the directory would pass to this transition's preconditions.
+
+    For events in `NO_SCAN_EVENTS`, the fields derived from the group's copies keep their defaults.
+    """
     if transition.event in proof_view.NO_SCAN_EVENTS:
         return Facts(REVISION + 1, NOW, **overrides)
     return ledger.gather_facts(record.make_context(), record.group, copy, **overrides)
@@ -315,7 +324,10 @@ def build_copy_before(record: Record, copy: Copy | None) -> CopyBefore:
 def build_views(
     transition: Transition, record: Record, copy: Copy, facts: Facts
 ) -> list[tuple[proof_view.View, tuple[Copy | None, ...]]]:
-    """Return every view of the record for this event, each with the other copies that it shows."""
+    """Convert a record to every view that the proofs could use for this event.
+
+    Each view is paired with the copies, other than the affected one, that it includes.
+    """
     others = [other_copy for other_copy in record.copies if other_copy.id != copy.id]
     base = _base_view_fields(transition, record, copy, facts)
     arbitrary: list[Copy | None] = [*others] or [None]
@@ -345,7 +357,8 @@ def _base_view_fields(
     transition: Transition, record: Record, copy: Copy, facts: Facts
 ) -> dict[str, Any]:
     group = record.group
-    # A view describes the copy list even for `NO_SCAN_EVENTS`, whose transitions do not see it.
+    # A view always summarizes the group's copies, but `facts` lacks that summary for events in
+    # `NO_SCAN_EVENTS`. So gather it here.
     read = ledger.gather_facts(record.make_context(), group, copy)
     others = [other_copy for other_copy in record.copies if other_copy.id != copy.id]
     return {
@@ -397,7 +410,7 @@ def build_record_after(
     after: Record,
     takes_pin: bool,
 ) -> proof_view.RecordAfter:
-    """Build a view's `RecordAfter` from the real record after the step."""
+    """Convert the real record after a transition to the proofs' `RecordAfter` form."""
     group = after.group
     pins = after.state.pinned
     copies_after = []

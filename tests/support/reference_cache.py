@@ -17,8 +17,8 @@ class ReferenceCache:
     """A cache of block groups that evicts the least recently used leaf.
 
     `capacity` is in slots of one block, or None for no limit. The watermarks `high` and `low` are
-    in thousandths of it. `hit_blocks` counts the blocks in each request's leading run of cached
-    groups, and `blocks` counts all requested blocks.
+    in thousandths of it. `hit_blocks` counts the blocks in each request's cached prefix, and
+    `blocks` counts all requested blocks.
 
     The parent of a cached group is always cached, because leaves are evicted first and pins cover a
     prefix of a prompt. So if any group is unpinned there is a leaf to evict, and all groups after a
@@ -34,7 +34,7 @@ class ReferenceCache:
         self.used = self.blocks = self.hit_blocks = self.evictions = self.skipped = 0
 
     def request(self, hash_ids: Sequence[int], group_blocks: int) -> int:
-        """Serve one request and return its hit blocks."""
+        """Serve one request, and return the number of its blocks that were cache hits."""
         runs = [
             hash_ids[start : start + group_blocks]
             for start in range(0, len(hash_ids), group_blocks)
@@ -49,7 +49,7 @@ class ReferenceCache:
                 self.skipped += len(keys) - keys.index(key)
                 break
         self.pinned.clear()
-        # The released pins may have been all that kept usage above the high watermark.
+        # Usage may still exceed the high watermark, because the pins blocked eviction until now.
         self._apply_watermarks()
         hit_blocks = sum(size for _, size in keys[:hits])
         self.blocks += len(hash_ids)
@@ -85,8 +85,9 @@ class ReferenceCache:
     def _evict(self, target: int) -> None:
         """Evict unpinned leaves in LRU order until `used` is at most `target` or none is left.
 
-        One pass suffices. A parent that becomes a leaf is evicted next if the pass is already
-        beyond its position, and is reached later otherwise.
+        One pass over the LRU order suffices. Evicting a leaf can make its parent a leaf. If the
+        pass has already visited that parent, the parent is evicted immediately. Otherwise the pass
+        reaches it later.
         """
         positions = {key: position for position, key in enumerate(self.present)}
         for key in list(self.present):

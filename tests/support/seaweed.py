@@ -109,7 +109,7 @@ def run_seaweed(folder):
                 "the bucket is writable",
                 120,
             )
-            for number in range(3):  # an early write waits 15 s for new volumes
+            for number in range(3):  # warm up: one of the first writes waits 15 s for new volumes
                 raw.put(f"warm/{number}", b"x")
             yield server
         finally:

@@ -36,9 +36,9 @@ def hold_read_scan(folder: str) -> None:
 
 
 def usurp_term(folder: str, term: int) -> None:
-    """Claim a term as if the other writer's lock were lost.
+    """Delete the store's lock file, open the store as a second writer, and claim `term`.
 
-    That happens if the lock file is deleted manually, or on a file system without locks.
+    This simulates a lock file that was deleted manually, or a file system without locks.
     """
     os.unlink(os.path.join(folder, "pinfold.lock"))
     with LmdbStore(folder, KIT_SCHEMA, verify=False) as store:

@@ -13,10 +13,10 @@ from pinfold.core.plain import INT_MAX, serialized_fields
 def any_value(
     hint: Any, meaningful: Callable[[Any], Sequence[Any]] = lambda _: ()
 ) -> st.SearchStrategy[Any]:
-    """Return a strategy for values of type `hint`, without payloads.
+    """Return a Hypothesis strategy for values of type `hint`, without payload buffers.
 
-    `meaningful` returns the values of a type that matter to the test, which are then drawn more
-    often.
+    `meaningful(type)` returns values that matter to the test. These are drawn more often than
+    others.
     """
     found = meaningful(hint)
     value = _derive_strategy(hint, meaningful)

@@ -112,7 +112,10 @@ class TranscriptRunner:
 
     @property
     def cluster(self) -> TranscriptCluster:
-        """`world` with its precise type, for transcripts that start with the verb `world`."""
+        """`self.world`, typed as a `TranscriptCluster`.
+
+        It is valid only in transcripts whose first command is `world`.
+        """
         return self.world
 
     def execute_line(self, words: list[str]) -> None:
@@ -164,7 +167,10 @@ class TranscriptRunner:
         self.world = ScenarioRunner(int(words[0]), words[1])
 
     def start_model(self, words: list[str]) -> None:
-        """Start a state machine from tests/model_based: `model NAME`. Each later line is a rule."""
+        """Start a Hypothesis state machine from tests/model_based: `model NAME`.
+
+        Each following line runs one of its rules.
+        """
         self.world = ModelReplay(MODELS[words[0]])
 
     def show_state(self, words: list[str]) -> None:
@@ -212,9 +218,7 @@ class TranscriptRunner:
         cluster.quiet = False
 
     def settle_and_audit(self, words: list[str]) -> None:
-        """Run to quiescence, and print any mismatch between the directory and the nodes:
-        `settle_and_audit`.
-        """
+        """Run to quiescence, and print any mismatch between the directory and the nodes: `rest`."""
         cluster = self.cluster
         cluster.settle()
         nodes = {
@@ -247,7 +251,7 @@ class TranscriptRunner:
         self.cluster.filters.append((verb, tuple(words)))
 
     def clear_filters(self, words: list[str]) -> None:
-        """Remove all message filters, and put delayed messages back in flight: `clear_filters`."""
+        """Remove all message filters, and put delayed messages back in flight: `free`."""
         self.cluster.filters.clear()
         self.cluster.wire += self.cluster.delayed
         self.cluster.delayed = []

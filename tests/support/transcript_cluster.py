@@ -1,6 +1,7 @@
-"""The cluster behind a transcript: a directory, nodes, and a network that the script controls.
+"""The cluster that runs a transcript: a directory, nodes, and a scripted network.
 
-The directory and the nodes are the real state machines. Clients are only names.
+The directory and the nodes are the real state machines. There are no client state machines: the
+script sends messages on behalf of named clients.
 """
 
 from __future__ import annotations
@@ -69,7 +70,8 @@ class TranscriptNode(NodeHarness):
 class TranscriptCluster(VirtualTime):
     """The state machines and the network of a transcript.
 
-    Every step is checked, and is printed to `lines` unless it is idle or `quiet` is set.
+    Invariants are checked after every step. Each step is printed to `lines`, unless `quiet` is set
+    or the event is in `IDLE_EVENTS` and has no output.
     """
 
     def __init__(

@@ -61,7 +61,10 @@ SHOWS_IMPLIED_FIELDS = (
     reports.InventoryEntry,
     requests.EndWrite,
 )
-"""The messages that print `IMPLIED_FIELDS`. In orders and storage I/O, the copy implies them."""
+"""The message types for which transcripts print `IMPLIED_FIELDS`.
+
+Orders and storage operations omit those fields, because their copy ID already determines them.
+"""
 
 
 class TranscriptFormatter:
@@ -203,7 +206,9 @@ class TranscriptFormatter:
         return f"{self.copy_name(copy.id)} {copy.role.name}{absent} at {copy.node}{held}"
 
     def format_write(self, table: str, key: Any, record: Any) -> str:
-        """Format one record write of a commit. Return "" for bookkeeping (answers and meta)."""
+        """Format one record write of a commit. Return "" for stored responses and the meta
+        record.
+        """
         if isinstance(record, GroupRecord):
             return self.format_group(record.group, record.copies, {})
         if isinstance(record, Hold):

@@ -24,7 +24,7 @@ LONG_TIMEOUTS = Limits(
     heartbeat_timeout_ms=8_000,
     linger_ms=200,
 )
-"""Limits for most tests, under which a peer that stalls for seconds is not declared dead."""
+"""Transport limits with long timeouts, so that a slow test host does not make a peer look dead."""
 SHORT_TIMEOUTS = attrs.evolve(
     LONG_TIMEOUTS, connect_ms=500, heartbeat_ms=100, heartbeat_timeout_ms=400
 )
