@@ -1,4 +1,6 @@
-"""Command line of the kill matrix, which runs the mutants against the checks.
+"""Command line of the kill matrix, which runs each mutant against checks such as test suites.
+
+A mutant's killer is a check, with one of its inputs, that detects the mutant.
 
     python -m tests.mutants                     # each mutant against its two fastest known killers
     python -m tests.mutants --deep              # every mutant against every check

@@ -24,8 +24,9 @@ JOB_CPU_S = 600.0
 
 @define
 class PointProfile:
-    """The CPU time of one input, and the IDs of the functions that it calls (empty if not
-    traced).
+    """The CPU time of one input of a check, and the IDs of the functions that it calls.
+
+    `called_ids` is empty if calls were not traced.
     """
 
     seconds: float

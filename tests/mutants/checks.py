@@ -1,8 +1,8 @@
-"""The checks of the kill matrix.
+"""The checks that try to detect mutants, such as the unit tests and the model checker.
 
-A check has inputs, called points: tests, worlds, seeds, contracts or TLA+ slices. They are tried in
-order until one kills the mutant. Each runs in a forked process in which the mutant is already
-injected.
+A check has inputs, called points: tests, worlds, simulator seeds, proof contracts or TLA+
+configurations. They are tried in order until one kills the mutant. Each runs in a forked process in
+which the mutant is already injected.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Check:
     warm_up: Callable[[], None] = lambda: None
     traced: bool = True
     seconds: float = 0.0
-    """The CPU seconds allowed per mutant. 0 means the matrix's default limit."""
+    """The CPU seconds that this check may spend per mutant. 0 means the value of `--seconds`."""
 
     def points_for(self, mutant: Mutant) -> list[str]:
         """Return the inputs to try for `mutant`, in order."""

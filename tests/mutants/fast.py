@@ -1,6 +1,7 @@
-"""The fast run, which tries each mutant only on the inputs of its two fastest known killers.
+"""The fast mutation run, which tries each mutant only on the two inputs that detect it fastest.
 
-Each of those inputs also runs on the unmodified code, where it must pass.
+These inputs, the mutant's killers, are saved in `killers.json`. Each also runs on the unmodified
+code, where it must pass.
 """
 
 from __future__ import annotations
@@ -34,13 +35,16 @@ Killers = dict[str, list[Kill]]
 
 
 def load_killers() -> Killers:
-    """Return each mutant's two fastest killers, as saved by the last complete deep run."""
+    """Return the two fastest recorded kills of each mutant, as saved by `--deep --write`."""
     data = json.loads(KILLERS_FILE.read_text())
     return {name: [Kill(**kill) for kill in kills] for name, kills in data.items()}
 
 
 def save_killers(verdict: Verdict, names: Iterable[str]) -> None:
-    """Save the verdict's killers. Keep earlier ones only for the mutants in `names`."""
+    """Save each mutant's two fastest kills from `verdict` in `killers.json`.
+
+    Earlier entries for other mutants are kept only if those mutants are in `names`.
+    """
     pairs = {**load_killers(), **{name: list(pair) for name, pair in verdict.pairs.items()}}
     data = {
         name: [kill.as_dict() for kill in pairs[name]] for name in sorted(set(names) & set(pairs))
@@ -50,7 +54,7 @@ def save_killers(verdict: Verdict, names: Iterable[str]) -> None:
 
 
 def list_killer_files(chosen: list[Mutant]) -> list[str]:
-    """Return the test files that contain the known killers of the chosen mutants."""
+    """Return the test files with the tests that are known to detect the chosen mutants."""
     points = [kill.point for mutant in chosen for kill in load_killers().get(mutant.name, [])]
     return sorted({point.partition("::")[0] for point in points if "::" in point}) or [
         "tests/core/directory/test_table.py"
@@ -65,7 +69,7 @@ class FastResult:
     kills: Killers = field(factory=dict)
 
     def as_table(self) -> report.Table:
-        """Return the kills as cells of the matrix."""
+        """Return the kills as a table keyed by mutant name and check name."""
         return {
             (name, kill.check): Cell(name, kill.check, [kill], 1, 1, "", kill.seconds)
             for name, kills in self.kills.items()
@@ -81,9 +85,10 @@ def run_fast(
     log: Callable[[str], None],
     commit: str = "",
 ) -> int:
-    """Run the known killers, print the result, and return the exit code.
+    """Run each chosen mutant on the inputs known to detect it, and return the exit code.
 
-    If `commit` is not empty, also write `specs/mutants.md` and name that commit in it.
+    Print the result. If `commit` is not empty, also write `specs/mutants.md`, citing that Git
+    commit.
     """
     started = time.monotonic()
     result = replay_killers(chosen, checks, load_killers(), parallel, log)
@@ -121,7 +126,7 @@ def replay_killers(
     parallel: int,
     log: Callable[[str], None],
 ) -> FastResult:
-    """Run each mutant against its known killers, and those killers on the unmodified code."""
+    """Run the inputs known to detect each mutant, both with the mutant and without it."""
     result = FastResult()
     problems, kills = result.problems, result.kills
     used = {kill.check for mutant in chosen for kill in killers.get(mutant.name, [])}
@@ -222,7 +227,9 @@ def _make_kill_task(mutant: Mutant, check: Check, recorded: Kill) -> Callable[[S
 def _make_baseline_jobs(
     chosen: list[Mutant], checks: dict[str, Check], killers: Killers
 ) -> Iterator[Job]:
-    """Yield jobs that run the killers' inputs on the unmodified code, in batches per check."""
+    """Yield jobs that run the mutant-detecting inputs on the unmodified code, in batches per
+    check.
+    """
     points: dict[str, dict[str, Any]] = {}
     for mutant in chosen:
         for kill in killers.get(mutant.name, []):

@@ -36,9 +36,7 @@ def substitute_class(good: type, bad: type, patch: pytest.MonkeyPatch) -> None:
 
 
 def describe_from_docstring(documented: object) -> str:
-    """Return the first line of a docstring as a mutant description: no capital and no final
-    period.
-    """
+    """Turn a docstring's first line into a mutant description: lowercase start, no final period."""
     summary = (inspect.getdoc(documented) or "").splitlines()[0].rstrip(".:")
     return summary[0].lower() + summary[1:]
 

@@ -1,7 +1,7 @@
-"""Mutants that put the proofs' faulty transitions into the live transition table.
+"""Mutants that put deliberately faulty transitions into the live transition table.
 
-As canaries (`proofs/canaries.py`), these transitions show that a proof can fail. Here they are
-ordinary mutants, which any check may detect.
+`proofs/canaries.py` defines these transitions, called canaries, to show that a proof can fail. Here
+they are ordinary mutants, which any check may detect.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def format_canary_name(canary: Canary) -> str:
 
 
 def describe_canary(canary: Canary) -> str:
-    """Describe how a canary differs from the shipped transition."""
+    """Describe how a deliberately faulty transition differs from the real one."""
     faulty, shipped = canary.transition, BY_NAME[canary.transition.name]
     if faulty.checks != shipped.checks:
         return f"omits the precondition `{canary.name.removeprefix('without_')}`"

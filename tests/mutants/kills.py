@@ -23,20 +23,24 @@ TEMP_PATH = re.compile(rf"{re.escape(tempfile.gettempdir())}/\S*?(?=[\s'\",:]|$)
 """Matches a path in the temporary folder."""
 
 INVARIANTS = "invariants"
-"""The oracle for the state machines' built-in invariants.
+"""The oracle name for a failure of the state machines' built-in invariants.
 
 It covers both `invariants.py` modules, and the violations that the core raises directly.
 """
 CRASH = "crash"
-"""The oracle for an unexpected exception, which any check can encounter."""
+"""The oracle name for an unexpected exception, which any check can encounter."""
 SHARED_ORACLES = (INVARIANTS, CRASH)
-"""The oracles that all checks share. A check that killed only through these may look for
-another.
+"""The oracles that all checks have in common.
+
+Two kills by the same oracle are not independent. So after such a kill, a check keeps trying to
+detect the mutant with its own assertions.
 """
 
 PRODUCT = ("core/", "backends/", "transport/", "pinfold/")
 OWN_ORACLES = ("pinfold/testing/", "pinfold/verify/")
-"""Path prefixes of the package's checking tools. Each of their files is a separate oracle."""
+"""Path prefixes of pinfold's verification tools. Each of their files counts as a separate
+oracle.
+"""
 FAULTY_BACKENDS = "pinfold/testing/faulty_"
 MUTANT_MODULES = (
     "pinfold/verify/mutants/",
@@ -48,7 +52,7 @@ MUTANT_MODULES = (
 )
 """Path prefixes of the modules that define mutants.
 
-An exception that a mutant's own code raises counts as a crash, not as an oracle's verdict.
+An exception raised in these modules counts as a crash, not as a failed assertion of a test.
 """
 
 HARNESSES = ("tests/support/directory_harness.py", "tests/support/node_harness.py")
@@ -69,9 +73,10 @@ EXPECTATION_METHODS = frozenset(
         NodeHarness.read,
     )
 )
-"""The harness methods that assert their caller's expectation, so that the caller is the oracle.
+"""The harness methods that assert on behalf of the calling test.
 
-For any other assertion in a harness, the harness is the oracle.
+A failure in one of them is attributed to the caller's file. Any other failure in a harness is
+attributed to the harness.
 """
 
 
@@ -79,7 +84,7 @@ For any other assertion in a harness, the harness is the oracle.
 class Kill:
     """One detection of a mutant by a check.
 
-    - `point` is the input: a test, world, seed, contract or slice.
+    - `point` is the input: a test, world, seed, proof contract or TLA+ configuration.
     - `said` is the failure message, on one line.
     - `seconds` is the CPU time.
     - `blind` is true if the built-in invariants were disabled.
@@ -112,7 +117,10 @@ def find_fastest_pair(kills: list[Kill]) -> tuple[Kill, Kill] | None:
 
 
 def identify_oracle(error: BaseException) -> str:
-    """Return an exception's oracle, based on the innermost repository file in its traceback."""
+    """Return the oracle that raised `error`: a file's path, `INVARIANTS` or `CRASH`.
+
+    The innermost repository file in the traceback decides.
+    """
     if isinstance(error, BaseExceptionGroup):
         return identify_oracle(error.exceptions[0])
     for frame in reversed(traceback.extract_tb(error.__traceback__)):

@@ -1,4 +1,7 @@
-"""The deep run, which tries each mutant against each check in its own process, and its verdict."""
+"""The full mutation run (`--deep`), which tries every mutant against every check.
+
+Each pair of mutant and check runs in its own process, and is one entry of the kill matrix.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +20,15 @@ from tests.mutants.reach import find_replaced_functions
 from tests.mutants.without_invariants import disable_invariants
 
 EXTRA_POINTS_MAX = 12
-"""The most inputs to try after a kill by a shared oracle, in search of the check's own oracle."""
+"""The most further inputs to try after a crash or a built-in invariant has killed a mutant.
+
+The goal is a kill by the check's own assertions.
+"""
 TIME_MARGIN = 4.0
-"""A cell may run for this multiple of its known killer's time, if that exceeds the usual limit."""
+"""The multiple of a recorded kill's time that a check may spend on repeating that kill.
+
+It applies only if the result exceeds the usual time limit.
+"""
 
 
 @define
@@ -47,10 +56,10 @@ class Cell:
 
     @property
     def label(self) -> str:
-        """The cell's text in the matrix.
+        """This result's text in the kill matrix.
 
         It is the CPU seconds until the first kill, `-` if no input reaches the mutated code, `~` if
-        the mutant survived until a limit, or `survivors` if it survived all inputs.
+        the mutant survived until a limit, or `alive` if it survived all inputs.
         """
         if self.deaths:
             return f"{self.deaths[0].seconds:.1f}"
@@ -62,9 +71,10 @@ class Cell:
 def select_points(
     mutant: Mutant, check: Check, baseline: Baseline, names: set[str], known_kills: list[Kill]
 ) -> list[str]:
-    """Return the inputs that call any of the replaced functions in `names`.
+    """Return the check's inputs that call any of the mutated functions in `names`.
 
-    Known killers and the inputs that target the mutant come first, then the rest, fastest first.
+    Inputs that have killed the mutant before or that target it come first. The rest follow, fastest
+    first.
     """
     listed = check.points_for(mutant)
     profiles = baseline.points.get(check.name, {})
@@ -96,9 +106,10 @@ def make_cell_jobs(
     record_empty: Callable[[Cell], None],
     killers: dict[str, list[Kill]],
 ) -> Iterator[Job]:
-    """Yield a job for each missing cell. Pass cells without any input to `record_empty` instead.
+    """Yield a job for each pair of mutant and check that has no result yet.
 
-    A cell with a known killer gets enough time to repeat that kill.
+    If no input of the check reaches the mutant, pass an empty result to `record_empty` instead. If
+    the check has killed the mutant before, the job gets enough time to repeat that kill.
     """
     for mutant in mutants:
         missing = [check for check in checks if not is_done(mutant.name, check.name)]
@@ -131,11 +142,10 @@ def make_cell_jobs(
 def make_cell_task(
     mutant: Mutant, check: Check, points: list[str], cpu_s: float
 ) -> Callable[[SendMessage], None]:
-    """Return a child's task: try inputs until the check's own oracle kills the mutant or time runs
-    out.
+    """Return the function that a child process runs to try one check against one mutant.
 
-    The mutant is injected again for each input, so that state that it kept from an earlier input
-    cannot cause a kill.
+    It tries inputs until the check's own assertions kill the mutant or time runs out. The mutant is
+    injected afresh for each input, so that state left by an earlier input cannot cause a kill.
     """
 
     def run_with_mutant(point: str) -> Kill | None:
@@ -174,7 +184,7 @@ def make_cell_task(
 
 
 def build_cell(result: JobResult) -> Cell:
-    """Build a cell from the messages of the child that ran it."""
+    """Build the result for one mutant and check from the messages of the child process."""
     mutant, check, point_count = result.key
     cell = Cell(
         mutant, check, of=point_count, ended=result.end_reason, seconds=round(result.cpu_s, 3)
@@ -193,7 +203,7 @@ def build_cell(result: JobResult) -> Cell:
 
 @define
 class Verdict:
-    """The outcome of a deep run. The run passes only if all four lists are empty."""
+    """The outcome of a `--deep` run. The run passes only if all four lists are empty."""
 
     survivors: list[str] = field(factory=list)
     """Mutants that no check killed."""

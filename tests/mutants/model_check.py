@@ -1,4 +1,4 @@
-"""The model checker as a check of the kill matrix. It explores small worlds up to a state limit."""
+"""Detect mutants with the model checker, by exploring small worlds up to a state limit."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from tests.mutants.kills import Kill, identify_oracle
 DRIVER = "every order"
 STATES_MAX = 2_500
 LISTED_STATES_MAX = 20_000
-"""The state limit for a world that lists the mutant."""
+"""The state limit for a world whose definition says that it must detect the mutant."""
 SEARCH_ORACLE = "pinfold/verify/checker/search.py"
-"""The oracle for deadlocks and livelocks, which the search itself detects."""
+"""The oracle name for deadlocks and livelocks, which the model checker's search itself detects."""
 
 
 def list_fast_worlds() -> list[str]:
-    """Return the names of the fast worlds."""
+    """Return the names of the model checker's worlds that are tagged "fast"."""
     return [name for name in world_names() if load_world(name).tier == "fast"]
 
 

@@ -71,7 +71,8 @@ class MatrixPlugin:
             log_progress(f"{session.testsfailed} test modules could not be collected")
             return True
         self.points.add_tests(session.items)
-        # Create one temporary folder for all children.
+        # Create pytest's base temporary folder before forking, so that all child processes share
+        # it.
         session.config._tmp_path_factory.getbasetemp()  # type: ignore[attr-defined]
         self.exit_code = self.body(self.points)
         return True
@@ -231,7 +232,7 @@ def list_cell_kills(cell: Cell | None) -> list[Kill]:
 
 
 def load_cells(path: Path) -> dict[tuple[str, str], Cell]:
-    """Return the cells that earlier runs saved. Skip a truncated line."""
+    """Return the kill matrix entries that earlier runs saved. Skip a truncated line."""
     found: dict[tuple[str, str], Cell] = {}
     for line in path.read_text().splitlines() if path.exists() else ():
         try:

@@ -1,6 +1,6 @@
-"""CrossHair as a check of the kill matrix.
+"""Detect mutants with the CrossHair symbolic prover.
 
-It analyzes the contracts of the transitions that a mutant changes, against the mutated transitions.
+CrossHair checks whether the transitions that a mutant changes still satisfy their contracts.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from tests.mutants.kills import Kill
 DRIVER = "symbols"
 ORACLE = "proofs/properties.py"
 MUTATED_TIMEOUT_S = 75.0
-"""The time limit for one contract of a mutated transition.
+"""The time limit for analyzing one contract of a mutated transition.
 
-The slowest known killer needs a tenth of it.
+The slowest known refutation takes a tenth of this time.
 """
 BASELINE_TIMEOUT_S = 4.0
 """The time limit for one contract of an unmodified transition.
@@ -36,7 +36,8 @@ immediately.
 CONTRACTS_MAX = 8
 """The most contracts to analyze per mutant.
 
-If a mutant changes a function that many transitions share, each of them shows the bug.
+A few suffice: if a mutant changes a function that many transitions share, any of them shows the
+bug.
 """
 
 SHIPPED = {name: value for name, value in vars(transitions).items() if inspect.isfunction(value)}
@@ -44,7 +45,7 @@ SHIPPED = {name: value for name, value in vars(transitions).items() if inspect.i
 
 
 def find_current_transition(transition: Transition) -> Transition:
-    """Return the transition that currently takes the place of a shipped one in the table."""
+    """Return the table's current, possibly mutated, version of an original transition."""
     return TABLE[next(key for key in TABLE if _is_key_of_transition(key, transition))]
 
 
@@ -85,8 +86,9 @@ def list_called_names(transition: Transition) -> set[str]:
 
 
 def list_contracts_for(mutant: Mutant) -> list[str]:
-    """Return the contracts of the transitions that `mutant` changes, found by injecting it
-    briefly.
+    """Return the contracts of the transitions that `mutant` changes.
+
+    The mutant is injected temporarily to find those transitions.
     """
     with mutant.inject():
         names = {transition.name for transition in find_changed_transitions()}
@@ -104,7 +106,7 @@ def preload_crosshair() -> None:
 
 @contextmanager
 def use_current_transitions() -> Iterator[None]:
-    """Point the contracts at the table's current transitions for the duration of a `with` block."""
+    """Make the contracts analyze the table's mutated transitions within a `with` block."""
     with pytest.MonkeyPatch.context() as patch:
         for transition in find_changed_transitions():
             patch.setitem(canaries.BY_NAME, transition.name, find_current_transition(transition))

@@ -28,7 +28,10 @@ FAMILIES = (
 )
 
 NULL_MUTANT = Mutant("nothing", "", "", "the unmodified code", lambda patcher: None)
-"""The null mutant. Every check must pass under it, or a failure of that check proves nothing."""
+"""A mutant that changes nothing.
+
+Every check must pass with it. Otherwise that check's failure with a real mutant proves nothing.
+"""
 
 declare_test_mutant = partial(declare_mutant, make_patcher=pytest.MonkeyPatch)
 """Like `declare_mutant`, for a function that patches the code through `pytest.MonkeyPatch`."""

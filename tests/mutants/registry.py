@@ -15,7 +15,8 @@ from tests.mutants import more
 from tests.mutants.from_kits import make_store_mutants, make_tier_mutants
 from tests.mutants.from_rows import make_canary_mutants
 
-# The model checker steps the state machines without the driver, so this one bug needs two patches.
+# The bug "send before commit" needs two patches: one for the driver, and one for the model checker,
+# which steps the state machines without the driver.
 CHECKER_HALF = SHIPPED["speaks_before_the_commit"]
 DRIVER_HALF = model.driver_sends_before_commit
 

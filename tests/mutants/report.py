@@ -22,12 +22,12 @@ GENERATED_MARKER = (
 
 
 Table = dict[tuple[str, str], Cell]
-"""The matrix's cells, by mutant name and check name."""
+"""The entries of the kill matrix, by mutant name and check name."""
 
 
 @define
 class RunReport:
-    """The inputs and results of one deep run."""
+    """The inputs and results of one `--deep` run, which tries every mutant against every check."""
 
     mutants: list[Mutant]
     checks: list[Check]

@@ -1,4 +1,4 @@
-"""The simulator as a check of the kill matrix.
+"""Detect mutants with the simulator.
 
 Each input simulates a whole cluster from one seed, then checks the history of its clients' calls.
 """
@@ -15,9 +15,10 @@ from tests.mutants.kills import Kill, format_failure, identify_oracle
 
 DRIVER = "seeds"
 SEEDS = {"mixed": 12, "diet": 24, "memory": 4}
-"""The number of seeds per profile; unlisted profiles get 2.
+"""The number of seeds per simulator profile. Unlisted profiles get 2.
 
-"diet" stands for the mutant's entry in `TARGETED_RUNS`, whose actions lead to the bug.
+"diet" is not a real profile. It selects the mutant's entry in `TARGETED_RUNS`, which has actions
+chosen to trigger that mutant's bug.
 """
 STEPS = 150
 HISTORY_ORACLE = "pinfold/verify/history/check.py"
@@ -32,7 +33,7 @@ def list_seed_points() -> list[str]:
 
 
 def list_targeted_seeds(mutant: Mutant) -> list[str]:
-    """Return the seeds of the mutant's targeted run, if it has one. They are tried first."""
+    """Return the seeds to try first for a mutant, or none if it is not in `TARGETED_RUNS`."""
     return (
         [f"diet {seed}" for seed in range(SEEDS["diet"])]
         if mutant.name in model.TARGETED_RUNS

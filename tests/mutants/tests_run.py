@@ -1,4 +1,4 @@
-"""pytest tests as inputs of the kill matrix.
+"""Detect mutants with pytest tests.
 
 The parent process collects the tests once, and each forked child runs individual ones.
 """
@@ -29,10 +29,10 @@ FILES_BY_CHECK: dict[str, tuple[str, ...]] = {
         "tests/model_based/test_tier_model.py",
     ),
 }
-"""The test files of each check.
+"""The test files that make up each mutant-detecting check.
 
-Bug cases are recognized by their folder, and conformance tests by their class. The rest are unit
-tests.
+Three checks are not listed. Bug cases are recognized by their folder, conformance tests by their
+class, and all remaining tests count as unit tests.
 """
 
 EXCLUDED_FILES = (
@@ -67,12 +67,12 @@ EXCLUDED_FILES = (
     "tests/model_based/test_mutants_die.py",
     "tests/cases/test_mutants_of_cases.py",
     "tests/metrics/test_tracing.py",  # its tracer provider can be set only once per process
-    # Needs `filterwarnings` marks, which this runner does not apply.
+    # This file needs `filterwarnings` markers, which the mutant runner does not apply.
     "tests/compatibility/test_first_release.py",
 )
-"""Test files that are not inputs of any check.
+"""Test files that are never run against mutants.
 
-They test the other checks, the docs or the packaging, or run a whole cluster for seconds.
+They test the verification tools, the docs or the packaging, or run a whole cluster for seconds.
 """
 
 EXCLUDED_TESTS = (
@@ -83,7 +83,7 @@ EXCLUDED_TESTS = (
     "test_every_mutant_has_a_counterexample",
     "test_model_checker_reproduces_stored_counterexample",
 )
-"""Tests that are not inputs of any check.
+"""Individual tests that are never run against mutants.
 
 They either run subprocesses, which do not have the mutant, or inject or list mutants themselves.
 """
@@ -113,7 +113,7 @@ def classify_test(item: pytest.Item) -> str:
 def is_counterexample_replay(item: pytest.Item) -> bool:
     """Return whether a test replays a counterexample that the model checker found.
 
-    Such a test is not a scripted scenario, and it is replayed with its own mutant.
+    Such a test injects a mutant itself, so it cannot be used to detect other mutants.
     """
     callspec = getattr(item, "callspec", None)
     path = callspec.params.get("path") if callspec is not None else None
@@ -130,7 +130,7 @@ def list_conformance_tests(cls: type) -> set[str]:
 
 
 class TestPoints:
-    """A pytest plugin that holds the collected tests by check, and records a test's failure."""
+    """A pytest plugin that groups the collected tests by check, and records a test's failure."""
 
     __test__ = False
 

@@ -1,7 +1,7 @@
-"""The TLA+ model as a check of the kill matrix.
+"""Detect mutants by comparing the implementation with the TLA+ model.
 
-It compares the states that the implementation reaches in a slice (a small configuration) with those
-that TLC reaches in the model.
+In each small configuration, called a slice, the implementation must reach the same states as TLC
+reaches in the model.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ SLICES: dict[str, tuple[int, int, int, dict[str, int], int, int]] = {
     "starts": (1, 1, 1, {"create": 1, "restart": 1}, 0, 0),
     "moves": (2, 1, 2, {"create": 1, "move": 1}, 0, 0),
 }
-"""Each slice's nodes, sessions, copies, budget, pins and touches, as in specs/bind/slices.py.
+"""The small configurations in which implementation and TLA+ model are compared.
 
-Each is small enough for the time limit of one cell.
+Each has the `nodes`, `sessions`, `copies`, `budget`, `pins` and `touch` arguments of `Slice` in
+specs/bind/slices.py. Each can be explored within the time limit for one mutant.
 """
 DRIVER = "slices"
 ORACLE = "specs/pinfold.tla"
@@ -53,7 +54,7 @@ def make_slice(name: str) -> Any:
 
 
 def list_slices() -> list[str]:
-    """Return the names of the slices, or an empty list if Java or TLC is missing."""
+    """Return the names of the TLA+ configurations, or an empty list if Java or TLC is missing."""
     _, _, tlc, _ = import_bind_modules()
     try:
         tlc.find_java()
@@ -65,9 +66,10 @@ def list_slices() -> list[str]:
 
 @cache
 def locate_state_cache(name: str) -> Path:
-    """Return the folder that caches TLC's states for a slice, named by a hash of the model.
+    """Return the folder that caches the states that TLC reaches in one configuration.
 
-    The hash is computed once, so that a whole run uses one version of the model.
+    Its name includes a hash of the model. The hash is computed once, so that a whole run uses one
+    version of the model.
     """
     model_slice = make_slice(name)
     text = (
@@ -79,7 +81,7 @@ def locate_state_cache(name: str) -> Path:
 
 
 def cache_model_states() -> None:
-    """Run TLC on each slice whose states are not cached yet."""
+    """Run TLC on each configuration whose states are not cached yet."""
     equality, _, tlc, _ = import_bind_modules()
     for name in list_slices():
         folder, model_slice = locate_state_cache(name), make_slice(name)
@@ -97,7 +99,7 @@ def compare_with_model(point: str, mutant: Mutant) -> Kill | None:
     states = values.StatePool()
     try:
         enumerated = equality.enumerate_implementation(make_slice(point), states)
-    # Any exception in a step that the model allows is a kill.
+    # If the implementation raises in a step that the model allows, the mutant is detected.
     except Exception as error:  # noqa: BLE001
         oracle = identify_oracle(error) if isinstance(error, InvariantViolation) else CRASH
         return Kill("TLC", DRIVER, point, oracle, format_failure(error))

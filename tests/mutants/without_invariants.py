@@ -1,6 +1,6 @@
-"""A switch that disables the state machines' built-in invariants.
+"""A context manager that disables the state machines' built-in invariants.
 
-It shows what a check detects with its own oracle, when no invariant stops the run first.
+This shows which mutants a check detects with its own assertions, when no invariant fails first.
 """
 
 from __future__ import annotations
