@@ -48,7 +48,10 @@ ROOT = Path(__file__).resolve().parents[2]
 RESULTS_FOLDER = ROOT / "build" / "mutation"
 ACCEPTED = Path(__file__).with_name("accepted.toml")
 DEFERRED_FILE = RESULTS_FOLDER / "at_import"
-"""The keys of mutants that must be tried by a fresh import, although they are inside functions."""
+"""The file that lists the mutants inside functions that still need a fresh import of pinfold.
+
+Swapping the function's code in a running process is not enough for these.
+"""
 OUTCOMES = (KILLED, TIMED_OUT, SURVIVED, NOT_REACHED, NOT_PYTHON)
 
 
@@ -168,7 +171,7 @@ def run_and_record_jobs(
 def try_mutants_in_place(
     worklist: Worklist, part: dict[str, list[str]], seconds: float, deadline: float, quiet: bool
 ) -> None:
-    """Try the mutants inside functions, all in one pytest session.
+    """Try the mutants inside functions by swapping their code in, all in one pytest session.
 
     Mutants that need a fresh import are left to `try_mutants_by_import`.
     """
@@ -197,7 +200,7 @@ def try_mutants_in_place(
             run_and_record_jobs(results, jobs, "in place", quiet, deadline, defer_to_import)
 
     DEFERRED_FILE.unlink(missing_ok=True)
-    child = os.fork()  # the parent must not import pinfold
+    child = os.fork()  # fork, so that the parent process never imports pinfold
     if child == 0:
         calls = Calls(ROOT, part["modules"])
         sys.settrace(calls)
@@ -215,7 +218,10 @@ def try_mutants_in_place(
 def try_mutants_by_import(
     worklist: Worklist, tests: Sequence[str], deadline: float, quiet: bool
 ) -> None:
-    """Try each mutant of import-time code, and each deferred mutant, with a fresh import."""
+    """Try the mutants that need a fresh import of pinfold, each in its own process.
+
+    These are the mutants of import-time code, and those listed in `DEFERRED_FILE`.
+    """
     deferred = set(DEFERRED_FILE.read_text().split()) if DEFERRED_FILE.exists() else set()
     for results, mutants in worklist:
         chosen = [

@@ -1,4 +1,4 @@
-"""Trials of mutants in import-time code: a child process imports the mutated package."""
+"""Test mutants of import-time code: a child process imports the mutated package and runs tests."""
 
 from __future__ import annotations
 

@@ -2,9 +2,10 @@
 
     python -m tests.mutation.guards [NAME ...]
 
-`make mutants` also runs this. Each guard is a source edit and the test that must detect it. That
-test runs alone, in a process that imports the edited package. Exit code: 0 if every removal is
-detected, 1 if one is not, and 2 if an edit or a name is out of date.
+`make mutants` also runs this. Each entry has a source edit that removes a safety check, and the
+test that must detect the edit. That test runs alone, in a process that imports the edited package.
+Exit code: 0 if every removal is detected, 1 if one is not, and 2 if an edit or a name is out of
+date.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ LISTED = Path(__file__).with_name("guards.toml")
 CPU_S_MAX = 8.0
 """The CPU time limit of one test."""
 PARALLEL = 3
-"""One more than CI has cores, because some tests are idle until they time out."""
+"""The number of parallel jobs: one more than CI's cores, because some tests wait for timeouts."""
 
 
 @frozen
@@ -47,7 +48,10 @@ class Guard:
     loses: str
 
     def make_mutant(self) -> Mutant:
-        """Return the mutant without this guard. Raise `ValueError` unless `line` occurs once."""
+        """Return a mutant that lacks this safety check.
+
+        Raise `ValueError` unless `line` occurs exactly once in the file.
+        """
         source = (ROOT / self.file).read_text(encoding="utf-8")
         if source.count(self.line) != 1:
             times = f"{source.count(self.line)} times, not once"
@@ -74,7 +78,7 @@ def load_guards() -> dict[str, Guard]:
 
 
 def make_guard_jobs(chosen: Sequence[Guard]) -> list[Job]:
-    """Return one job that runs all tests on the unedited code, then one job per guard."""
+    """Return one job that runs all tests on the unedited code, then one job per safety check."""
     tests = sorted({guard.test for guard in chosen})
     file = chosen[0].file
     unedited = Mutant(file, IMPORT_TIME, 0, "", (ROOT / file).read_text(encoding="utf-8"), "")
@@ -109,7 +113,8 @@ def find_problems(done: JobResult, chosen: dict[str, Guard]) -> list[str]:
         return errors
     if done.key.key:
         guard = chosen[done.key.key]
-        # A test that started but did not pass has crashed or timed out, which also counts.
+        # A test that started but never finished has crashed or timed out. That also counts as
+        # detecting the edit.
         is_detected = ("began", guard.test) in events and (ENDED, "") not in events
         return [] if is_detected else [f"{guard.name}: {guard.test} does not notice: {guard.loses}"]
     failed = [

@@ -1,8 +1,8 @@
-"""Generate a module's mutants by applying mutmut's operators, and two more, to every node.
+"""Generate a module's mutants by applying mutation operators to every syntax tree node.
 
-mutmut itself mutates only function bodies and switches between them at run time. pinfold's
-transition table is built at import, so here each mutant is a complete module source. `trial.py`
-decides how to run it.
+The operators are mutmut's, plus call removal and condition negation. mutmut itself mutates only
+function bodies and switches between them at run time. pinfold's transition table is built at
+import, so here each mutant is a complete module source. `trial.py` decides how to run it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Mutant:
     change: str
     source: str
     key: str
-    """An ID of the change within its function, which is stable when the function moves."""
+    """An ID of the mutation. It stays the same if the enclosing function moves within the file."""
 
     @property
     def name(self) -> str:
@@ -56,7 +56,7 @@ _LOG_METHODS = frozenset({"debug", "info", "warning", "error", "sparse"})
 
 
 def is_message_or_log(node: cst.CSTNode) -> bool:
-    """Return whether a node is message text or a log call, which are not mutated."""
+    """Return whether a syntax node is message text or a log call, neither of which is mutated."""
     if isinstance(node, cst.SimpleString):
         return " " in node.value
     if isinstance(node, cst.FormattedString):
@@ -72,7 +72,7 @@ def is_message_or_log(node: cst.CSTNode) -> bool:
 _SKIPPED_NODES = (
     cst.Annotation | cst.Decorator | cst.Import | cst.ImportFrom | cst.FormattedStringText
 )
-"""Nodes that do not affect behavior, or that belong to other code."""
+"""Syntax nodes that are not mutated, because they do not affect behavior or refer to other code."""
 
 
 def _filter_mutations(
@@ -82,8 +82,8 @@ def _filter_mutations(
     if operator is operator_string:
         return changed[:1]  # the upper-case and lower-case variants add nothing
     if operator is operator_arg_removal:
-        # Removing any positional argument but the last shifts the others, and every such call fails
-        # on its argument count.
+        # Skip the removal of any positional argument but the last. It would shift the other
+        # arguments, and the call would simply fail with the wrong argument count.
         assert isinstance(node, cst.Call)
         changed = [
             each

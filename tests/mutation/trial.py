@@ -46,9 +46,9 @@ Function = tuple[str, str]
 
 @define
 class SuiteProfile:
-    """The collected tests, with the functions that each calls, its CPU time and its past kills.
+    """The collected tests, with each test's called functions, CPU time and count of killed mutants.
 
-    `at_import` holds the functions that ran while modules were imported.
+    `at_import` has the functions that ran while modules were imported.
     """
 
     items: list[pytest.Item]
@@ -100,7 +100,7 @@ def set_time_limits(cpu_s: float) -> None:
 
 
 def outcome_of(done: JobResult) -> tuple[str, str]:
-    """Return a trial's outcome and the test that killed the mutant ("" if none did)."""
+    """Return the outcome of testing one mutant, and the test that killed it ("" if none did)."""
     event, test = (
         done.messages[-1] if done.messages and isinstance(done.messages[-1], list) else ("", "")
     )
@@ -150,7 +150,7 @@ class Session:
     def __init__(
         self, calls: Calls, cache_file: Path, body: Callable[[SuiteProfile, Session], None]
     ) -> None:
-        """`cache_file` saves the run without a mutant, and is valid until a source changes."""
+        """`cache_file` stores the results of the tests without a mutant, until a source changes."""
         self.calls = calls
         self.cache_file = cache_file
         self.body = body
@@ -171,7 +171,8 @@ class Session:
         if self.collection_error:
             raise pytest.UsageError(self.collection_error)
         tests = SuiteProfile(list(session.items), at_import=self.calls.take_called())
-        # Do this before forking, because `gc.freeze` then hides the objects from the collector.
+        # Find the function objects before forking. `gc.freeze` runs at the fork, and hides them
+        # from `gc.get_objects`.
         self.functions = find_function_objects(self.calls.paths)
         self._measure_baseline(tests)
         self.body(tests, self)
@@ -215,7 +216,7 @@ class Session:
     def job(
         self, tests: SuiteProfile, mutant: Mutant, path: str, seconds: float = float("inf")
     ) -> Job:
-        """Return a job that tries one mutant inside a function."""
+        """Return a job that swaps in one mutated function and runs the tests that call it."""
         items = tests.select_tests((mutant.module, mutant.function), seconds)
 
         def run_trial(send: SendMessage) -> None:
