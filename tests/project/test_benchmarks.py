@@ -1,6 +1,6 @@
-"""Each part of `make bench` at a tiny size, without third-party servers.
+"""Run each section of `make bench` at a tiny size, without third-party servers.
 
-pinfold's results must be reported, and each missing peer must be named.
+Each section must report pinfold's results, and name any comparison system that is not installed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ TINY = RunSize(rounds=2, slice_s=0.01, cycles=64, transfers=1, groups=2_000, chu
 
 
 def make_side(name: str, rates: list[int], order: list[str]) -> Side:
-    """Return a benchmark side whose slices take one second and report `rates` in order."""
+    """Return a fake system under test, whose timed runs take one second and report `rates` in
+    order.
+    """
     remaining = iter(rates)
 
     def run_slice() -> Slice:

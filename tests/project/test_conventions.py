@@ -39,7 +39,8 @@ CORE_STDLIB = {
 # Built-ins that the core must not call, because they are nondeterministic or have side effects.
 CORE_BANNED_CALLS = {"breakpoint", "eval", "exec", "hash", "id", "input", "open", "print"}
 
-# Each heavy library, with the layers in which a single module may import it.
+# Each large third-party library, with the layers (top-level folders) that may use it. Only one
+# module per layer may import the library.
 HEAVY_LIBRARIES: dict[str, set[str]] = {
     "click": {"pinfold"},
     "google": {"backends"},
@@ -55,7 +56,7 @@ HEAVY_LIBRARIES: dict[str, set[str]] = {
     "sglang": {"pinfold"},
     "rich": {"pinfold"},
     "textual": {"pinfold"},
-    "torch": {"backends", "pinfold"},  # in pinfold for SGLang, which installs torch
+    "torch": {"backends", "pinfold"},  # pinfold/ needs torch only for SGLang, which installs it
     "transformers": {"pinfold"},
     "vllm": {"pinfold"},
     "xxhash": {"backends"},
@@ -63,7 +64,7 @@ HEAVY_LIBRARIES: dict[str, set[str]] = {
     "zstandard": {"backends"},
 }
 ENGINES = {"lmcache", "sglang", "vllm"}
-"""Engines install pinfold, so no extra of pinfold installs them."""
+"""Inference engines, which users install themselves. No extra of pinfold depends on them."""
 LIGHT_LIBRARIES = {"attr", "attrs"}
 
 # Libraries that several modules may import, with those modules' path prefixes. For example, click
@@ -86,7 +87,7 @@ IMPORT_NAMES |= {"grpcio": "grpc", "protobuf": "google"}
 SOURCE_FOLDERS = [*PACKAGES, "proofs", "tests", "examples", "benchmarks"]
 TEXT_SUFFIXES = {".cfg", ".json", ".md", ".py", ".tla", ".toml", ".txt", ".yaml", ".yml"}
 
-# The patterns are split so that they do not match this file.
+# Each word is split into two strings, so that the pattern does not match this file.
 UNFINISHED = re.compile(
     "|".join(["TO" + "DO", "FIX" + "ME", r"\bX" + r"XX\b", "NotImplemented" + "Error"])
 )
@@ -188,12 +189,12 @@ def test_each_heavy_library_is_in_an_extra() -> None:
     declared = {
         IMPORT_NAMES.get(found.group(), found.group())
         for extra, lines in extras.items()
-        # These extras hold tools and benchmark peers, not libraries of a layer.
+        # These extras install tools and benchmarked systems, which pinfold does not import.
         if extra not in {"all", "bench", "dev", "docs", "prove", "server"}
         for line in lines
         if (found := re.match(r"[\w-]+", line))
     }
-    # An extra may include other extras.
+    # "pinfold" is listed where one extra includes other extras.
     assert declared - {"pinfold"} == set(HEAVY_LIBRARIES) - ENGINES
 
 

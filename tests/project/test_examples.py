@@ -68,8 +68,9 @@ def test_client_example_hits_on_its_second_run(tmp_path: Path) -> None:
 
 
 class OneTickWire:
-    """A fake transport that delivers one `Tick`. It is also the loop's condition, true only
-    once.
+    """A fake transport that delivers one `Tick`.
+
+    The example also uses this object as its loop condition, which is true only once.
     """
 
     def __init__(self) -> None:
@@ -102,7 +103,7 @@ def test_embedding_example_starts_from_empty_or_used_store() -> None:
 
 def test_backends_page_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setitem(POLICIES, "largest", lru)  # removes the page's policy after the test
+    monkeypatch.setitem(POLICIES, "largest", lru)  # so that teardown removes the example's policy
     text = (ROOT / "docs" / "backends.md").read_text(encoding="utf-8")
     programs = [part.partition("```")[0] for part in text.split("```python\n")[1:]]
     names: dict[str, Any] = {"MyStore": MemoryStore, "MyTier": open_node_disk}

@@ -1,5 +1,7 @@
-"""The course is accurate: each lesson's world detects its bug, and its page shows the real edit and
-counterexample.
+"""Tests of the course in docs/learn.
+
+The model checker must detect each lesson's bug, and the lesson's page must show the real source
+edit and counterexample.
 """
 
 from __future__ import annotations

@@ -55,8 +55,9 @@ def run_build_hook(hook: str, source: Path, out: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The unpacked sdist, built from a copy of the tree whose symlinks are text files, as in a ZIP
-    file.
+    """The unpacked sdist, built from a copy of the source tree.
+
+    In that copy, symlinks are replaced by text files, as they are in a ZIP download.
     """
     tmp = tmp_path_factory.mktemp("packaging")
     tree = tmp / "tree"
@@ -64,7 +65,8 @@ def sdist(tmp_path_factory: pytest.TempPathFactory) -> Path:
     for file in ("pyproject.toml", "README.md", "LICENSE", "MANIFEST.in"):
         shutil.copy(ROOT / file, tree)
     (tree / "tests").mkdir()
-    # Setuptools would by default include this file, without its helpers.
+    # Add a test file, to check that the sdist omits it. Setuptools would include it by default, but
+    # without the helpers that it needs.
     shutil.copy(__file__, tree / "tests")
     for folder in ("pinfold", "specs", *LINKS):
         if folder != "worlds":
@@ -232,8 +234,8 @@ def test_extras_are_documented_and_included_in_all() -> None:
         }
         return {name}.union(*map(included_extras, inner))
 
-    # `all` omits the benchmark peers (`make bench`), the site's tools (`make docs`), and torch,
-    # whose CUDA build takes gigabytes.
+    # The `all` extra omits the systems that `make bench` compares with, the tools of `make docs`,
+    # and torch, whose CUDA build takes gigabytes.
     assert included_extras("all") == set(extras) - {"bench", "docs", "torch", "transformers"}
     rows = set(
         re.findall(r"^\| `(\w+)` \|", (ROOT / "docs" / "install.md").read_text(), re.MULTILINE)

@@ -49,7 +49,8 @@ def public_methods():
 
 
 def test_generated_reference_is_current(tmp_path):
-    # A new process, because other tests register policies and define exception classes.
+    # Use a new process, because other tests register policies and define exception classes that
+    # would appear in the reference.
     subprocess.run([sys.executable, DOCS / "generate.py", tmp_path], check=True)
     fresh = read_pages(tmp_path)
     assert [name for name in fresh | PAGES if fresh.get(name) != PAGES.get(name)] == [], (
