@@ -34,7 +34,8 @@ def record_client_frames(cluster):
 
     Each message is paired with the role of its receiver.
     """
-    # These names exist only in the release, and the tests import this module without it.
+    # Import here, because these names exist only in release 0.2, and the tests import this module
+    # with the current code.
     from pinfold.transport.codec import compose, parcel
     from pinfold.transport.queues import labelled, owned
 
@@ -90,7 +91,7 @@ def main(archive):
 
 
 def strip_owner(member):
-    """Remove the owner's IDs and names from an archive member."""
+    """Remove the Unix user and group from a tar archive member."""
     member.uid = member.gid = 0
     member.uname = member.gname = ""
     return member

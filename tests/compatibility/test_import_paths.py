@@ -17,7 +17,7 @@ ENGINES = {"lmcache", "sglang", "transformers", "vllm"}
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 @pytest.mark.parametrize("old", RELEASED)
 def test_old_import_path_gives_the_same_module(old):
-    if ENGINES & set(old.split(".")):  # `tests/engines` imports the adapters
+    if ENGINES & set(old.split(".")):  # needs an engine, so check only that the file exists
         assert resolve_path(old) == old
         path = Path(import_module("pinfold").__file__).parents[1] / old.replace(".", "/")
         assert path.is_dir() or path.with_suffix(".py").is_file()

@@ -44,7 +44,8 @@ def released_data(tmp_path):
         lmdb.open(str(tmp_path / "directory"), lib_version=0) as env,
         env.begin(write=True) as transaction,
     ):
-        # Delete the recorded inode. Otherwise the unpacked store would be refused as a copy.
+        # Delete the inode number that the store recorded. The unpacked file has another inode, so
+        # it would be refused as a duplicate of the original store.
         assert transaction.delete(FILE_KEY)
     return tmp_path
 
@@ -124,7 +125,7 @@ def test_crash_during_migration_keeps_old_store(released_data):
 
 
 def receive_responses(dealer):
-    """Yield a server's decoded responses, and check that each is byte-exact protocol 8."""
+    """Yield a server's decoded responses, and assert that each is encoded in protocol version 8."""
     dealer.setsockopt(zmq.RCVTIMEO, 20_000)
     while True:
         frame = dealer.recv()
@@ -167,7 +168,7 @@ def test_recorded_protocol_8_client_is_served(released_data):
                 fields[1 if tag == "Command" else 2] = responses_by_type["SessionOpened"].session
             if tag in ("Write", "Read") and "Created" in responses_by_type:
                 fields[2] = responses_by_type["Created"].copy
-            for _ in range(1_000):  # a write can overtake its reservation
+            for _ in range(1_000):  # retry: the write may arrive before the node's Reserve order
                 for frame in (
                     pack_batch([msgspec.msgpack.encode(envelope)], 8),
                     *map(bytes.fromhex, parts),
