@@ -32,7 +32,9 @@ def service_mounts(service: str) -> dict[str, str]:
 
 
 class ComposeHost:
-    """Stands in for all containers, with one folder and one private loopback address."""
+    """A local stand-in for the containers: all services share one folder and one loopback
+    address.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -50,7 +52,9 @@ class ComposeHost:
                 )
 
     def localize(self, text: str) -> str:
-        """Rewrite the absolute paths and loopback addresses in `text` to this host's."""
+        """Rewrite the absolute paths and loopback addresses in `text` to the test's folder and
+        address.
+        """
         return prefix_paths(self.folder, text).replace("127.0.0.1", self.address)
 
     def service_environment(self, service: str) -> dict[str, str]:

@@ -133,9 +133,9 @@ class Pod:
             key.chmod(0o440)  # the mode of a secret volume
 
     def localize(self, text: str) -> str:
-        """Expand variables, paths and the directory's service name.
+        """Replace variables, paths and the directory's service name in `text` with local values.
 
-        Pod names do not resolve before postStart ends.
+        Pod names are not replaced, because in Kubernetes they do not resolve until postStart ends.
         """
         text = re.sub(r"\$\((\w+)\)", lambda found: self.environment[found[1]], text).replace(
             "0.0.0.0", self.names[self.name]

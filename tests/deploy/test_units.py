@@ -97,7 +97,7 @@ def test_systemd_units_start_a_working_cluster(tmp_path: Path) -> None:
         ).stdout
 
     settings = (f"directory.bind={address}", "node.dram=1MiB", "node.ssd=1MiB")
-    # Peers may use another name than the advertised one.
+    # Check that peers can connect by a host name other than the one the directory advertises.
     address = address.replace("127.0.0.1", "localhost")
     run_pinfold(
         "keys",
