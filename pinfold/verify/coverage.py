@@ -33,7 +33,10 @@ PAYLOAD_TYPES: Final[dict[Any, Any]] = {
     reports.Report: reports.Fact,
     calls.Call: calls.Op,
 }
-"""Envelope events, each with its union of payload types. Coverage counts each payload type."""
+"""Events that wrap a payload, such as `Command`, each with the union of its payload types.
+
+Coverage counts each payload type separately.
+"""
 
 
 def _flatten_union(union: Any) -> list[type]:
@@ -143,7 +146,8 @@ def _instrument_step(
 ) -> Callable[..., Any]:
     def recording_step(self: Any, event: Any, now: int) -> Any:
         _record_event(coverage, machine, event)
-        # Explain evaluates preconditions as a dry run, so they do not count as coverage.
+        # An `Explain` query only evaluates preconditions as a dry run, so it does not count as
+        # coverage.
         active_machines.append("" if type(event) is commands.Explain else machine)
         try:
             return step(self, event, now)

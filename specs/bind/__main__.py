@@ -33,8 +33,6 @@ from slices import SLICES, WALKS
 from spoilt import MODEL_MUTANTS, check_model_mutant
 from traces import validate_random_traces
 
-PARTS = ("safety", "liveness", "spoilt", "equality", "traces", "walks")
-
 
 def list_model_actions() -> list[str]:
     """Return the action names that a trace may contain, from specs/pinfold_trace.tla."""
@@ -120,7 +118,7 @@ def spoilt(report: RunReport, folder: Path, small: bool) -> None:
 
 
 def equality(report: RunReport, folder: Path, small: bool) -> None:
-    """Check that TLC and the state machines reach the same states in each slice."""
+    """Check that TLC and the code reach the same states in each model configuration."""
     total = 0
     for model_slice in SLICES.values():
         if small and not model_slice.ci:
@@ -180,6 +178,17 @@ def walks(report: RunReport, folder: Path, small: bool) -> None:
             report.add_failure(difference)
 
 
+PARTS = {
+    "safety": safety,
+    "liveness": liveness,
+    "spoilt": spoilt,
+    "equality": equality,
+    "traces": traces,
+    "walks": walks,
+}
+"""The function that runs each check, by the name that `--only` accepts."""
+
+
 def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="specs/bind", description="check the TLA+ model and the code's conformance to it"
@@ -201,7 +210,7 @@ def main(arguments: list[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="pinfold-spec-") as folder:
         for part in options.only or PARTS:
             try:
-                globals()[part](report, Path(folder) / part, options.small)
+                PARTS[part](report, Path(folder) / part, options.small)
             except tlc.TlcError as failed:
                 report.add_failure(f"{part}: {failed}")
     seconds = time.monotonic() - started

@@ -1,8 +1,9 @@
 """State-space equality: TLC and the real state machines must reach exactly the same states.
 
-Slices with `edges` compare labeled edges too. The implementation is enumerated breadth first, and
-worlds with the same projection are merged. To test that merging loses nothing, a sample of the
-revisited worlds is expanded again, and their edges are compared with those of the first visit.
+If a model configuration (`Slice`) sets `edges`, labeled edges are compared too. The implementation
+is enumerated breadth first, and worlds that map to the same model state are merged. To test that
+merging loses nothing, a sample of the revisited worlds is expanded again, and their edges are
+compared with those of the first visit.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ class StateGraph:
 def enumerate_implementation(
     model_slice: Slice, states: StatePool, sample_every: int = 50
 ) -> StateGraph:
-    """Enumerate the implementation's reachable projected states, and its edges if requested."""
+    """Enumerate the TLA+ model states that the real state machines can reach.
+
+    The edges between them are included if `model_slice.edges` is set.
+    """
     started = time.monotonic()
     projection = Projection(model_slice, states)
     steps = StepGenerator(projection)
@@ -91,7 +95,10 @@ def enumerate_implementation(
 
 @define
 class SliceComparison:
-    """The result of comparing one slice. `again` counts the worlds that were expanded twice."""
+    """The result of comparing TLC with the real state machines on one bounded model configuration.
+
+    `again` counts the worlds that were expanded twice as a cross-check.
+    """
 
     slice: str
     states: int
@@ -107,7 +114,10 @@ class SliceComparison:
 
 
 def compare_slice(model_slice: Slice, folder: Path) -> SliceComparison:
-    """Enumerate a slice with TLC and with the real state machines in parallel, and compare them."""
+    """Compare the states that TLC and the code reach in one bounded model configuration.
+
+    The two enumerations run in parallel.
+    """
     states = StatePool()
     tlc.write_model_files(
         folder,

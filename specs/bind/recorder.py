@@ -1,9 +1,9 @@
-"""A recorder that translates runs of the embedded cluster into traces of model actions.
+"""A recorder that translates runs of the embedded cluster into traces of TLA+ model actions.
 
-Each directory or node step that changes its projection, or sends a new message, becomes one action.
-If the model needs several actions for the step, only the last is observed. A step without a
-matching action raises `UnmappedStep`. A step beyond the model's bounds (a session opened later, or
-one copy too many) ends the trace before it.
+A directory or node step becomes one action if it changes the corresponding model state or sends a
+new message. If the model needs several actions for the step, only the last one records the
+resulting state. A step without a matching action raises `UnmappedStep`. The trace ends before the
+first step that exceeds the model's bounds, such as a session opened later or one copy too many.
 
 As in the model, `n`, `s` and `c` are the numbers of a node, a session and a copy, from 1.
 """
@@ -129,9 +129,9 @@ class RecordedCluster(EmbeddedCluster):
         super().__init__(config, store=MemoryStore(RECORD_TYPES, store_id="spec"))
 
     def has_sent_register(self, name: str) -> bool:
-        """Return whether the node's current boot has sent `Register` since recording began.
+        """Return whether the node's current process has sent `Register` since recording began.
 
-        Only then does the model allow a duplicate of it to arrive.
+        Only then does the TLA+ model allow a duplicate `Register` to arrive.
         """
         assert self._world is not None
         sent = {"k": "register", "n": int(name[1:]), "boot": self.boots[name], "over": 0}
@@ -305,9 +305,10 @@ class RecordedCluster(EmbeddedCluster):
         after: dict[str, Any],
         ready: Ready,
     ) -> list[Action]:
-        """Return a `HearFact` action for each fact in a heartbeat that had an effect.
+        """Return the TLA+ action `HearFact` for each fact in a heartbeat that had an effect.
 
-        The model's heartbeats carry no facts. Instead, its reports can be delivered at any time.
+        In the model, heartbeats carry no facts. Instead, a node's reports can be delivered at any
+        time.
         """
         assert self._world is not None
         freed = {
@@ -341,7 +342,8 @@ class RecordedCluster(EmbeddedCluster):
             and body.avoid
             and before["state"] == "WRITING" != after["state"]
         ):
-            # The model treats a write that `avoid` aborts as one whose deadline has expired.
+            # A `Create` with `avoid` has aborted the current write. The TLA+ model represents this
+            # as the expiry of that write's deadline.
             return [("Tick", (frozenset(), frozenset(), frozenset({before["target"]})))]
         if after["born"] > before["born"]:
             node = dict(after["list"][after["born"] - 1])["node"]
@@ -438,7 +440,10 @@ class RecordedCluster(EmbeddedCluster):
             )
 
     def start_node(self, name: str) -> None:
-        """Start a node and record the model's `Crash`, which includes the new `Register`."""
+        """Start a node, and record the TLA+ action `Crash`.
+
+        That action also covers the node's restart and its new `Register` message.
+        """
         world, self._world = self._world, None
         super().start_node(name)
         if world is None or self.trace.end_reason:

@@ -20,20 +20,23 @@ BUDGETS = (
     "tell",
     "hear",
 )
-"""The budgets that steps consume, in a fixed order. They are the fields of the model's
-`initial_budgets`.
+"""The names of the budgets that limit how often each kind of step occurs, in a fixed order.
 
-`lapse` is a node's lease expiry, and `twist` an irregular step in creating a copy. `tell` is a node
-sending an inventory. `hear` is the directory processing one, or a report about an unknown copy.
+They are the fields of the TLA+ model's variable "left". Four of the names need explanation:
+
+- `lapse`: a node's lease expires.
+- `twist`: an irregular step occurs while a copy is created.
+- `tell`: a node sends an inventory.
+- `hear`: the directory processes an inventory, or a report about an unknown copy.
 """
 
 
 @define(frozen=True)
 class Slice:
-    """A bounded configuration of the model.
+    """A bounded configuration of the TLA+ model.
 
-    `edges` also compares labeled edges, not only states. `ci` marks slices that are small enough to
-    check on every change.
+    If `edges` is set, labeled edges are compared as well as states. `ci` means that the
+    configuration is small enough to check on every change.
     """
 
     name: str
@@ -51,7 +54,7 @@ class Slice:
         return tuple([self.budget.get(name, 0) for name in BUDGETS])
 
     def format_module(self) -> str:
-        """Return the TLA+ module that defines this slice's constants."""
+        """Return the TLA+ module that defines the constants of this model configuration."""
         budget = ", ".join(
             f"{name} |-> {count}"
             for name, count in zip(BUDGETS, self.initial_budgets(), strict=True)
@@ -63,7 +66,7 @@ class Slice:
         )
 
     def format_config(self, *checks: str) -> str:
-        """Return the TLC configuration file for this slice, with `checks` appended."""
+        """Return the text of TLC's configuration file, with the lines in `checks` appended."""
         constants = (
             "CONSTANTS Node <- SliceNode Session <- SliceSession Budget <- SliceBudget None = "
             "None\n"
@@ -211,4 +214,4 @@ WALKS = (
         },
     ),
 )
-"""Slices that are far too large to enumerate, which TLC samples with random walks."""
+"""Model configurations too large to enumerate, which TLC samples with random walks."""

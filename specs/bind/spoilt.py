@@ -15,9 +15,10 @@ from slices import SLICES, Slice
 
 @define(frozen=True)
 class ModelMutant:
-    """A mutant that replaces `old` with `new` in the module `file`.
+    """A mutant that replaces `old` with `new` in the TLA+ module `file`.
 
-    TLC must then report one of the `expected` properties as violated in `slice`.
+    In the model configuration `slice`, TLC must then report one of the `expected` properties as
+    violated.
     """
 
     name: str

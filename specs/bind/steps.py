@@ -48,7 +48,7 @@ FETCH_PHASES = {"asked", "filling", "checking"}
 
 
 class StepGenerator:
-    """The generator of successor worlds for one slice."""
+    """The generator of a world's successor states, within the bounds of one model configuration."""
 
     def __init__(self, projection: Projection) -> None:
         self.projection = projection
@@ -197,7 +197,7 @@ class StepGenerator:
             )
 
     def _is_accepted(self, world: World, after: World) -> bool:
-        """Return whether a command changed the directory and stayed within the slice's copy limit.
+        """Return whether a command changed the directory within the model's limit on copies.
 
         A refused command is not a step, so it consumes no budget.
         """
@@ -361,7 +361,8 @@ class StepGenerator:
             for send in node.step(Tick(), NOW).send
             if isinstance(send.message, reports.Heartbeat)
         ]
-        # The model's heartbeats repeat no facts, because its reports can arrive at any time.
+        # Strip the facts, because heartbeats in the TLA+ model carry none. The model's reports can
+        # instead arrive at any time.
         heartbeat = evolve(heartbeats[0], facts=())
         return self._step_directory(
             evolve(world, nodes=replace_node(world.nodes, n, node)), heartbeat
@@ -455,7 +456,10 @@ def replace_node(nodes: tuple[Node, ...], n: int, node: Node) -> tuple[Node, ...
 
 
 def is_inventory_request_current(state: NodeState, request: orders.HeartbeatSeen) -> bool:
-    """Return whether the node acts on an inventory request. Only then does it consume budget."""
+    """Return whether an inventory request is current, so that the node acts on it.
+
+    Only a current request counts against the model's limit on inventories.
+    """
     return request.incarnation == state.links[0].incarnation and request.term >= state.links[0].term
 
 

@@ -183,7 +183,8 @@ class RandomWorkload:
     def _inject_late_end_write(self, name: str) -> None:
         """Deliver an `EndWrite` for an already verified copy, so that the node reports `Sealed`.
 
-        A fetched copy is preferred, because the node reported it as `CopyDone` before.
+        A copy fetched from another node is preferred, because its earlier report was `CopyDone`,
+        not `Sealed`.
         """
         state = self.cluster.node(name).state
         verified = sorted(

@@ -46,8 +46,9 @@ from pinfold.core.node.state import NodeConfig, NodeState, OpKind, TierRoom
 from pinfold.core.reports import Condition
 
 NOW: Final = 1
-"""The fixed time of every world. Time is not modeled: a step makes a timer due and then delivers a
-`Tick`.
+"""The constant time in every world.
+
+Time is not modeled. Instead, a timer step makes one timer due and then delivers a `Tick`.
 """
 
 DIRECTORY: Final = Peer("directory/0")
@@ -129,9 +130,9 @@ class World:
     boots: tuple[int, ...] = ()
     tokens: tuple[tuple[str, int], ...] = ()
     tables: dict[str, dict[Any, Any]] = field(factory=dict)
-    """The committed metadata tables. Kept only if the slice has restarts."""
+    """The committed metadata tables, kept only if the directory may restart."""
     parts: list[int] = field(factory=lambda: [-1, -1])
-    """The cached interned projections of the directory and of the nodes; -1 if not yet computed."""
+    """Cached IDs of the directory's and the nodes' TLA+ model state; -1 if not yet computed."""
 
 
 class AssumptionViolated(Exception):
@@ -359,7 +360,10 @@ class Projection:
 
 
 def split_report(target: str, message: Any) -> list[tuple[str, Any]]:
-    """Split a report into one report per fact, which is finer than any transport delivers."""
+    """Split a report into one report per fact.
+
+    This allows more delivery orders than any real transport produces.
+    """
     if isinstance(message, reports.Report):
         return [
             (target, reports.Report(message.node, message.incarnation, (fact,)))
@@ -393,7 +397,7 @@ def phase_of_copy(state: NodeState, copy: NodeCopy) -> str:
 
 
 def make_initial_world(model_slice: Slice) -> World:
-    """Return the initial world of a slice.
+    """Return the initial world of a model configuration.
 
     Every node is registered and has sent its first inventory, every session is open, and nothing is
     in flight.

@@ -67,7 +67,10 @@ class WorldResult:
     json_lines: list[str]
     mermaid: list[str]
     scenario: str
-    """The counterexample as a file for `tests/scenarios`, with the unmutated code's output."""
+    """The counterexample as the text of a scenario file for `tests/scenarios`.
+
+    Its expected output comes from the code without the mutant.
+    """
     itf: dict[str, Any]
     """The counterexample in the Informal Trace Format."""
     reproduce: str
@@ -76,7 +79,7 @@ class WorldResult:
     reasons_given: list[str]
     events_taken: list[str]
     topics: list[str]
-    """The names of the `TOPICS` that the search covered."""
+    """The names of the behaviors in `TOPICS`, such as message loss, that occurred in the search."""
 
 
 def check_world(
@@ -324,7 +327,11 @@ def format_counterexample(result: WorldResult) -> list[str]:
 def select_worlds(
     worlds: Sequence[str], every: bool, deep: bool, folder: Path | None = None
 ) -> list[str]:
-    """Return the named worlds, or with `every` all fast worlds, plus the deep ones with `deep`."""
+    """Return the names of the worlds to check.
+
+    These are `worlds`, if any are given. Otherwise `every` selects all fast worlds, and `deep` adds
+    the deep ones.
+    """
     if worlds:
         return list(worlds)
     return [
@@ -391,7 +398,7 @@ def _has_remote_group(model: DirectoryModel) -> bool:
 
 
 _BUDGETED_TIMERS: Final = ("due lease over", "due session over")
-"""Timers that have their own fault budget, and so do not count as `early timers`."""
+"""Timers that have their own fault budget, and so do not count toward the topic "early timers"."""
 
 TOPICS: Final[dict[str, Callable[[World], bool]]] = {
     "loss": lambda world: _has_fault_occurred(world, "drop", LOST_RESPONSE),

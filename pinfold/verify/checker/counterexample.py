@@ -170,7 +170,8 @@ def build_itf_trace(world: World, result: SearchResult) -> dict[str, Any]:
     if result.end:
         steps.append((action, result.end))
     else:
-        meta["breaks"] = action  # the violating step, which follows the last state
+        # The step that violates the invariant; the trace ends with the state before it.
+        meta["breaks"] = action
     if result.loop:
         document["loop"] = _append_cycle(world, result.end, steps)
     document["states"] = [

@@ -33,8 +33,9 @@ class DirectoryModel:
     """One state of a directory process. Treat it as immutable.
 
     - `machine`: None while the process is down. `durable_state` is then what a restart would load.
-    - `held`: steps whose outputs wait until their writes are committed.
-    - `deposed`: a later term owns the metadata store, so every commit of this directory fails.
+    - `uncommitted`: steps whose outputs wait until their writes are committed.
+    - `deposed`: a newer directory has taken over the metadata store, so every commit of this
+      directory fails.
     """
 
     machine: Directory | None
@@ -42,9 +43,10 @@ class DirectoryModel:
     held: tuple[Ready, ...] = ()
     deposed: bool = False
     messages_left: int = 0
-    """How many more messages a deposed directory accepts.
+    """How many more messages this directory accepts after a newer directory has superseded it.
 
-    A deposed directory eventually learns that it was replaced, and the limit keeps worlds bounded.
+    A superseded directory eventually learns that it was replaced, and the limit keeps worlds
+    bounded.
     """
     durable_state: DirectoryState | None = None
 
@@ -76,7 +78,7 @@ def _ready_key(ready: Ready) -> Key:
 
 @define
 class DirectoryResult:
-    """A directory after one step. `readies` holds the outputs that are released now."""
+    """A directory after one step. `readies` lists the step outputs that may be sent now."""
 
     model: DirectoryModel
     readies: tuple[Ready, ...]
@@ -101,7 +103,7 @@ class DirectoryAction:
 
 
 NO_DIRECTORY = DirectoryModel(None, {})
-"""The placeholder for the deposed directory while there is none."""
+"""The placeholder in a world state that has no superseded (deposed) directory."""
 
 
 def apply_writes(tables: Tables, writes: tuple[Write, ...]) -> Tables:
@@ -154,9 +156,9 @@ def step_directory(
 
 
 def _backdate_last_heartbeat(machine: Directory, event: Heartbeat) -> Directory:
-    """Return a directory that last heard from the heartbeat's node one repair interval ago.
+    """Return a directory whose last message from the heartbeat's node is one repair interval old.
 
-    An order that the node has not acknowledged by this heartbeat then counts as lost.
+    The directory then treats an order as lost if this heartbeat does not acknowledge it.
     """
     link = machine.state.links.get(event.node)
     if link is None:
@@ -169,7 +171,7 @@ def _backdate_last_heartbeat(machine: Directory, event: Heartbeat) -> Directory:
 
 
 def commit_held_steps(participants: Participants, model: DirectoryModel) -> DirectoryResult:
-    """Commit the writes of all held steps, and release their outputs in order."""
+    """Commit the writes of all uncommitted steps, and release their outputs in order."""
     writes = tuple([write for ready in model.held for write in ready.persist])
     tables = apply_writes(model.tables, writes)
     assert model.machine is not None

@@ -43,13 +43,17 @@ from pinfold.verify.checker.storage_model import (
 )
 
 ANY_TIME: Final = "free"
-"""The trigger of an action that can run at any time, without using a fault budget."""
+"""The trigger condition of an action that can run at any time, without using a fault budget."""
 WHEN_IDLE: Final = "quiet"
-"""The trigger of an action that runs when nothing is in flight, or earlier as an `early` fault."""
-FOR_REPAIR: Final = "beat"
-"""The trigger of an action that runs when nothing is in flight and something needs repair.
+"""The trigger condition of an action that normally runs only when nothing is in flight.
 
-At any other time, the action counts as a `beat` fault.
+At any other time, the action uses the budget of the fault `early`.
+"""
+FOR_REPAIR: Final = "beat"
+"""The trigger condition of a heartbeat, inventory or scan that corrects an inconsistency.
+
+Such an action normally runs only when nothing is in flight and something needs repair. At any other
+time, it uses the budget of the fault `beat`.
 """
 
 
@@ -94,7 +98,7 @@ def _operation_key(operation: Transfer) -> Key:
 
 @define
 class NodeResult:
-    """A node after one step. `store` holds the contents of the shared stores after that step."""
+    """A node after one step. `store` is the contents of the shared stores after that step."""
 
     model: NodeModel
     store: Cells
@@ -260,7 +264,7 @@ def _completion_actions(
 def _describe_sought_objects(
     participants: Participants, operation: ListStore, store: Cells
 ) -> tuple[InventoryEntry, ...]:
-    """Return the inventory entries of the sought objects that are complete in the shared store.
+    """Return inventory entries for the requested objects that are complete in the shared store.
 
     An object's group is derived from its block checksums (see `Participants.block_checksums`).
     """
@@ -402,7 +406,10 @@ class IoResult:
 
 
 def apply_io_start(cells: Cells, operations: Iterable[Transfer]) -> Cells:
-    """Return the cells after the operations start: writes mark them dirty, releases clear them."""
+    """Return the tiers' contents after the given storage operations have started.
+
+    A write sets its blocks to `DIRTY`, and a release removes its blocks.
+    """
     for operation in operations:
         if isinstance(operation, StoreBlocks):
             target_cells = instance_cells(operation.instance, len(operation.spec.sizes))

@@ -25,7 +25,7 @@ DIRECTORY: Final = Peer("directory/0")
 TO_DIRECTORY, TO_NODE, TO_CLIENT = 0, 1, 2
 
 Responses = tuple[tuple[int, int], ...]
-"""`(client index, message ID)` of each response, which its client receives immediately."""
+"""A step's responses, as `(client index, message ID)`. Clients receive them immediately."""
 
 Outputs = tuple[tuple[int, ...], Responses]
 """A step's outputs: the IDs of the messages put in flight, and the responses to clients."""

@@ -131,7 +131,10 @@ def _format_base_line(
 def _format_message_ref(
     participants: Participants, message_id: int, in_flight: Sequence[int]
 ) -> str:
-    """Format a message's target and text, with an ordinal to tell look-alikes apart."""
+    """Format a message's target and text.
+
+    An ordinal is added if other messages in flight have the same text.
+    """
 
     def message_text(candidate: int) -> str:
         envelope = participants.messages.items[candidate]

@@ -72,9 +72,10 @@ CLIENT_BITS: Final = 16
 
 
 class BitLayout:
-    """The bit field of each part of a packed state.
+    """The layout of a world state packed into one integer, with one bit field per participant.
 
-    The bits from `top` upward hold the ID of the messages in flight, which has no upper bound.
+    The shared stores and the fault budgets also have a field each. The bits from `top` upward store
+    the ID of the set of messages in flight, which has no upper bound.
     """
 
     def __init__(self, widths: Sequence[int]) -> None:
@@ -91,25 +92,28 @@ class BitLayout:
         self.low: Final = (1 << shift) - 1
 
     def pack(self, parts: Iterable[int]) -> int:
-        """Pack the IDs of a state's parts into one integer, with no messages in flight."""
+        """Pack a world state's component IDs into one integer, with no messages in flight."""
         return sum([number << shift for number, shift in zip(parts, self.shifts, strict=True)])
 
     def unpack(self, state: int) -> tuple[int, ...]:
-        """Return the IDs of a packed state's parts, without its messages."""
+        """Return the component IDs (directory, nodes, clients and so on) of a packed world state.
+
+        The messages in flight are not included.
+        """
         return tuple(
             [(state & mask) >> shift for mask, shift in zip(self.masks, self.shifts, strict=True)]
         )
 
     def mask(self, positions: Iterable[int]) -> int:
-        """Return the bit mask of the parts at these positions."""
+        """Return the bit mask that selects the fields at `positions` in a packed world state."""
         return sum([self.masks[position] for position in positions])
 
 
 class MessageSets:
     """Interned multisets of messages: those in flight, and those that one step sends.
 
-    `mask_of(message)` returns the mask of the state parts that the message's delivery depends on.
-    Message IDs are shifted left by `top`, above the parts.
+    `mask_of(message)` returns the bit mask of the packed state's fields that the message's delivery
+    depends on. Message IDs are shifted left by `top`, so that they do not overlap those fields.
     """
 
     def __init__(self, top: int, mask_of: Callable[[int], int]) -> None:
@@ -129,7 +133,11 @@ class MessageSets:
         return number
 
     def send_delta(self, current: int, sent: int) -> int:
-        """Return the change of a packed state when the set `sent` joins the set `current`."""
+        """Return the amount to add to a packed state to put more messages in flight.
+
+        `current` is the ID of the set of messages already in flight, and `sent` the ID of the set
+        to add.
+        """
         key = (current, sent)
         delta = self._send_deltas.get(key)
         if delta is None:
@@ -138,7 +146,10 @@ class MessageSets:
         return delta
 
     def delivery_choices(self, set_id: int) -> list[tuple[int, int, int]]:
-        """Return `(message ID << top, mask, ID of the remaining set)` per distinct message."""
+        """Return one tuple for each distinct message of a set that could be delivered next.
+
+        The tuple is `(message ID << top, mask_of(message ID), ID of the set without that message)`.
+        """
         choices = self._choices.get(set_id)
         if choices is None:
             choices = self._choices[set_id] = []

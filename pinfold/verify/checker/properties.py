@@ -196,8 +196,8 @@ def _check_pinned_not_evicted(before: DirectoryState, after: DirectoryState) -> 
     for group_id, group in after.groups.items():
         previous = before.groups[group_id]
         if previous.state is State.WRITING or group.reason is Reason.LOST:
-            # A failed write or a lost owner is not an eviction. `check_holds_preserved` checks that
-            # pinned copies stay.
+            # A failed write or a lost owner is not an eviction, so skip the group.
+            # `check_holds_preserved` still checks that its pinned copies are kept.
             continue
         if (
             group.state is State.EVICTING
@@ -345,9 +345,10 @@ def _check_order_fencing(before: Node, after: Node, event: Order, ready: Ready) 
 
 
 def _check_reserved_capacity(before: Node, event: Order, ready: Ready) -> None:
-    """CAP-1: a node lacks reserved space only because of data that the directory no longer counts.
+    """CAP-1: check that a node has space for each copy that the directory reserved on it.
 
-    See Capacity in protocol.md.
+    The only excuse is space taken by data that the directory no longer counts (see Capacity in
+    protocol.md).
     """
     failed = [
         fact
@@ -409,7 +410,7 @@ ROLES_WITH_DATA = (Role.AUTHORITATIVE, Role.REPLICA, Role.RETIRING)
 def check_node_has_copies(
     state: DirectoryState, machine: Node, boot: str, had_io_fault: bool
 ) -> None:
-    """COPY-2, MOVE-2: a registered node has verified data for each copy recorded as kept."""
+    """COPY-2, MOVE-2: check that a registered node has verified data for its recorded copies."""
     name = machine.config.name
     record = state.nodes.get(name)
     link = machine.state.links[0]

@@ -1,8 +1,8 @@
-"""An application that runs the real client state machine, for scripts of `call` lines.
+"""A model of an application that runs the real client state machine.
 
-Responses wait in an inbox, so they can arrive in any order and after timeouts. The client's clock
-advances only when its timer fires, by at least one retry interval, so a call's deadline bounds its
-retries.
+It executes the client scripts that consist of `call` instructions. Responses wait in an inbox, so
+they can arrive in any order and after timeouts. The client's clock advances only when its timer
+fires, by at least one retry interval, so a call's deadline bounds its retries.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Application:
     """Pins that the application has received and has not released."""
     stored: tuple[CopyId, ...] = ()
     failed_manifests: tuple[bytes, ...] = ()
-    """Manifests of puts that were reported as definite failures."""
+    """The manifests of puts that failed with the guarantee that nothing was stored."""
     violation: tuple[str, str] | None = None
 
     @property

@@ -1,4 +1,7 @@
-"""How a world's client handles responses, and checks of what it learned against the cluster."""
+"""Response handling of the model checker's scripted clients.
+
+This module also checks that the responses agree with the cluster's actual state.
+"""
 
 from __future__ import annotations
 
@@ -198,7 +201,10 @@ def _on_node_response(
 def _release_late_guard(
     participants: Participants, model: ClientModel, message: requests.Guarded
 ) -> Sends:
-    """Release a guard that was granted after the client gave up, unless the client is using it."""
+    """Release a guard that a node granted after the client had abandoned the request.
+
+    A guard that the client is already reading under is kept.
+    """
     if any(
         each.guard == message.guard and str(each.node) == f"node/{message.node}"
         for each in model.guarded_reads

@@ -79,14 +79,14 @@ class ClientModel:
     session: SessionId
     alive: bool = True
     ended: bool = False
-    """Whether the directory has told the client that its session has ended."""
+    """Whether the client has received the refusal `SessionEnded` from the directory."""
     line: int = 0
     next_sequence: int = 1
     pending: tuple[PendingCommand, ...] = ()
     request: tuple[int, str, Any] | None = None
     """`(group, phase, message)` of the unanswered request to a node, or None."""
     received: tuple[tuple[int, int], ...] = ()
-    """`(sequence, message ID)` of each received response that the directory may still replay."""
+    """Received responses that the directory may still resend: `(sequence number, message ID)`."""
     known_copies: tuple[KnownCopy, ...] = ()
     moves: tuple[tuple[int, CopyId], ...] = ()
     holds: tuple[ClientHold, ...] = ()
@@ -362,7 +362,8 @@ def _node_request_action(
     ):
         return None
     if instruction.verb == "write":
-        # With the flag `whole`, the write carries its manifest and needs no separate `EndWrite`.
+        # If the script instruction has the flag `whole`, the `Write` includes the manifest and
+        # needs no separate `EndWrite`.
         manifest = (
             participants.manifest_for(group, model.index) if instruction.flag == "whole" else b""
         )

@@ -26,7 +26,7 @@ from pinfold.core.errors import InvariantViolation
 Key = Any
 """A hashable value that identifies a state of a world."""
 Shown = tuple[int, ...]
-"""A state in the form that counterexamples show to people and tools."""
+"""A state as a tuple of integers, the form in which counterexamples present it."""
 Label = tuple[tuple[Any, ...], Any]
 """`(description of a step, its outputs)`."""
 NOTHING: Label = ((), ())
@@ -34,9 +34,10 @@ NOTHING: Label = ((), ())
 NUMBER_PATTERN: Final = r"(?<![a-zA-Z\d])\d+"
 """Matches a number in a step's text, except digits that are part of a name."""
 LIVELOCK_REPEATS: Final = 4
-"""The number of consecutive repetitions of a step sequence that counts as a livelock.
+"""How many consecutive repetitions of a step sequence count as a livelock.
 
-So many messages of one kind are rarely in flight at once.
+Fewer repetitions could be the deliveries of similar messages, but this many messages of one kind
+are rarely in flight at once.
 """
 
 
@@ -125,7 +126,7 @@ class _StateGraph:
         return next(islice(self.numbers, number, None))
 
     def path_to(self, index: int) -> list[Key]:
-        """Return the states on the shortest path to the state numbered `edge`, inclusive."""
+        """Return the states on the shortest path to the state numbered `index`, inclusive."""
         path = [index]
         while path[-1]:
             path.append(self.parents[path[-1]])
@@ -345,10 +346,10 @@ def _check_liveness(world: Explorable, graph: _StateGraph, result: SearchResult)
 
 
 def _propagate_reachability(graph: _StateGraph, reaches: bytearray) -> None:
-    """Mark each state that can reach a marked state, iterating to a fixed point.
+    """Set `reaches[n]` for each state `n` that can reach a state whose flag is already set.
 
-    Each round visits the latest states first. Most steps lead to states that were found later, so
-    few rounds are needed.
+    This iterates to a fixed point, and each round visits the latest states first. Most steps lead
+    to states that were found later, so few rounds are needed.
     """
     starts, targets = graph.starts, graph.targets
     unmarked = array(

@@ -119,8 +119,8 @@ def _step_indexes(world: World, result: SearchResult) -> list[int]:
 def _describe_step(world: World, state: State, label: Label, fault: bool) -> dict[str, Any]:
     """Return an enabled step as JSON.
 
-    `format_message` is the index in `network` of the step's message, or -1. `answers` lists the
-    responses that clients receive in the step.
+    The key "message" is the index in "network" of the step's message, or -1. The key "answers"
+    lists the responses that clients receive in the step.
     """
     participants, (description, (sent, received)) = world.participants, label
     in_flight = state[world.fixed :]

@@ -43,7 +43,8 @@ NodeStep = tuple[int, int, Label]
 class StepCache:
     """The interned states of a world's participants, and the cached steps between their IDs.
 
-    `trying` is the label of the step being computed, which identifies the step if it raises.
+    `trying` is the label of the step being computed. If a step raises an exception, `trying`
+    identifies that step.
     """
 
     def __init__(self, file: WorldFile) -> None:
@@ -150,7 +151,10 @@ class StepCache:
         return cached
 
     def depose_directory(self, model_id: int) -> tuple[int, int, Label]:
-        """Replace a directory with a new term. Return `(deposed ID, successor ID, label)`."""
+        """Start a new directory term while the old directory keeps running.
+
+        Return `(ID of the old directory's state, ID of the new directory's state, label)`.
+        """
         cached = self._deposals.get(model_id)
         if cached is None:
             model = self.directories.items[model_id]

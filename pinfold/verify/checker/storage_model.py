@@ -1,9 +1,9 @@
 """The actual contents of tiers and shared stores, independent of any state machine's view.
 
-Each block occupies one cell, which holds its checksum. Storage I/O writes as late as possible: on
-completion. It destroys as early as possible: when an operation is issued, a release clears its
-cells, and a write marks its cells dirty. This exposes a state machine that frees data, or reuses a
-slot, while it is still being accessed.
+Each block has one address, at which the model stores the block's checksum. Storage I/O writes as
+late as possible: on completion. It destroys data as early as possible: as soon as an operation is
+issued, a release removes its blocks, and a write makes its blocks dirty. This exposes a state
+machine that frees data, or reuses a slot, while it is still being accessed.
 """
 
 from __future__ import annotations
@@ -15,21 +15,22 @@ from pinfold.core.effects import Instance
 from pinfold.core.ids import CopyId, manifest_hash
 
 Cell = tuple[str, int, int, int]
-"""A block's location: `(tier, slot, -1, -1)` in a slab.
+"""The address of a stored block.
 
-In a file or object, which is named by its copy ID: `(tier or store, revision, ordinal, block)`.
+In a slab, it is `(tier, slot, -1, -1)`. In a file or object, which is named by its copy ID, it is
+`(tier or store, revision, ordinal, block)`.
 """
 
 Cells = dict[Cell, int]
 
 DIRTY: Final = -1
-"""The value of a cell with a write in flight."""
+"""The value stored in place of a block's checksum while a write to the block is in flight."""
 CORRUPTED: Final = -2
-"""The value of a cell that an injected fault has corrupted."""
+"""The value stored in place of a block's checksum once an injected fault has corrupted it."""
 
 
 def instance_cells(instance: Instance, blocks: int) -> list[Cell]:
-    """Return the cells of an instance, one per block."""
+    """Return the address of each block of an instance."""
     if instance.slots:
         return [
             (instance.tier.name, first + i, -1, -1)
@@ -43,7 +44,7 @@ def instance_cells(instance: Instance, blocks: int) -> list[Cell]:
 
 
 def file_cells(cells: Cells, place: str, copy: CopyId) -> list[Cell]:
-    """Return the existing cells of a copy's file or object."""
+    """Return the addresses of the blocks that exist in a copy's file or object."""
     return [
         cell
         for cell in cells
@@ -52,7 +53,7 @@ def file_cells(cells: Cells, place: str, copy: CopyId) -> list[Cell]:
 
 
 def fill_cells(cells: Cells, locations: list[Cell], value: int) -> Cells:
-    """Return a copy of `cells` with each of `locations` set to `value`."""
+    """Return a copy of the stored data in which the block at each of `locations` has `value`."""
     after = dict(cells)
     for cell in locations:
         after[cell] = value

@@ -1,9 +1,10 @@
-"""Successor generation: the enabled steps of a world state, combined from its parts.
+"""Successor generation: the enabled steps of a world state.
 
-Each action of a client, node or directory, and each message delivery, depends on only a few parts
-of a state. So it is computed once per combination of those parts, and cached as a change: an amount
-to add to the packed state, and the messages to put in flight. Computing a state's successors then
-takes only additions.
+A state consists of parts: one per participant, the shared stores and the fault budgets. Each action
+of a client, node or directory, and each message delivery, depends on only a few of these parts. So
+it is computed once per combination of those parts, and cached as a `Change`: an amount to add to
+the packed state, and the messages to put in flight. Computing a state's successors then takes only
+additions.
 """
 
 from __future__ import annotations
@@ -31,9 +32,11 @@ Successor = tuple[int, bool, Label]
 """`(packed state, whether the step is a fault, label)`."""
 
 Change = tuple[int, int, bool, Label, "ResponseDelivery | None"]
-"""`(delta of the packed state, ID of the sent set, whether it is a fault, label, responses)`.
+"""The cached effect of one step on a packed world state.
 
-If the step responds to clients, `ResponseDelivery.changes_for` completes the change.
+The fields are the amount to add to the packed state, the ID of the set of sent messages, whether
+the step is a fault, its label, and its responses to clients. If there are responses,
+`ResponseDelivery.changes_for` adds their effect on the clients.
 """
 
 STORE_REPAIRS = ("", "repair", "scan")
@@ -91,7 +94,7 @@ class SuccessorGenerator:
         self._changes_by_directory: dict[int, list[Change]] = {}
         self._changes_by_message: dict[int, list[Change]] = {}
         self.seen_kinds: set[tuple[str, bool]] = set()
-        """`(kind of step, whether it was a fault)` of each change in a reachable state."""
+        """The kinds of step seen in reachable states, as `(kind, whether it was a fault)`."""
         self.deposed_has_sent = False
         self._alive: dict[int, int] = {}
         self._down: dict[int, int] = {}
@@ -127,7 +130,10 @@ class SuccessorGenerator:
         return steps
 
     def _enabled_changes(self, packed_parts: int, in_flight: int) -> list[tuple[list[Change], int]]:
-        """Return lists of enabled changes, each with the ID of the messages that stay in flight."""
+        """Return the effects of all enabled steps, grouped by participant or delivered message.
+
+        Each list is paired with the ID of the set of messages that stay in flight.
+        """
         top = self.top
         alive = self._alive.get(packed_parts & self.clients_mask, -1)
         if alive < 0:
@@ -256,7 +262,11 @@ class SuccessorGenerator:
     def _charge_budget(
         self, budget: int, trigger: str, idle: bool, needs_repair: bool
     ) -> tuple[int, bool]:
-        """Return `(budget after an action, whether it is a fault)`. Budget -1: it cannot run."""
+        """Charge an action to the fault budget, if running it now counts as a fault.
+
+        Return `(ID of the remaining budget, whether it is a fault)`. The ID is -1 if the budget is
+        exhausted, so that the action cannot run.
+        """
         if (
             trigger == ANY_TIME
             or (trigger == WHEN_IDLE and idle)
@@ -277,7 +287,7 @@ class SuccessorGenerator:
         fault: bool,
         duplicates: tuple[int, ...] = (),
     ) -> None:
-        """Append the change from `parts` to `after`, with the step's messages and responses.
+        """Append the `Change` that turns the state `parts` into `after`, with the step's outputs.
 
         `duplicates` are delivered messages that also stay in flight.
         """
@@ -294,7 +304,10 @@ class SuccessorGenerator:
         )
 
     def _step_kind(self, description: tuple[Any, ...]) -> str:
-        """Return the kind of a step, without the participant and the IDs, for topic coverage."""
+        """Return a step's kind, such as "crash node", without participant names or IDs.
+
+        The coverage report uses these kinds.
+        """
         verb = str(description[0])
         if description[-1] == f"and {CRASH_BEFORE_SEND}":
             return CRASH_BEFORE_SEND
@@ -320,7 +333,7 @@ class SuccessorGenerator:
         return changes
 
     def _message_changes(self, parts: State, message_id: int) -> list[Change]:
-        """Return the changes for one message in flight: it is delivered, duplicated or dropped."""
+        """Return the possible effects of one message in flight: delivery, duplication or loss."""
         changes: list[Change] = []
         duplicate_budget = self.step_cache.spend_fault(parts[self.budget], "duplicate")
         if self.participants.messages.items[message_id].kind == TO_DIRECTORY:
@@ -333,7 +346,10 @@ class SuccessorGenerator:
     def _add_budget_only_fault(
         self, changes: list[Change], parts: State, fault: str, description: tuple[Any, ...]
     ) -> None:
-        """Append a fault that changes only the budget, unless the budget is exhausted."""
+        """Append a fault step that only uses up fault budget, such as a message drop.
+
+        Nothing is appended if the budget for that fault is exhausted.
+        """
         budget = self.step_cache.spend_fault(parts[self.budget], fault)
         if budget >= 0:
             self._add_change(
@@ -454,7 +470,7 @@ class SuccessorGenerator:
         return changes
 
     def _action_trigger(self, parts: State, action: directory_model.DirectoryAction) -> str:
-        """Return the trigger of a directory action in this state.
+        """Return the condition under which a directory action can run in this state.
 
         The expiry of a dead client's session, or of a dead node's lease, does not count as a fault.
         """
@@ -545,9 +561,9 @@ LOST_RESPONSE = "the answer is lost"
 
 
 class ResponseDelivery:
-    """A change that sends responses to clients, so that its result depends on their states.
+    """The delivery of a step's responses to clients, whose effect depends on the clients' states.
 
-    A response can also be lost.
+    The loss of a response is generated as an alternative step.
     """
 
     def __init__(

@@ -124,7 +124,10 @@ class World:
         ]
 
     def check(self, state: State) -> None:
-        """Check the invariants across participants. Each one's own were checked when it stepped."""
+        """Check the invariants that span several participants.
+
+        Each participant's own invariants were already checked when it took its step.
+        """
         self.packed.check(self.pack(state))
 
     def why_not_quiescent(self, state: State) -> str:
@@ -312,7 +315,7 @@ class _SetupRun:
             self.enqueue_outputs(ready)
 
     def commit_directory_step(self, step: directory_model.DirectoryResult) -> list[Ready]:
-        """Adopt a directory step, commit any held writes, and return the released outputs."""
+        """Apply a directory step, commit its pending writes, and return the outputs to send."""
         self.directory = step.model
         readies = list(step.readies)
         if step.model.held:

@@ -67,9 +67,10 @@ BLOCK_BYTES: Final = 16
 STATES_MAX: Final = 4_000_000
 
 SHIPPED: Final = ("drain", "evict_recreate_one_slot", "reads", "remote_store", "tiers", "writing")
-"""Worlds, one of each kind, that also run as NAME_shipped with default watermarks and backoff.
+"""The worlds that also run, as NAME_shipped, with the default watermarks and backoff.
 
-Other worlds evict only for a waiting request, and retry a failed operation immediately.
+One world of each kind is listed. All other runs evict only for a waiting request, and retry a
+failed operation immediately.
 """
 
 
@@ -110,16 +111,16 @@ class WorldFile:
     clients: tuple[tuple[str, tuple[str, ...]], ...]
     faults: tuple[tuple[str, int], ...]
     pipelined: bool
-    """Whether the directory batches commits, so that outputs wait during further steps."""
+    """Whether the directory batches commits, and keeps stepping while outputs await a commit."""
     repair: bool
-    """Whether heartbeats, retries and deadlines fire without a fault when nothing is in flight.
+    """Whether heartbeats, retries and deadlines use no fault budget when nothing is in flight.
 
-    It is disabled only to demonstrate why they are needed.
+    A world disables this only to demonstrate why those timers are needed.
     """
     spill: bool
     fetch_tries: int
     tier: str
-    """`fast` (checked on every change) or `deep`."""
+    """When the world is checked: "fast" on every change, "deep" only in a full run."""
     restored: bool
     """Whether the metadata is lost after the setup, and restored without a backup."""
     restarts: bool

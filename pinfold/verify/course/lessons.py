@@ -29,7 +29,7 @@ from pinfold.verify.course.toy_machine import ShelfWorld
 
 TRANSITIONS_FILE: Final = "core/directory/records/transitions.py"
 SHELF: Final = "shelf"
-"""The world of lessons 1 and 6, which is defined in Python (`toy_machine.py`)."""
+"""The name of the toy world of lessons 1 and 6, which `toy_machine.py` defines in Python."""
 
 READER: Final = "moved_while_read"
 OWN: Final = {
@@ -96,7 +96,7 @@ def _make_precondition_edit(check: str, condition: str) -> tuple[str, str]:
 
 
 def _make_retire_edit(replacement: str) -> tuple[str, str]:
-    """Return the line that retires a move's old owner, and a faulty version of it."""
+    """Return the source code that retires a move's old copy, and a faulty version of that code."""
     right = "with_role(other, RETIRING, facts.grace_due) if other.role is AUTHORITATIVE else other"
     head = (
         "    group: Group, copy: Copy, other: Copy, held: bool, facts: Facts\n) -> Copy | None:\n"

@@ -66,9 +66,10 @@ SCRIPT: Final = ("write", "end", "clear")
 """The requests that each client sends, in order. A client retries a request that gets `no`."""
 
 LATE: Final = ("end",)
-"""The requests that may be delivered again long after their response.
+"""The requests of which a duplicate may arrive long after the original was answered.
 
-This state machine cannot tolerate a duplicate `write`. Lesson 5 explains the fix.
+`write` is not listed, because this state machine cannot tolerate a duplicate `write`. Lesson 5
+explains the fix.
 """
 
 

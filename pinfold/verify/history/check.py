@@ -143,10 +143,10 @@ def check_session_order(history: History) -> Violations:
 def _check_revision_order(ops: Iterable[Op], scope_of: Callable[[Op], int]) -> Violations:
     """Check that the revision order of `ops` agrees with their real-time order.
 
-    Each operation is placed as early as possible: a change at its revision, followed by the reads
-    of that revision. It is a violation if an operation returned before an earlier-placed one was
-    invoked. `scope_of` returns 0 if an operation is compared with all others, or its term if only
-    with those of that term (see `check_terms_monotonic`).
+    Operations are sorted by revision, with a change before the reads of the same revision. It is a
+    violation if an operation returned before one that sorts earlier was invoked. `scope_of(op)`
+    returns 0 to compare `op` with all other operations, or its term to compare it only with those
+    of that term (see `check_terms_monotonic`).
     """
     latest: dict[int, Op] = {}
     ordered = [(op.revision, not op.effect, op.invoke, index, op) for index, op in enumerate(ops)]
@@ -206,7 +206,7 @@ def check_terms_monotonic(history: History) -> Violations:
 
 
 def check_epochs_current(history: History) -> Violations:
-    """LIN-1, EPOCH-1: a group's epoch at revision R is its latest decision at or before R."""
+    """LIN-1, EPOCH-1: check that each response has the group's newest epoch as of its revision."""
     by_group: dict[str, list[Op]] = defaultdict(list)
     for op in history.ops:
         if has_revision(op) and op.epoch > 0:
@@ -299,7 +299,8 @@ def check_hold_lifecycle(history: History) -> Violations:
         if op.op in RELEASES and op.outcome == "ok":
             yield from _check_release(op, acquire, holds, history)
         elif _is_refused_release(op) and acquire is not None and op.session == acquire.session:
-            # Only the holder's session counts: another session correctly gets `UnknownHold`.
+            # Only a release by the holder's session can reveal a lost hold. Any other session
+            # correctly gets `UnknownHold`.
             candidates = (
                 *holds.release_attempts.get(op.hold, ()),
                 *holds.bulk_releases.get(acquire.session, ()),
@@ -351,9 +352,7 @@ def _command_id(op: Op) -> tuple[int, int, int]:
 
 
 def _may_have_ended_hold(other: Op, op: Op, history: History) -> bool:
-    """Return whether `other_scope` may have ended the hold before `op` was told that it had
-    ended.
-    """
+    """Return whether `other` may have ended the hold before the release `op` was refused."""
     assert op.returned is not None
     if other is op or _command_id(other) == _command_id(op):
         return False

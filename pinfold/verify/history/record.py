@@ -73,7 +73,10 @@ class Recorder:
         self._open: dict[tuple[Any, ...], list[Op]] = {}
         self._first_responses: dict[tuple[Any, ...], tuple[list[Op], Any]] = {}
         self.promised: dict[str, int] = {}
-        """By token, the earliest time at which the directory may send a promised notification."""
+        """For each notification token, the time at which a `Create` requested that notification.
+
+        The directory cannot have sent the notification earlier.
+        """
 
     def watch(self, client: str, driver: Driver) -> None:
         """Start recording the requests and responses of this driver's client."""
@@ -187,8 +190,9 @@ class _RecordingClient:
                 self._recorder.on_request(key, list(_command_ops(self._client, message, timestamp)))
             elif type(message) in OP_NAMES:
                 key = (message.token,)
-                # The directory may have sent its notification before this query, so date the query
-                # from the `Create` that requested the notification.
+                # A `Create` can request a notification, which the directory may send before the
+                # client queries for it. So use the time of that `Create` as the query's invocation
+                # time.
                 since = self._recorder.promised.get(message.token, timestamp)
                 self._recorder.on_request(
                     key,
@@ -281,7 +285,8 @@ def _complete_ops(ops: list[Op], answer: Any, term: int, revision: int, timestam
 
 def _apply_response(op: Op, answer: Any) -> list[Op]:
     if isinstance(answer, answers.Refused | requests.NodeRefused):
-        # The first answer may have been lost, and the session over since.
+        # This refusal leaves the outcome unknown. For example, the command may have been applied,
+        # and its response lost, before the session ended.
         if not answer.refusal.info.definite:
             return [evolve(op, returned=None, outcome="unknown", term=0, revision=0)]
         return [evolve(op, outcome="refused", reason=answer.refusal.reason)]

@@ -32,7 +32,7 @@ class Mutant:
     case: str = ""
     """The ID of the bug case (specs/cases.md) whose test must detect the bug, or "" if none."""
     tests: tuple[str, ...] = ()
-    """Substrings of the IDs of tests that target the bug. The kill matrix runs those first."""
+    """Substrings of the IDs of tests that target the bug. Mutation testing runs those first."""
     slow: bool = False
     """Whether the case's test starts processes, or detects the bug only through a timeout."""
 

@@ -348,7 +348,9 @@ def terms_do_not_rise(patcher: Patcher) -> None:
 def speaks_before_the_commit(patcher: Patcher) -> None:
     original = directory_model.step_directory
 
-    def step_and_send_early(participants: Any, model: Any, event: Any, prepared: Any = None) -> Any:
+    def step_and_send_early(
+        participants: Any, model: directory_model.DirectoryModel, event: Any, prepared: Any = None
+    ) -> Any:
         step = original(participants, model, event, prepared)
         if not step.model.held or step.model.held == model.held:
             return step

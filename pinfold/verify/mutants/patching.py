@@ -68,8 +68,9 @@ class Patcher:
         self._set_item(handlers, key, new)
 
     def replace_transitions(self, change: Callable[[Transition], Transition]) -> None:
-        """Replace each transition with `change(transition)`. Raise `LookupError` if none
-        changes.
+        """Replace each transition with `change(transition)`.
+
+        Raises `LookupError` if no transition changes.
         """
         changed = 0
         for key, transition in list(table.TABLE.items()):
@@ -97,7 +98,7 @@ class Patcher:
         self.replace_transitions(with_precondition_disabled)
 
     def replace_body(self, old: Callable[..., Any], new: Callable[..., Any]) -> None:
-        """Replace a function in every transition that uses it as its `replace_body` or `others`."""
+        """Replace a function in every transition that has it in the field "body" or "others"."""
 
         def with_new_body(transition: Transition) -> Transition:
             if transition.body is old:

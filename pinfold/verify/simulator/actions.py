@@ -108,7 +108,7 @@ def get(
 def hot_spot(run: Run, client: int, group: int, flag: int) -> None:
     """Put a group and read it often enough to trigger automatic replication.
 
-    If `flag` is set, the put asks for two copies.
+    If `flag` is set, the put requests two copies.
     """
     if CLIENTS[client] in run.world.members:
         run.submit_put(CLIENTS[client], group, NodeName(""), False, TIMEOUTS_MS[2], 1 + flag)
@@ -284,7 +284,7 @@ def close_session(run: Run, client: int, which: int) -> None:
 
 
 def guard(run: Run, node: int, which: int) -> None:
-    """Make the engine acquire a guard on a verified copy, for direct access to its data."""
+    """Make the simulated engine acquire a guard on a verified copy, to access it directly."""
     process = select_node_process(run, node)
     if process is not None:
         copies = [

@@ -104,7 +104,7 @@ class SimulationResult:
     """The last trace lines before a failure. Empty if the run did not fail."""
     reproduce: str
     steps: list[str] = field(factory=list)
-    """The actions of a shrunk failing run, in readable form."""
+    """After shrinking, the remaining actions of the failing run, in readable form."""
 
     @property
     def wrong(self) -> bool:

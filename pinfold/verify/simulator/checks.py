@@ -64,7 +64,7 @@ def check_losses_and_evictions(
 
 
 def _check_copy_removed(world: World, after: DirectoryState, group: Group, copy: Copy) -> None:
-    """Check that a copy dropped from its record without a free is really gone (INV-1).
+    """INV-1: check that a copy that the directory dropped without freeing it is really lost.
 
     This applies only while the copy's node is alive.
     """
@@ -103,8 +103,8 @@ def _check_group_eviction(
         if surviving := [copy_id for copy_id in readable if copy_id in remaining]:
             raise make_violation("MOVE-1", f"reported lost while {surviving[0]} was readable")
     elif group.reason in (Reason.EVICTED, Reason.DRAINED):
-        # Pins on an absent copy keep that copy in the record as retiring, but do not block the
-        # group's eviction.
+        # A pin on an absent copy does not block the group's eviction. It only keeps that copy in
+        # the record, as `RETIRING`.
         pinned = [
             copy_id
             for copy_id in readable
@@ -132,7 +132,7 @@ def check_recovered_state(world: World, loaded: DirectoryState) -> None:
     if world.durable is None:
         return
     meta = world.durable.meta
-    # An advance of the clock alone is not committed.
+    # The directory does not commit when only its clock advances, so the loaded clock may be behind.
     world.durable.meta = evolve(meta, clock_ms=min(meta.clock_ms, loaded.meta.clock_ms))
     check_progress(world.durable, loaded)
     if not any(
@@ -164,7 +164,7 @@ def check_no_newer_revision(world: World, loaded: DirectoryState) -> None:
 def check_sole_copies_kept(
     world: World, before: DirectoryState, after: DirectoryState, ready: Ready
 ) -> None:
-    """Check that a directory that started without records does not free an only copy (COPY-2).
+    """COPY-2: check that a directory that started without records never frees a group's only copy.
 
     A verified copy of an unknown group must not be freed until its node has reported its whole
     inventory, unless the group was purged.

@@ -24,9 +24,10 @@ DIRECTORY = Peer("directory/0")
 CLUSTER = "sim"
 STORE = NodeName("s1")
 SIBLING_CLIENTS = (Peer("client/b+"), Peer("client/b!"))
-"""Sibling clients: other processes with the session name of `client/b`.
+"""Sibling clients: additional client processes that use the same session name as `client/b`.
 
-The first joins the session. The second resumes it, which ends the older sessions of that name.
+The first shares the holds of that session name. The second resumes the named session, which ends
+the older sessions with that name.
 """
 FOREIGN_COPY = CopyId(0, 2**40, 0)
 """The ID of a copy on a disk that belongs to another cluster."""
@@ -55,9 +56,10 @@ class ClusterShape:
 
     seed: int = 0
     shipped: bool = False
-    """Whether to use the default settings, except for small capacities that force eviction.
+    """Whether to use pinfold's default settings instead of the simulator's short timeouts.
 
-    Timeouts and actions then last longer.
+    Capacities stay small, to force eviction. The actions' timeouts and durations are scaled up to
+    match.
     """
     nodes: int = 2
     with_store: bool = True
@@ -72,7 +74,7 @@ class ClusterShape:
     batch: int = 8
     """The most commands that a client batches under one sequence number."""
     commit_ms: int = 0
-    """The longest duration of a commit, which covers several directory steps together."""
+    """The maximum duration of a metadata commit. One commit may include several directory steps."""
     work_ms: int = 3
     """The longest duration of a storage operation."""
     inventory_ms: int = 2_000
@@ -97,7 +99,7 @@ class ClusterShape:
         return [f"n{index + 1}" for index in range(self.nodes)]
 
     def ms(self, short_ms: int) -> int:
-        """Scale a duration chosen for short leases to this cluster's timeouts."""
+        """Scale a duration meant for the simulator's short leases to this cluster's timeouts."""
         return short_ms * SHIPPED_TIME_FACTOR if self.shipped else short_ms
 
 
@@ -206,10 +208,10 @@ def make_node_config(shape: ClusterShape, name: str, address: str) -> NodeConfig
 
 
 def make_client_config(shape: ClusterShape, client: str, incarnation: int) -> ClientConfig:
-    """Build the configuration of one incarnation of a client.
+    """Build the configuration of one client process. `incarnation` counts the client's starts.
 
-    `client/b` has a named session, which its next incarnation resumes. A sibling client uses the
-    same session name, and joins or takes over that session.
+    `client/b` has a named session, which it resumes after a restart. The clients in
+    `SIBLING_CLIENTS` use the same session name, to share or take over that session.
     """
     session = "b" if client.startswith("client/b") else ""
     config = ClientConfig(

@@ -57,7 +57,10 @@ CLOCK_JUMPS_MS: Final = (-2_000, -200, 200, 1_200, 3_000, 8_000)
 """Sizes of clock jumps in ms. A negative jump sets the clock back."""
 
 BURST_MESSAGES: Final = 64
-"""Messages per burst. This exceeds the directory's batch size, except with default settings."""
+"""The number of messages in a burst.
+
+It exceeds the directory's batch size, unless the run uses pinfold's default settings.
+"""
 
 FOREIGN_MARK: Final = "elsewhere n1"
 """The ownership mark on a disk from another cluster's node."""
@@ -105,7 +108,7 @@ def _partition_link(run: Run, first: str, second: str, length: int, one_way: boo
 
 
 def hold(run: Run, node: int, kind: int, peer: int, length: int) -> None:
-    """Buffer a link's messages in both directions, then deliver them all at once."""
+    """Delay a link's messages in both directions for a while, then deliver them all at once."""
     first, second = _select_link(run, node, kind, peer)
     run.world.counts.note("links that kept everything for a while")
     run.world.wire.hold(
@@ -114,7 +117,7 @@ def hold(run: Run, node: int, kind: int, peer: int, length: int) -> None:
 
 
 def burst(run: Run, length: int) -> None:
-    """Flood the directory with new sessions for several iterations, while commits are slow.
+    """Send the directory more `OpenSession` requests than one batch takes, while commits are slow.
 
     The sessions are never used or renewed.
     """
@@ -274,9 +277,9 @@ def client_dies(run: Run, client: int, length: int) -> None:
 
 
 def shell(run: Run, flag: int, group: int, kind: int, length: int) -> None:
-    """Start a sibling client, which joins or takes over the session of `client/b`.
+    """Start another client with the session name of `client/b`, to share or take over its session.
 
-    The sibling pins a group and later exits, with or without closing its session.
+    The new client pins a group and later exits, with or without closing its session.
     """
     name = SIBLING_CLIENTS[flag]
     if name in run.world.members:
@@ -466,7 +469,7 @@ def slow_work(run: Run, node: int, length: int) -> None:
 
 
 def uncertain(run: Run, node: int, which: int) -> None:
-    """Report that a delayed write could still reach a copy, or lift the resulting quarantine."""
+    """Make a node quarantine a copy that a delayed write could reach, or lift a quarantine."""
     process = select_node_process(run, node)
     if process is None:
         return
@@ -570,7 +573,7 @@ FAULT_COUNTERS: Final[dict[Action, tuple[str, ...]]] = {
     ),
     hot_spot: ("hot spots replicated",),
 }
-"""The counters in `faulty_io.FaultCounts` that show that each fault has taken effect."""
+"""For each fault, the names of the `faulty_io.FaultCounts` counters that prove it took effect."""
 
 ACTIONS: Final[dict[str, Action]] = {
     action.__name__: action for action in (*CLIENT_ACTIONS, *FAULT_COUNTERS)

@@ -93,7 +93,7 @@ class SimStore(MemoryStore):
     block_caller: Callable[[int], None]
     predecessor: MemoryStore | None = None
     leased_term = 0
-    """A stale term to report instead of the stored one; 0: none.
+    """A stale term to report instead of the stored term, or 0 to report the stored term.
 
     This simulates a superseded leader that still trusts its election lease.
     """
@@ -117,9 +117,10 @@ class SimStore(MemoryStore):
         return outcome
 
     def make_successor(self) -> Self:
-        """Return a successor's handle to the store.
+        """Return a new handle to the same metadata store, for the directory that takes over.
 
-        During the successor's first load, this handle attempts a commit, which must be fenced.
+        During the new handle's first load, the old handle attempts a commit, which the store must
+        reject.
         """
         rival = self.rival()
         rival.predecessor = self
@@ -176,7 +177,10 @@ class SimCeiling(CeilingStore):
     """
 
     AHEAD = 60
-    """The ceiling's margin in revisions, small enough that a run raises the ceiling often."""
+    """How far the ceiling is set above the current revision.
+
+    The margin is small, so that a simulated run raises the ceiling often.
+    """
 
     def __init__(
         self,
@@ -198,7 +202,8 @@ class SimCeiling(CeilingStore):
         self._on_commit = on_commit
 
     def commit(self, writes: Sequence[Write]) -> Outcome:
-        # Keep the margin from growing, or a long term would rarely raise its ceiling.
+        # `CeilingStore` widens the ceiling's margin as a term goes on. Prevent that, so that a long
+        # term still raises the ceiling often.
         self._start_revision = self._meta.revision
         outcome = super().commit(writes)
         if outcome is Outcome.DONE:
@@ -227,7 +232,7 @@ class SimTier(MemoryTier):
         self._fence = 0
 
     def crash(self) -> None:
-        """Simulate a restart, which opens the empty mount point if the folder is unmounted."""
+        """Simulate a node restart, which finds an empty mount point if the disk is unmounted."""
         super().crash()
         self._opened = not self.is_unmounted
 
@@ -294,11 +299,11 @@ class SimTier(MemoryTier):
         raise TierLost(f"{copy} is not here")
 
     def fence(self, shard: int, term: int) -> None:
-        """Fence off deletions from terms before `term` (see `FencedStore`)."""
+        """Reject future deletions that were ordered in a term before `term` (see `FencedStore`)."""
         self._fence = max(self._fence, term)
 
     def release_in(self, term: int, instance: Instance) -> None:
-        """Release an instance, unless `term` is fenced off (see `FencedStore`)."""
+        """Delete an instance, unless `term` is older than the fenced term (see `FencedStore`)."""
         if term < self._fence and any(
             found.copy == instance.copy for found in super().scan().found
         ):

@@ -60,12 +60,12 @@ CLIENTS = ("client/a", "client/b")
 ENGINE = Peer("client/engine")
 """A simulated engine, which accesses node memory directly under guards."""
 BURST_CLIENT = Peer("client/crowd")
-"""The sender of request bursts, which ignores all responses."""
+"""The address from which the `burst` fault floods the directory. It ignores all responses."""
 DATA_OPS = GetGroup | PutGroup | ReadRoute
 INTERNAL_REFUSALS = frozenset(
     {"BadRequest", "Early", "Fenced", "Incomplete", "SequenceConflict", "StaleReport", "WindowFull"}
 )
-"""Message-level refusals, which must never reach the caller of a get, put or read."""
+"""Protocol-level refusals that the client must never pass to the caller of a get, put or read."""
 
 
 def make_spec(number: int) -> commands.Spec:
@@ -89,7 +89,7 @@ GROUP_NUMBERS = {spec.group: number for number, spec in enumerate(SPECS)}
 
 
 def make_content(number: int, version: int) -> tuple[bytes, ...]:
-    """Return the blocks that put number `version` writes.
+    """Return the blocks of group `number` as written by the put with the given `version`.
 
     Each put of a group writes different data, so the result of a read identifies its put.
     """
@@ -113,8 +113,8 @@ def compute_manifest(number: int, version: int) -> bytes:
 class PendingCall:
     """A client call that has no response yet.
 
-    `oldest_seal` is the index of the group's oldest sealed content that the call may read. `seen`
-    is the newest (term, revision) that the client had seen when the call began.
+    `oldest_seal` is the index in `Run.sealed` of the oldest content of the group that the call may
+    read. `seen` is the newest (term, revision) that the client had seen when the call began.
     """
 
     client: str
@@ -166,30 +166,33 @@ class Run:
         self.released: dict[HoldId, None] = {}
         self.moves: dict[str, dict[GroupId, CopyId]] = {client: {} for client in self.held}
         self.first_copies: dict[GroupId, CopyId] = {}
-        """The copy from each group's first put, which other copies soon replace."""
+        """The ID of the copy that each group's first put created. These IDs soon become stale."""
         self.purges: dict[str, int] = {}
-        """The revision at which the latest purge of each name was accepted."""
+        """The revision at which the directory last accepted a purge, by the purge's name."""
         self.newest_seen_seal: dict[tuple[str, int, GroupId], int] = {}
-        """The index of the newest seal put or read, by client, incarnation and group."""
+        """The newest content that a client has written or read, as an index into `sealed`.
+
+        The key is (client, the client's start count, group).
+        """
         self.seen: dict[str, tuple[int, int]] = dict.fromkeys(self.held, (0, 0))
         self.sealed: dict[GroupId, list[bytes]] = {spec.group: [] for spec in SPECS}
         """Each group's manifests, in the order in which they became readable."""
         self.sealed_copies: dict[tuple[GroupId, int], CopyId] = {}
-        """The authoritative copy at each seal, by group and seal index."""
+        """The copy in which each content first became readable, by (group, index in `sealed`)."""
         self.version_of: dict[bytes, int] = {}
         self.evicted_seals: dict[GroupId, int] = dict.fromkeys(self.sealed, 0)
-        """The number of each group's seals that an accepted eviction has made obsolete.
+        """For each group, how many entries of `sealed` (its successive contents) have been evicted.
 
-        A call that starts later must not read their content.
+        A call that starts after the eviction must not read those contents.
         """
         self.seals_before_restore: dict[GroupId, int] = {}
-        """Each group's seal count when the metadata was lost.
+        """How many successive contents (`sealed`) each group had when the metadata was lost.
 
-        After the restore, any of those seals may be the current one.
+        After the restore, any of those contents may be the current one.
         """
         self.owners: dict[tuple[GroupId, int], Any] = {}
         self.uncommitted: deque[tuple[int, tuple[GroupId, int, bytes, int, Any]]] = deque()
-        """The directory's uncommitted decisions, in revision order.
+        """The group record changes that the directory has not committed yet, in revision order.
 
         Each is (revision, (group, creation revision, manifest, epoch, owner)).
         """
@@ -211,7 +214,10 @@ class Run:
         self.world.on_message[BURST_CLIENT] = lambda _: None
         self.burst_port = self.world.wire.port(BURST_CLIENT)
         self.sibling_sessions: list[SessionId] = []
-        """Sessions of sibling clients that have exited. Their holds pass to the session name."""
+        """The sessions of exited `SIBLING_CLIENTS`.
+
+        `client/b` inherits their holds, because it has the same session name.
+        """
         self.world.checks += [self.track_decisions, self.check_guarded_data]
 
     def start(self) -> None:
@@ -265,15 +271,16 @@ class Run:
             ):
                 continue
             if copy.writer and copy_id.revision > self.creations.get(group, (0,))[0]:
-                # This copy's seal is not durable yet, so a match with an earlier seal does not make
-                # the copy stale.
+                # The directory has not committed this copy's write yet. So the copy is not stale,
+                # even if its manifest equals that of older content.
                 continue
             newest_seen = self.newest_seen_seal.get((client, incarnation, group), 0)
             if self.seals_before_restore and copy_id > self.sealed_copies.get(
                 (group, newest_seen), copy_id
             ):
-                # A rebuild adopted older content first, so this copy is the newer one (see
-                # "Directory restart and restore" in protocol.md).
+                # After a metadata restore, the directory first adopted a copy with older content.
+                # This copy is newer than that one, so it is not stale (see "Directory restart and
+                # restore" in protocol.md).
                 continue
             if 0 <= self._last_seal_index(group, copy.manifest) < newest_seen:
                 raise make_violation(
@@ -283,7 +290,7 @@ class Run:
                 )
 
     def _last_seal_index(self, group: GroupId, sealed: bytes) -> int:
-        """Return the index of the group's latest seal with this manifest; -1: none."""
+        """Return a manifest's last index among the group's sealed manifests, or -1 if none."""
         return max(
             (index for index, each in enumerate(self.sealed[group]) if each == sealed), default=-1
         )
@@ -296,7 +303,7 @@ class Run:
         )
 
     def cancel_call(self, number: int) -> None:
-        """Cancel a call. The client itself releases any hold that the call still obtains."""
+        """Cancel a call. If the call obtains a hold anyway, the client releases that hold."""
         if number in self.futures and self.futures[number].cancel():
             del self.futures[number], self.pending[number]
 
@@ -330,7 +337,8 @@ class Run:
         self.evicted_seals = dict.fromkeys(self.sealed, 0)
         self.newest_seen_seal.clear()
         if not self.world.shape.memory:
-            # A backup may predate the purges, whereas an in-memory directory remembers them.
+            # A restored backup may predate the purges and so undo them. An in-memory directory
+            # remembers its purges across restarts.
             self.purges.clear()
         self.creations.clear()
         self.pending = {
@@ -340,7 +348,7 @@ class Run:
             held.releasing = True
 
     def kill_sibling(self, name: str) -> None:
-        """Kill a sibling client without closing its session, and forget its pending calls."""
+        """Crash one of the `SIBLING_CLIENTS`, leaving its session open, and drop its calls."""
         if name not in self.world.members:
             return
         self.sibling_sessions.append(SessionId(self.world.members[name].machine.state.session.id))
@@ -504,9 +512,9 @@ class Run:
                 )
 
     def _record_eviction(self, response: answers.EvictAccepted) -> None:
-        """Record that later lookups must not return content sealed before this eviction.
+        """Record that later lookups must not return content that was written before this eviction.
 
-        A replayed response may predate the group's re-creation, and is then ignored.
+        A resent response is ignored if the group has been created again since the eviction.
         """
         directory = self.world.directory
         state = None if directory is None else directory.state
@@ -522,7 +530,10 @@ class Run:
         self.held[client][held.hold] = held
 
     def _on_get_done(self, call: PendingCall, result: GotGroup) -> None:
-        """Check that a read returns one put's exact data, current when the read began."""
+        """Check that a read returned exactly the data of one put.
+
+        That put must not have been obsolete when the read began.
+        """
         number = GROUP_NUMBERS[result.group]
         version = self.version_of.get(result.route.manifest)
         expected = (
@@ -580,7 +591,7 @@ class Run:
             )
 
     def on_guard(self, message: Any) -> None:
-        """Record the data under a new guard. No directory order may change that data."""
+        """Snapshot the data under a newly granted guard, to check later that it is unchanged."""
         if not isinstance(message, requests.Guarded):
             return
         for process in self.world.nodes():
@@ -614,15 +625,18 @@ class Run:
             process.loop.step(ProcessExited("process:engine"))
 
     def track_decisions(self) -> None:
-        """Queue the directory's decisions, and check their owners once durable (OWN-1)."""
+        """Queue the directory's changes to group records.
+
+        Once a change is durable, it is checked for a second owner in the same epoch (OWN-1).
+        """
         directory = self.world.directory
         if directory is not self.directory:
             self.directory, self.revision = directory, -1
             self.uncommitted.clear()
         if directory is not None and directory.state.meta.revision != self.revision:
             self.revision = directory.state.meta.revision
-            # After a restore, an evicted group may reappear from a node whose inventory was
-            # incomplete.
+            # After a metadata restore, an evicted group may reappear from a node that had not yet
+            # reported its whole inventory.
             if self.seals_before_restore:
                 self.creations = {
                     group_id: creation
@@ -642,9 +656,9 @@ class Run:
             self._record_durable_decisions()
 
     def _record_durable_decisions(self) -> None:
-        """Record the queued decisions that have become durable.
+        """Add the queued group record changes that have become durable to the reference model.
 
-        This must not be deferred, because the directory may crash on its next output.
+        This must happen right after the commit, because the directory may crash on its next output.
         """
         durable = self.world.durable
         while (
@@ -657,7 +671,8 @@ class Run:
     def _record_decision(
         self, group: GroupId, created: int, sealed: bytes, epoch: int, owner: Any
     ) -> None:
-        # After a restore, an older creation of the group may reappear.
+        # Test for inequality, not for a newer revision: after a metadata restore, an older instance
+        # of the group may reappear.
         if sealed and self.creations.get(group) != (created, sealed):
             self.creations[group] = created, sealed
             if owner is not None:

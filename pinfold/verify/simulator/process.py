@@ -23,7 +23,7 @@ from pinfold.verify.simulator.faulty_io import SLOW_MS, Clock, FaultCounts, SimT
 
 
 class SimProcess:
-    """A simulated process, which serves as the host and the transport of its event loop.
+    """A simulated process, which provides the clock and the transport for its event loop.
 
     The creator must set `loop`. If `outputs_until_crash` is not None, the process sends that many
     more outputs and then calls `on_crash` instead of sending the next.
@@ -125,7 +125,8 @@ class SimProcess:
         pass
 
     def send(self, target: str, message: Any) -> None:
-        # A real transport copies the buffers at this point.
+        # A real transport copies the message's buffers here, so the caller must not have taken them
+        # back yet.
         for block in getattr(message, "data", ()):
             if isinstance(block, BorrowedBuffer) and block.returned:
                 raise InvariantViolation(

@@ -23,7 +23,7 @@ from pinfold.verify.simulator.config import SIBLING_CLIENTS, STORE
 from pinfold.verify.simulator.model import CLIENTS, GrantedHold, Run
 
 SETTLE_MS = 15_000
-"""The time within which all leases, absence limits, deadlines and backoff must have expired."""
+"""The time limit for quiescence, long enough for all leases, deadlines and backoff to expire."""
 
 OPERATOR = "client/a"
 
@@ -34,7 +34,8 @@ def quiesce_and_check(run: Run) -> None:
     run.world.heal()
     for sibling in SIBLING_CLIENTS:
         run.kill_sibling(sibling)
-    # Let messages in flight arrive: one from a crashed process may still fence a live one.
+    # Let the messages in flight arrive first, because a crashed process's message may still fence a
+    # live process.
     run.world.advance(ms(1_000))
     for client in CLIENTS:
         if client not in run.world.members:
@@ -177,7 +178,7 @@ def check_holds_agree(run: Run) -> None:
         recorded = {hold.id: hold for hold in iter_holds(directory, owner)}
         live = {hold for hold in recorded if not recorded[hold].lost}
         client_holds = set(machine.state.holds)
-        # Holds of an exited sibling client pass to the session name.
+        # When another client with the same session name exits, this client inherits its holds.
         for hold in [hold for hold in live - client_holds if hold.session in run.sibling_sessions]:
             inherited = recorded[hold]
             run.held[client][hold] = GrantedHold(
@@ -230,7 +231,8 @@ def check_pinned_copies_readable(run: Run) -> None:
             outcome = outcomes[number]
             if isinstance(outcome, Done) or not _is_readable(_directory_state(run), run, held):
                 continue
-            # These two refusals mean only that the client gave up on the node, so retry.
+            # `BreakerOpen` and `Unreachable` mean only that the client stopped trying the node, so
+            # the read is retried.
             if outcome.refusal.reason not in ("BreakerOpen", "Unreachable"):
                 raise make_violation(
                     "HOLD-1", f"{held.copy} is pinned by {held.hold}, and can't be read: {outcome}"
@@ -257,7 +259,10 @@ def _is_readable(directory: DirectoryState, run: Run, held: GrantedHold) -> bool
 
 
 def release_all_holds(run: Run) -> None:
-    """Exit the engine and release every granted hold, retrying after temporary refusals."""
+    """Make the simulated engine exit, and release every granted hold.
+
+    A release is retried after a temporary refusal.
+    """
     run.exit_engine()
 
     def retry_releases(run: Run) -> list[str]:

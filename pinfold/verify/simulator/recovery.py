@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from pinfold.verify.simulator.world import World
 
 RENEWAL_SLACK_MS = 400
-"""The time allowed for the response to a due lease renewal, despite earlier failed attempts."""
+"""The extra time that a client gets to complete a lease renewal, to allow for retries."""
 
 BLOCKING_FAULTS = (
     "partitions",
@@ -29,7 +29,7 @@ BLOCKING_FAULTS = (
     "directories deposed",
     "commits without room",
 )
-"""Counters of the faults that can keep a client from receiving the renewal's response."""
+"""The names of the fault counters for faults that can keep a client from renewing its lease."""
 
 
 def restore_metadata(world: World, backup: SimStore | None) -> None:
@@ -72,10 +72,10 @@ def make_directory_store(
 
 
 def check_start_without_records(world: World, loaded: DirectoryState) -> None:
-    """Check a directory start without records.
+    """Check a directory that starts with empty metadata.
 
-    No process may have seen a revision that could be reused, and clients must soon drop their old
-    holds.
+    No process may have seen a revision that the new directory could reuse, and clients must soon
+    drop their old holds.
     """
     world.durable, world.blank_start_revision = None, loaded.meta.revision
     world.committed.clear()

@@ -43,8 +43,9 @@ class Profile:
 
     - `faults`: the weight of each fault. The weights of client actions add up to about 150.
     - `shape`: fields of `ClusterShape` that override the seed's choice.
-    - `by_seed`: whether the seed selects a factor for the fault weights from `FAULT_FACTORS`. Every
-      fourth seed then has only the transport's background faults.
+    - `by_seed`: whether the seed selects a multiplier for the fault weights from `FAULT_FACTORS`.
+      For every fourth seed the multiplier is 0, which leaves only the transport's background
+      faults.
     """
 
     name: str
@@ -214,7 +215,7 @@ ActionTable = list[tuple[str, dict[str, range]]]
 """Actions with their argument ranges, each repeated according to its weight."""
 
 FAULT_FACTORS: Final = (0, 1, 2, 6)
-"""The factors for the fault weights, from which the seed selects if a profile has `by_seed`."""
+"""Multipliers of the fault weights. If a profile sets `by_seed`, the seed selects one."""
 
 INITIAL_STEPS: Final = 7
 """The number of initial actions, which put the run's groups and then wait."""
@@ -241,7 +242,7 @@ def build_profile_table(seed: int, profile: Profile) -> ActionTable:
 
 
 def build_targeted_table(names: Sequence[str]) -> ActionTable:
-    """Build an action table that favors the faults with a counter in `names`.
+    """Build an action table that favors the faults that increment the fault counters in `names`.
 
     Puts and gets are frequent, so that faults take effect and are detected. No drain is started,
     and existing drains are canceled.
@@ -346,7 +347,7 @@ def list_missing_faults(run: Run, profile: Profile) -> list[str]:
 def shrink_failure(
     failure: Failure, rerun: Callable[[Sequence[Step]], Run | Failure], seconds: float = inf
 ) -> Failure:
-    """Shrink a failure by removing slices of its actions, large slices first.
+    """Shrink a failing run by removing ranges of consecutive actions, large ranges first.
 
     `rerun` executes a list of actions. A shorter list is kept if it fails in the same way. After
     `seconds`, the shortest failure so far is returned.

@@ -3,11 +3,11 @@
     {"n": 17, "at": 203, "who": "node/n1", "event": "Fetch(c0.9.0) (order 1.1.2)",
      "out": ["work LoadBlocks"], "sum": "5ac0..."}
 
-- `n`: the event's number.
-- `index`: virtual time in ms.
-- `process`: the process, or `*` for an action on the cluster.
-- `out`: the outputs in order, including those that wait for the next commit.
-- `sum`: a digest of all fields of the event and its outputs.
+- "n": the event's number.
+- "at": virtual time in ms.
+- "who": the process, or `*` for an action on the cluster.
+- "out": the outputs in order, including those that wait for the next commit.
+- "sum": a digest of all fields of the event and its outputs.
 
 A run's digest is the digest of its trace, so equal digests mean equal events, times, outputs,
 records and order (DET-1).

@@ -89,14 +89,14 @@ class World(VirtualTime):
             int if shape.memory else self.on_commit,
         )
         self.on_blank_start: Callable[[], object] = int
-        """Called when a directory starts without records, at revision `blank_start_revision`.
+        """Called when a directory starts with empty metadata.
 
-        No earlier revision is that high.
+        Its first revision, `blank_start_revision`, is higher than every earlier revision.
         """
         self.blank_start_revision = -1
         self.members: dict[str, SimProcess] = {}
         self.deposed: SimProcess | None = None
-        """A superseded directory, unaware of its successor, that still gets some messages."""
+        """A superseded directory that is unaware of its successor and still gets messages."""
         self.boots: dict[str, int] = {}
         self.disks: dict[str, SimTier] = {}
         # Copies whose data an injected fault corrupted, deleted or made unreadable.
@@ -108,9 +108,9 @@ class World(VirtualTime):
         self.scheduled: list[tuple[int, int, Callable[[], object], bool]] = []
         """Scheduled callbacks: (time in ms, tiebreaker, callback, whether `heal` runs it)."""
         self.durable: DirectoryState | None = None
-        """The latest state that the directory knows to be committed.
+        """The latest directory state whose commit is known to have succeeded.
 
-        Each update calls `on_durable`.
+        `on_durable` is called whenever this changes.
         """
         self.on_durable: Callable[[], object] = int
         self.committed: list[DirectoryState] = []
@@ -189,7 +189,7 @@ class World(VirtualTime):
             self._on_directory_exit(process, error)
 
     def _reopen_store(self, process: SimProcess) -> SimStore | SimCeiling:
-        """Reopen the store after a commit with an unknown outcome, which settles that outcome."""
+        """Reopen the metadata store after an uncertain commit, to learn if it was applied."""
         self.counts.note("terms ended by a commit")
         store = process.loop.store.inner if self.shape.memory else process.loop.store
         store.sync()
@@ -199,7 +199,8 @@ class World(VirtualTime):
     def _on_directory_exit(self, process: SimProcess, error: Exception) -> None:
         """Remove a directory that cannot continue, and schedule a restart as a supervisor would.
 
-        Only a superseded directory may encounter a later term.
+        If the store fenced the directory although no other directory took over, that violates
+        EPOCH-1.
         """
         if process is self.deposed:
             self.counts.note("deposed directories stopped by the store")
@@ -252,8 +253,9 @@ class World(VirtualTime):
     def start_node(self, name: str, address: str = "") -> None:
         """Boot a node, with empty DRAM and the published copies still on its disk.
 
-        A duplicate node (with another `address`) has its own disk, declared as ephemeral. Otherwise
-        the unmarked disk alone would get the duplicate refused.
+        A second process with the same node name (but another `address`) gets its own empty disk.
+        That disk is declared ephemeral, or else the process would be refused merely because the
+        disk has no mark.
         """
         address = address or f"node/{name}"
         boot = self.boots[name] = self.boots.get(name, 0) + 1
@@ -410,14 +412,15 @@ class World(VirtualTime):
             self._finish_iteration(process)
         if self.is_alive(process):
             self._deliver_replies()
-        self._finished_calls.clear()  # results die with a crashed process
+        self._finished_calls.clear()  # discard the results that a crashed process had not delivered
         return True
 
     def _run_iteration(self, process: SimProcess) -> None:
         loop = process.loop
         try:
             process.run_iteration(loop.run_once)
-            # Run another iteration, so that checks never see decisions whose commit failed.
+            # A failed commit has ended the term. Run another iteration, so that the invariant
+            # checks never see the uncommitted state.
             if isinstance(loop, DirectoryLoop) and not loop.has_term:
                 process.run_iteration(loop.run_once)
         except (TermEnded, StoreError) as error:
