@@ -171,12 +171,11 @@ class Limits:
     outboxes_bytes_max: int = 1_024 * MIB
     """Maximum bytes queued for all peers. Above it, the largest queue is dropped."""
     untaken_bytes_max: int = 4 * MIB
-    """Maximum bytes of large frames that a server hands to ZeroMQ for one client before the client
-    receives them.
-    """
+    """Maximum bytes of large frames that a server may have queued in ZeroMQ for one client."""
     socket_frames: int = 128
-    """High-water mark of each ZeroMQ pipe, each way, in messages (of one frame of payload at
-    most).
+    """Capacity (high-water mark) of each ZeroMQ send or receive queue, in ZeroMQ messages.
+
+    Each such message has at most one frame of payload.
     """
     assembly_bytes_max: int = 1_024 * MIB
     """Maximum payload of partially received messages, across all peers."""
@@ -189,7 +188,7 @@ class Limits:
     link_idle_ms: int = 600_000
     """Idle timeout of a connection."""
     posts_max: int = 4_096
-    """Messages posted by other threads and not yet sent."""
+    """Maximum messages that other threads have queued with `post` and that are not sent yet."""
     poll_batch: int = 256
     """Maximum ZeroMQ messages read from one socket per loop iteration."""
     turn_ms: int = 20
@@ -199,9 +198,7 @@ class Limits:
     guests_ms: int = 250
     """Interval at which a server with authentication rechecks the allowlist."""
     guests_wait_ms: int = 500
-    """How long a node holds a connection with an unknown key while it refreshes the allowlist from
-    the directory.
-    """
+    """How long a node delays rejecting an unknown access key, while it refreshes the allowlist."""
     stranger_ms: int = 10_000
     """A server closes a connection that has sent no handshake for this long."""
     problems_max: int = 256
@@ -216,21 +213,23 @@ class Limits:
     greet_again_ms: int = 250
     """Interval between handshake attempts on one connection."""
     clash_patience_ms: int = 4_000
-    """How long a client retries the handshake after `IdentityTaken`. Its crashed predecessor may
-    still appear connected.
+    """How long a client retries the handshake after `IdentityTaken`.
+
+    A crashed process with the same identity may still appear connected to the server.
     """
     heartbeat_ms: int = 3_000
     """A server that has been silent for this long is probed with a new handshake."""
     heartbeat_timeout_ms: int = 10_000
-    """A server that does not answer the probe within this time is unreachable. A busy event loop
-    delays the response.
+    """How long a server may take to answer a liveness probe before it counts as unreachable.
+
+    The timeout must allow for a server whose event loop is busy.
     """
     handshake_ms: int = 3_000
     """Timeout of ZeroMQ's own handshake."""
     untaken_ms: int = 30_000
     """A connection is closed when the remote host has accepted no sent data for this long."""
     linger_ms: int = 500
-    """How long `close` waits for queued messages to be sent, in each of its two stages."""
+    """How long `close` waits for the transport's queues to empty, and then again for ZeroMQ's."""
 
     in_flight_max: int = 100_000
     """Maximum messages in flight in the in-process transport."""
@@ -271,10 +270,10 @@ class SharedMappings(dict[str, mmap]):
     """
 
     reader_cache: Any = None
-    """A reader's cached view of these mappings.
+    """A cache that the client's shared-memory reader derives from these mappings.
 
-    The view is stored only here, so that it is dropped with the connection. The memory of an exited
-    node is freed only after every process has unmapped it.
+    The cache is stored only here, so that it is dropped when the connection closes. That matters
+    because the memory of an exited node is freed only after every process has unmapped it.
     """
 
 
@@ -300,7 +299,7 @@ class Counters:
     """Total size of the accepted messages, including payload."""
     bytes_received: int = 0
     incomplete: int = 0
-    """Messages dropped because only a part arrived."""
+    """Messages dropped because some of their payload never arrived."""
     stray_parts: int = 0
     """Received payload frames that belong to no message."""
     greetings: int = 0

@@ -83,11 +83,11 @@ _copy_with_gil.restype = ctypes.c_void_p
 
 _ALIASED_BYTES: Final = range(16 * KIB, 512 * KIB)
 _ALIASED_OFFSETS: Final = range(1, 32)
-"""Block sizes and page-offset differences at which some AMD processors copy slowly.
+"""Block sizes and page-offset differences at which some AMD processors copy memory slowly.
 
-A copy is several times slower if the target's page offset is just above the source's. That is the
-usual case for reads: slots are page-aligned, and a large `bytearray` or NumPy array starts 16 bytes
-into a page. Two copies, through a temporary buffer, are faster then.
+`memmove` is several times slower if the target's offset within its page is just above the source's.
+That is the usual case for reads: slots are page-aligned, and a large `bytearray` or NumPy array
+starts 16 bytes into a page. In that case, it is faster to copy twice, through a temporary buffer.
 """
 
 _M_TRIM_THRESHOLD: Final = -1
@@ -128,9 +128,9 @@ class BufferPool:
         reference.buffer = buffer
         return memoryview(array).cast("B")
 
-    # The next two methods never block on the lock. The last view can be dropped in any thread, even
-    # while that thread holds the lock, and in a forked child the lock may stay held forever. If the
-    # lock is busy, the buffer is newly allocated or simply freed.
+    # `_take_free_buffer` and `_recycle_buffer` never wait for the lock, because waiting could
+    # deadlock: a buffer can be recycled by the thread that already has the lock, and in a forked
+    # child the lock may never be released. If the lock is busy, they bypass the pool.
 
     def _take_free_buffer(self, size: int) -> bytearray | None:
         if not self._lock.acquire(blocking=False):
@@ -158,7 +158,7 @@ class BufferPool:
 BUFFER_POOL: Final = BufferPool(64 * MIB)
 """The buffer pool of this process."""
 POOLED_BYTES_MIN: Final = 32 * KIB
-"""The smallest size worth pooling. Below it, allocating new memory is cheaper."""
+"""The smallest buffer size worth pooling. For smaller buffers, allocating is cheaper."""
 
 
 def keep_frames_on_heap(keep_bytes: int = 512 * MIB) -> bool:

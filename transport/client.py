@@ -18,11 +18,11 @@ from pinfold.transport.runs import RUN_WRITES_MAX, RunSender
 
 
 class ClientWire(Dialer):
-    """A transport that does not listen: responses arrive on its outgoing connections.
+    """A client's transport. It does not listen: responses arrive on its outgoing connections.
 
-    `identity` is its peer name. With a `key`, the name ends in the public key
-    (`KeyPair.make_peer_name`). `poll` also returns `PeerReturned` when an unreachable server comes
-    back.
+    `identity` is the client's peer name. With a `key`, the name ends in the public key
+    (`KeyPair.make_peer_name`). `poll` also returns `PeerReturned` when an unreachable server
+    becomes reachable again.
     """
 
     def __init__(
@@ -38,13 +38,14 @@ class ClientWire(Dialer):
         super().__init__(identity, store_id, limits, key)
         self._has_fixed_store = bool(store_id)
         self._borrowed_writes: dict[str, dict[str, tuple[Write, list[Block]]]] = {}
-        """Writes waiting for the next `WriteRun`, by node and token."""
+        """Zero-copy writes that wait to be sent in the next batch, by node and request token."""
         self._senders: dict[str, RunSender] = {}
 
     def leave_cluster(self) -> bool:
-        """Drop all connections and unsent messages, and adopt the next server's store ID.
+        """Drop all connections and unsent messages, so that the client can join another cluster.
 
-        Return False, and change nothing, if the store ID was configured.
+        The transport then takes its metadata store ID from the next server that it connects to.
+        Return False, and change nothing, if the ID was set in the constructor.
         """
         if not self._has_fixed_store:
             self._borrowed_writes.clear()
@@ -102,7 +103,7 @@ class ClientWire(Dialer):
         return False
 
     def _find_idle_pipe(self, link: Link) -> Pipe | None:
-        """Return the link's direct socket if a `WriteRun` can start on it now, otherwise None."""
+        """Return the link's direct socket if it is free to send a batch of writes, else None."""
         pipe = link.direct
         return (
             pipe
@@ -119,7 +120,9 @@ class ClientWire(Dialer):
             return bytes(encode_message(run, self.name, store=self.store_id, limits=self.limits)[0])
 
         sender = self._senders.setdefault(link.endpoint, RunSender(pipe))
-        try:  # Share memory only with a node that shares its own, and so runs as the same user.
+        # Share this client's memory only with a node that has shared its own memory, which proves
+        # that both run as the same user.
+        try:
             self.counters.bytes_sent += sender.send(
                 writes, encode_header, share=link.endpoint in self.shared
             )
@@ -132,7 +135,8 @@ class ClientWire(Dialer):
         super()._run_timers(now_ms)
         for target, sender in self._senders.items():
             if sender.has_freed_regions() and self._find_idle_pipe(link := self._links[target][0]):
-                # An empty run makes the node unmap them.
+                # Send an empty batch of writes, whose header makes the node unmap the shared memory
+                # regions that this client has freed.
                 self._send_write_run(link, sender.pipe, [])
 
     def _close_direct_socket(self, link: Link) -> None:

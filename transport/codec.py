@@ -127,7 +127,7 @@ def _flatten_buffer(buffer: Any) -> Block:
         return buffer
     try:
         view = memoryview(buffer)
-        # A view with a zero in its shape cannot be cast.
+        # `cast` fails for a view with a zero-length dimension, so treat an empty view separately.
         return view.cast("B") if view.nbytes else memoryview(b"")
     except TypeError as error:
         raise MisuseError(

@@ -76,7 +76,8 @@ class Dialer(Reactor):
         until_ms = monotonic_ms() + self.limits.linger_ms
         while self._has_unsent() and monotonic_ms() < until_ms:
             self._inbox.clear()
-            self._has_events = self._woken = False  # otherwise the iterations would busy-poll
+            # Clear these flags, or `_run_once` would return at once and this loop would spin.
+            self._has_events = self._woken = False
             self._run_once(until_ms)
         unsent = self._close_posts()
         for link, _ in list(self._links.values()):
@@ -123,7 +124,7 @@ class Dialer(Reactor):
                 self._drop_link(link)
 
     def _on_resolved(self) -> None:
-        """Make the timers run immediately after a DNS lookup. Called in the lookup's thread."""
+        """Make the connection timers run at once. The DNS thread calls this after a lookup."""
         self._next_timers_ms = 0
         self.wake()
 
@@ -144,7 +145,8 @@ class Dialer(Reactor):
     def _send_to_client(
         self, identity: str, envelope: bytes, frames: list[OutgoingFrame], size: int
     ) -> None:
-        self._refuse_unreachable(identity)  # a client has no incoming connections
+        # Only a server can send to a client, and it overrides this method.
+        self._refuse_unreachable(identity)
 
     def _send_to_server(
         self, endpoint: Peer, envelope: bytes, frames: list[OutgoingFrame], size: int
@@ -210,9 +212,10 @@ class Dialer(Reactor):
         return ""
 
     def _derive_routing_id(self, endpoint: Peer) -> bytes:
-        """Return this process's ZeroMQ routing ID for a server.
+        """Return the secret ZeroMQ routing ID that identifies this process to one server.
 
-        A peer that knows the ID can impersonate this process, so each server key gets its own ID.
+        A server that knew the ID used for other servers could impersonate this process to them.
+        Each server's public key therefore yields a different ID.
         """
         return (
             b"pf"
@@ -309,7 +312,8 @@ class Dialer(Reactor):
     def _read_link_events(self, link: Link, dealer: Dealer) -> None:
         for is_connected in dealer.take_state_changes():
             if is_connected:
-                link.is_tcp_blocked = False  # the network or the server may have changed
+                # Try the direct TCP port again, because the network or the server may have changed.
+                link.is_tcp_blocked = False
                 self._restart_handshake(link, dealer)
             elif link.state is not LinkState.DOWN:
                 self._fail_link(link, dealer, LinkState.DOWN)
@@ -345,7 +349,8 @@ class Dialer(Reactor):
                 raise WrongSource(f"{link.endpoint} identifies itself as {envelope.source}")
             previous_state = link.state
             if link.on_welcome(message.nonce, self._now_ms):
-                # A server name that differs from the endpoint indicates a proxy or tunnel.
+                # If the server's own name differs from the address that was dialed, a proxy or
+                # tunnel is in between, so do not try a direct socket.
                 if previous_state is not LinkState.UP and envelope.source == link.endpoint:
                     self._open_direct_socket(link, dealer, message.near)
                 link.server_name = envelope.source
@@ -370,9 +375,10 @@ class Dialer(Reactor):
         return None
 
     def _report_reconnected(self, endpoint: Peer) -> None:
-        """Report that a lost server is reachable again.
+        """Report that a server that was unreachable is reachable again.
 
-        The default does nothing, because a process that sends regularly notices by itself.
+        The default does nothing, because a process that sends to the server regularly needs no
+        notification.
         """
 
     def _on_peer_error(self, connection: ConnectionKey, error: PeerError) -> None:

@@ -37,22 +37,22 @@ from pinfold.transport.regions import REGIONS_MAX
 _LENGTH_BYTES: Final = 4
 """Size of the length prefix of each frame."""
 _EMPTY_FRAME: Final = bytes(_LENGTH_BYTES)
-"""An empty frame, which carries a file descriptor. Any other empty frame is invalid."""
+"""An empty frame, sent only to pass a file descriptor. Without one, an empty frame is invalid."""
 _READ_BYTES: Final = 64 * KIB
 _BUFFER_BYTES: Final = 4 * MIB
 """Size of the kernel's socket buffer in each direction."""
 _IOV_MAX: Final = 256
 _RETRANSMITS_MAX: Final = 2
-"""Consecutive unanswered TCP retransmissions after which the path counts as broken.
+"""Consecutive unanswered TCP retransmissions after which a connection counts as broken.
 
-Between nearby hosts, this takes 0.6 s.
+Between nearby hosts, detection takes 0.6 s.
 """
 _KEEPALIVE_OPTIONS: Final = (
     (socket.TCP_KEEPIDLE, 30),
     (socket.TCP_KEEPINTVL, 10),
     (socket.TCP_USER_TIMEOUT, LIMITS.untaken_ms),
 )
-"""The same keepalive options as for ZeroMQ, because firewalls drop idle connections."""
+"""TCP keepalive options, as for ZeroMQ's sockets. Firewalls would drop an idle connection."""
 
 
 def listen_unix() -> socket.socket:
@@ -146,7 +146,7 @@ _CREDENTIALS: Final = struct.Struct("3i")
 class Pipe:
     """A direct socket connection, with an interface like that of the sockets in `sockets.py`.
 
-    `is_purge_blocking` is true once the connection has failed or either end has closed it.
+    `is_closed` is true once the connection has failed or either end has closed it.
     """
 
     def __init__(self, sock: socket.socket, frame_bytes_max: int) -> None:
@@ -166,20 +166,23 @@ class Pipe:
         self.is_connecting = False
         """Whether the connection is still being established, so that no byte has been sent."""
         self.awaits_first_bytes = False
-        """Whether the server has sent nothing yet.
+        """Whether the server has sent nothing yet on this socket.
 
-        Its first bytes may carry the descriptor of its shared memory.
+        The first bytes need a special read, because they may carry the file descriptor of the
+        server's shared memory.
         """
         self.memory: mmap.mmap | None = None
         self.is_raw = False
-        """Whether the next bytes are the raw payload of a `WriteRun`, for `read_into`."""
+        """Whether the next bytes are unframed block data, which must be read with `read_into`."""
         self.descriptors: list[int] = []
-        """Unused file descriptors received from a peer that may share memory."""
+        """Received file descriptors of the peer's shared memory that have not been mapped yet."""
         self.unsent = 0
         self._shares_memory = False
         self._attached: list[int] = []  # descriptors to send with the next byte
-        self._unsent_parts: list[Block] = []  # the `unsent` bytes, not yet taken by the kernel
-        self._read_buffer = memoryview(b"")  # received, but not yet returned
+        # Buffers that the kernel has not accepted yet. `unsent` is their total size.
+        self._unsent_parts: list[Block] = []
+        # Bytes read from the socket but not yet returned to the caller.
+        self._read_buffer = memoryview(b"")
         # A frame that spans several reads, and the number of its bytes received so far.
         self._partial_frame: memoryview | None = None
         self._partial_bytes = 0
@@ -258,7 +261,8 @@ class Pipe:
             sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, size)
         )
         if user == os.geteuid():
-            with suppress(OSError):  # on failure, the peer reads through messages
+            # If sharing fails, the peer requests data with ordinary read messages instead.
+            with suppress(OSError):
                 socket.send_fds(sock, [_EMPTY_FRAME], [descriptor])
                 self._shares_memory = True
 
@@ -282,7 +286,7 @@ class Pipe:
         return True
 
     def receive(self) -> list[memoryview] | None:
-        """Return the next frame in a list, or None if no complete frame has arrived."""
+        """Return the next frame as a one-item list, or None if no complete frame has arrived."""
         if self.is_raw:
             return None
         frame = self._parse_frame()

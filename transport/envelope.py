@@ -29,7 +29,8 @@ from pinfold.core.requests import Write
 VERSION: Final = 9
 """The protocol version, which rises only for an incompatible change.
 
-Peers of one version ignore unknown trailing fields (`plain.added_field`).
+Appending a field to a message (`plain.added_field`) is compatible, because a receiver ignores
+unknown trailing fields.
 """
 OLDEST_VERSION: Final = 8
 """The oldest supported client version. Servers respond to such clients in the old format."""
@@ -99,9 +100,10 @@ class KeysTold:
 
 @define
 class RunItem:
-    """One write of a `WriteRun`, with its block sizes.
+    """One write in a batch of writes (`WriteRun`), with its block sizes.
 
-    `shared` has the region and offset of each block, or is () if the bytes follow on the socket.
+    If the blocks are in the client's shared memory, `shared` has the region number and offset of
+    each. It is () if the bytes follow on the socket instead.
     """
 
     write: Write

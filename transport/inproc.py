@@ -72,7 +72,10 @@ class Delivery:
 
 @define
 class InprocCounters:
-    """Message counters. `sent + duplicated` equals all other fields plus the messages in flight."""
+    """Message counters.
+
+    `sent + duplicated` equals the sum of the other fields and the number of messages in flight.
+    """
 
     sent: int = 0
     duplicated: int = 0
@@ -190,7 +193,7 @@ class InprocWire:
             link.faults = faults
 
     def cut(self, one: str, other: str, *, one_way: bool = False) -> None:
-        """Partition two peers, and lose the messages in flight between them.
+        """Partition two peers from each other, and drop the messages in flight between them.
 
         With `one_way`, block only the direction from `one` to `other`.
         """
@@ -223,7 +226,7 @@ class InprocWire:
     def send(self, source: str, target: str, message: Any) -> None:
         """Send a message, subject to the link's faults.
 
-        The only exceptions are the codec's, for a message that cannot be serialized.
+        This raises an exception only if the codec cannot serialize the message.
         """
         self.counters.sent += 1
         if target not in self._ports:

@@ -29,7 +29,10 @@ KEY_CHARS: Final = 43
 """Length of a 32-byte key in unpadded URL-safe Base64, which can appear in an address."""
 
 DIRECTORY: Final = "directory"
-"""The role of a directory's key. Nodes trust only their configured address for this key."""
+"""The role of a directory's access key.
+
+A node grants this role only to a key that appears in one of its configured directory addresses.
+"""
 
 
 def encode_key(raw: bytes) -> str:
@@ -78,8 +81,8 @@ def make_client_identity(token: str, key: KeyPair | None) -> str:
 class Allowlist:
     """The access keys that a server admits, with the role of each.
 
-    `read` returns the list if it has changed, and otherwise None. A server without `read` requests
-    the list from the first of its `directories`.
+    `read` is a function that returns the list if it has changed, and otherwise None. A node has no
+    such function, and requests the list from the first of its `directories`.
     """
 
     def __init__(

@@ -58,11 +58,12 @@ class Link:
         self._limits = limits
         self.was_lost = False
         """Whether the link has failed since the last `Welcome`."""
-        self._nonce = ""  # of the current connection's handshake; "" if disconnected
+        self._nonce = ""  # The nonce of the current connection's handshake, or "" if disconnected.
         self._next_hello_ms = 0
-        # None while no response is awaited.
+        # When the attempt to connect or the handshake times out. None while no response is awaited.
         self._deadline_ms: int | None = now_ms + limits.connect_ms
-        self._taken_since_ms: int | None = None  # time of the first `IdentityTaken`
+        # When the server first rejected the handshake because the identity was in use.
+        self._taken_since_ms: int | None = None
 
     @property
     def is_usable(self) -> bool:
@@ -108,7 +109,8 @@ class Link:
     def on_reject(self, reject: Reject, now_ms: int) -> LinkState | None:
         """Return the link's failure state after a `Reject`, or None to keep trying.
 
-        The handshake continues if the `Reject` is stale, or if a taken identity may soon be free.
+        The handshake continues if the `Reject` answers an earlier handshake. It also continues for
+        a while if the identity is in use, because the other connection may be about to close.
         """
         if reject.nonce not in ("", self._nonce):
             return None

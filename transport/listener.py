@@ -189,7 +189,10 @@ class Listener(Dialer):
         return unsent
 
     def _authorize(self, key: str, address: str, since_ms: int) -> bool | None:
-        """Check a key against the allowlist. Return None while a refresh is pending."""
+        """Return whether an access key is on the allowlist.
+
+        Return None to postpone the decision until the allowlist has been refreshed.
+        """
         if key not in self._allowlist.roles:  # the key may have been added since the last refresh
             self._next_refresh_ms = 0
             if self._allowlist.upstream is None:
@@ -334,7 +337,7 @@ class Listener(Dialer):
     def _read_inbound_pipe(self, inbound: InboundLink, pipe: Pipe) -> None:
         self._read_socket(pipe, lambda frames: self._on_frames(inbound.routing_id, frames))
         if inbound.direct is not pipe:
-            return  # handling the input has closed the socket
+            return  # One of the messages just read has caused the socket to be closed.
         if pipe.is_closed:
             self._detach_direct_socket(inbound, pipe)
         elif pipe.is_full or inbound.outbox.messages:
@@ -387,8 +390,9 @@ class Listener(Dialer):
             return None
         if not is_endpoint(source) or source in self._links:
             return source
-        # If this process also has a link to the sending server, identify the server by that link's
-        # endpoint, which may differ from the server's own name.
+        # If this process has also connected to the sending server, report the sender under the
+        # address that was dialed. That address may differ from the name that the server gives
+        # itself.
         return next(
             (link.endpoint for link, _ in self._links.values() if link.server_name == source),
             source,
@@ -408,8 +412,8 @@ class Listener(Dialer):
             and self._inbound.find_by_identity(source) is not None
             and self._inbound.find_by_routing_id(routing_id) is None
         ):
-            # ZeroMQ generated this routing ID for the remains of a connection that the peer has
-            # since replaced.
+            # A leading zero byte means that ZeroMQ generated this routing ID. ZeroMQ does so for an
+            # old connection after the peer has reconnected, so ignore this leftover message.
             return False
         if self._key is not None:
             self._check_sender_key(source)

@@ -48,7 +48,8 @@ class PolledBase(ABC):
         self.store_id = store_id
         self.limits = limits
         self.counters = Counters()
-        self._has_events = False  # an event, such as an unreachable peer, should end the poll
+        # Whether `poll` should return early because of an event, such as an unreachable peer.
+        self._has_events = False
         self._woken = False
         self._unreachable: dict[Peer, None] = {}
         self._problems: deque[Problem] = deque(maxlen=limits.problems_max)
@@ -133,14 +134,16 @@ class PolledBase(ABC):
             )
 
     def _take_posts(self) -> list[tuple[str, Any]]:
-        """Remove and return the messages that other threads have posted.
+        """Remove and return the messages that other threads have queued with `post`.
 
-        Only the owner thread sets `_woken`, and only here, so no call of `wake` is lost.
+        This also copies a pending wakeup request into `_woken`. No other code sets `_woken`, so a
+        call of `wake` cannot be lost.
         """
         with self._lock:
             posts, self._posts = list(self._posts), deque()
             self._woken, self._wake_requested = self._woken or self._wake_requested, False
-            with suppress(BlockingIOError):  # no thread has signaled since the last read
+            # The read fails if no other thread has signaled the eventfd since the last read.
+            with suppress(BlockingIOError):
                 os.eventfd_read(self._wake_fd)
         return posts
 
@@ -148,7 +151,8 @@ class PolledBase(ABC):
         for target, message in self._take_posts():
             try:
                 self.send(target, message)
-            except MisuseError as error:  # the posting thread's bug must not stop the loop
+            except MisuseError as error:
+                # An invalid message from another thread must not stop the event loop.
                 self._record_problem(target, "MisuseError", str(error))
 
     def _close_posts(self) -> int:

@@ -47,9 +47,10 @@ def copy_if_borrowed(frame: OutgoingFrame) -> bytes | memoryview:
 
 
 _PARTS_MAX: Final = 512
-"""A frame with this many blocks is copied instead of sent as separate buffers.
+"""A frame with at least this many blocks is copied into one buffer before it is sent.
 
-The kernel accepts 1,024 buffers per call, and copying small blocks is cheaper than listing them.
+`sendmsg` accepts only 1,024 buffers per call, and copying small blocks is cheaper than passing each
+one separately.
 """
 
 PART_MAGIC: Final = b"PP"
@@ -88,8 +89,9 @@ def build_payload_frames(
 def _prepend_header(header: bytes, blocks: list[Block]) -> OutgoingFrame:
     """Prefix a frame's blocks with a header, without copying them if possible.
 
-    If the blocks fill a private buffer that has `headroom`, the header is written into the headroom
-    and the buffer is sent in place. The headroom can be used only once.
+    A buffer may have spare bytes (`headroom`) in front of its data. If the blocks are all the data
+    of such a buffer, the header is written into the spare bytes and the buffer is sent in place.
+    This works only once per buffer.
     """
     backing = getattr(blocks[0], "obj", None)
     headroom = getattr(backing, "headroom", 0)
@@ -115,10 +117,12 @@ class Outbox:
     def __init__(self, limits: Limits, total: QueuedTotal) -> None:
         self._limits = limits
         self._total = total
-        self._envelopes: list[bytes] = []  # the batch being built
+        self._envelopes: list[bytes] = []  # The encoded envelopes of the batch that is being built.
         self._envelope_bytes = 0
-        self._batch_sizes: list[int] = []  # sizes of the messages that this batch completes
-        # Each with the sizes of the messages it completes.
+        # The size of each message that this batch contains entirely, with no payload frames to
+        # follow.
+        self._batch_sizes: list[int] = []
+        # The frames to send, each with the sizes of the messages that end in that frame.
         self._frames: deque[tuple[OutgoingFrame, list[int]]] = deque()
         self.version = VERSION
         """The protocol version of the peer."""
@@ -234,18 +238,19 @@ class InboundLink:
     nonce: str = ""
     """The nonce of the peer's last handshake.
 
-    A new nonce means that the peer has abandoned its direct socket, even if this end looks open.
+    A handshake with a different nonce means that the peer has abandoned its direct socket, even if
+    the socket still appears open here.
     """
 
 
 class InboundTable:
     """The admitted incoming connections, by routing ID and by client identity.
 
-    A client identity has one connection. A server may have several, because responses go to its
-    address.
+    A client may have only one connection. A server may have several, because responses to a server
+    are sent to its address and not over these connections.
 
     Each process chooses its routing ID once, at random, and keeps it secret from other peers. A
-    connection with a familiar routing ID is therefore a reconnection of the same process.
+    connection with a known routing ID is therefore a reconnection of the same process.
     """
 
     def __init__(self, limits: Limits, total: QueuedTotal) -> None:

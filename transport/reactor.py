@@ -25,7 +25,10 @@ from pinfold.transport.sockets import Dealer, Router, Selector
 
 _TIMER_INTERVAL_MS: Final = 50
 _RETRY_MS: Final = 1
-"""Retry interval for a backlog. A ROUTER socket cannot signal that one peer's queue has space."""
+"""How often sending is retried while a peer's queue is full.
+
+Retries are needed because a ZeroMQ ROUTER socket cannot signal that one peer's queue has space.
+"""
 
 ConnectionKey = str | bytes
 """A connection's key: the endpoint if it is outgoing, or the routing ID if it is incoming."""
@@ -163,7 +166,7 @@ class Reactor(PolledBase):
                 self._on_peer_error(connection, error)
 
     def _on_envelope(self, connection: ConnectionKey, envelope: Envelope) -> None:
-        # Only clients may be older.
+        # A client may use an older protocol version, but a server must use the current one.
         if self._batch_version != VERSION and is_endpoint(envelope.source):
             raise make_version_error(self._batch_version)
         if self.store_id and envelope.store not in ("", self.store_id):

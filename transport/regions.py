@@ -1,8 +1,8 @@
-"""Client memory that a node on the same host can read, so that a put needs only one copy.
+"""Client memory that a node on the same host can read, so that a put copies its bytes only once.
 
 A region is a memfd sealed against shrinking, because reading a truncated mapping would crash the
-node. The node maps it read-only and verifies its own copy, so a client that changes the bytes
-meanwhile only fails its own write.
+node. The node maps the region read-only, copies the blocks, and verifies the copied bytes. A client
+that changes the bytes meanwhile therefore only fails its own write.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from pinfold.transport.base import BadBytes
 from pinfold.transport.buffers import buffer_address
 
 REGIONS_MAX: Final = 64
-"""Maximum regions per connection. Blocks in further regions are sent through the socket."""
+"""Maximum shared memory regions per connection. Blocks in further regions use the socket."""
 
 # Defined here because Python builds for an old libc, such as conda-forge's, lack these constants.
 _ADD_SEALS, _GET_SEALS, _SEAL_SHRINK, _CLOEXEC_AND_SEALABLE = 1033, 1034, 2, 3

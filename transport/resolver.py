@@ -67,7 +67,8 @@ class DnsLookup:
         if now_ms >= self._due_ms and not self._thread.is_alive():
             self._due_ms = now_ms + REFRESH_MS
             self._thread = Thread(target=self._run_lookup, name="pinfold-dns", daemon=True)
-            with suppress(RuntimeError):  # out of threads: retried at the next refresh
+            # If no thread can be started now, the next `refresh` tries again.
+            with suppress(RuntimeError):
                 self._thread.start()
 
     def _run_lookup(self) -> None:

@@ -1,7 +1,8 @@
-"""Write runs: batches of writes on a direct socket, as a `WriteRun` header and raw block bytes.
+"""Sends and receives batches of writes on a direct socket.
 
-The bytes are sent from the caller's buffers and received where the node chooses, normally in the
-reserved DRAM slots. Blocks in a shared region (`regions.py`) do not pass through the socket at all.
+A batch consists of a `WriteRun` header, followed by the raw bytes of the blocks. The bytes are sent
+from the caller's buffers and received where the node chooses, normally in the reserved DRAM slots.
+Blocks in a shared memory region (`regions.py`) do not pass through the socket at all.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ from pinfold.transport.regions import (
 
 RUN_WRITES_MAX: Final = 128
 HOLD_MS: Final = 50
-"""How long received writes wait for the rest of their `WriteRun`.
+"""How long a fully received write may be delayed while the rest of its batch arrives.
 
-Writes that are delivered together share one report and one commit.
+Writes that are delivered together need only one report to the directory and one commit.
 """
 
 _DISCARD: Final = memoryview(bytearray(MIB // 4))
@@ -50,10 +51,10 @@ class Destination:
 
 
 Sink = Callable[[Peer, Write, Sequence[int], int], Destination | None]
-"""A callback that chooses a write's destination, or returns None to make the write wait.
+"""A callback that chooses the buffers for an incoming write, or returns None to make it wait.
 
-Its arguments are the sender, the write, the block sizes and the milliseconds that the `WriteRun`
-has waited.
+Its arguments are the sender, the write, the block sizes and the milliseconds since the write's
+batch began to arrive.
 """
 
 
@@ -66,13 +67,16 @@ def allocate_private_buffers(
 
 
 class RunSender:
-    """Sends write runs on the client's end of one direct socket."""
+    """Sends batches of writes (`WriteRun`) on the client's end of one direct socket."""
 
     def __init__(self, pipe: Pipe) -> None:
         self.pipe = pipe
-        self._regions: list[int] = []  # numbers of the regions that the node has mapped
-        self._attached: list[SharedRegion] = []  # keeps their descriptors open until they are sent
-        # For each write's token, the number of bytes that follow the write in the last `WriteRun`.
+        # The numbers of the shared memory regions that the node has mapped.
+        self._regions: list[int] = []
+        # References to newly shared regions, which keep their file descriptors open until they are
+        # sent.
+        self._attached: list[SharedRegion] = []
+        # For each write in the last batch, by request token: how many bytes of the batch follow it.
         self._bytes_after: dict[str, int] = {}
 
     def has_freed_regions(self) -> bool:
@@ -137,9 +141,9 @@ class RunSender:
 
 
 class RunReceiver:
-    """Receives write runs on the node's end of one direct socket.
+    """Receives batches of writes (`WriteRun`) on the node's end of one direct socket.
 
-    `memory` is any memfd of the node.
+    `memory` is any memfd of the node. `map_region` needs it to validate a client's shared memory.
     """
 
     def __init__(self, pipe: Pipe, source: Peer, limits: Limits, memory: int) -> None:
@@ -147,9 +151,11 @@ class RunReceiver:
         self.source = source
         self.items: deque[RunItem] = deque()
         self.is_paused = False
-        """Whether reading is paused because the sink has no destination for the next write."""
+        """Whether reading is paused because the node has no buffer for the next write yet."""
         self.active_ms = 0
-        """When the sender last made progress or was held up by the sink."""
+        """When bytes last arrived, or when the sender last had to wait for the node to find a
+        buffer.
+        """
         self._limits = limits
         self._memory = memory
         self._regions: dict[int, memoryview] = {}

@@ -1,4 +1,4 @@
-"""The transport of a server, which also receives write runs and provides flow control."""
+"""The transport of a server, which also receives batches of writes and provides flow control."""
 
 from __future__ import annotations
 
@@ -16,13 +16,15 @@ from pinfold.transport.reactor import ConnectionKey
 from pinfold.transport.runs import RunReceiver, Sink, allocate_private_buffers
 
 STALL_MS = 2_000
-"""How long a stalled sender keeps its connection and buffer while other senders need a buffer."""
+"""A client that stalls mid-write for this long is disconnected if others are waiting for a
+buffer.
+"""
 
 
 class ServerWire(Listener):
-    """A `Listener`, with the same arguments, that also receives write runs (`runs.py`).
+    """A `Listener`, with the same arguments, that also receives batches of writes (`runs.py`).
 
-    `poll` returns the writes of a run as individual messages.
+    `poll` returns the writes of a batch as individual messages.
     """
 
     sink: Sink | None = None
@@ -122,7 +124,7 @@ class ServerWire(Listener):
             remaining = len(self._receivers[pipe].items)
             self._read_inbound_pipe(inbound, pipe)
             if pipe in self._paused_pipes and len(self._receivers[pipe].items) != remaining:
-                # Move to the end, for round-robin.
+                # This sender has made progress, so move it to the end of the round-robin order.
                 self._paused_pipes[pipe] = self._paused_pipes.pop(pipe)
         return super()._flush_outboxes()
 
@@ -130,7 +132,8 @@ class ServerWire(Listener):
         super()._run_timers(now_ms)
         for pipe, receiver in list(self._receivers.items()):
             if receiver.items:
-                # The next read delivers a stalled run's complete writes.
+                # Force another read of the socket. If the sender has stalled mid-batch, that read
+                # delivers the writes that have already arrived completely.
                 self._selector.mark_for_recheck(pipe.fd)
                 if now_ms - receiver.active_ms >= (
                     STALL_MS if self._paused_pipes else self.limits.assembly_ms

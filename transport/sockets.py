@@ -51,7 +51,10 @@ _Socket = zmq.Socket[bytes]
 _COPY_BELOW: Final = 64 * 1024
 """Frames below this size are copied, which is cheaper than a zero-copy send."""
 _FRAMES_MAX: Final = 2
-"""Maximum frames kept of one ZeroMQ message, excluding the routing ID. Valid messages have one."""
+"""How many frames of one ZeroMQ message are kept, not counting the routing ID.
+
+A valid message has one frame, so two are enough to recognize an invalid one.
+"""
 
 
 class NoRoute(Exception):
@@ -90,7 +93,8 @@ class _SharedContext:
             if last is not None:
                 self._context = None
         if last is not None:
-            # This blocks while messages linger. A transport created meanwhile gets a new context.
+            # `term` blocks until unsent messages are sent or time out. It runs outside the lock, so
+            # a transport that is created meanwhile gets a new context.
             last.term()
 
 
@@ -224,10 +228,14 @@ class _ZmqSocket:
         _configure_socket(self.socket, limits)
         self.monitor: _Socket | None = None
         self.on_send: Callable[[Any], object] = id
-        """Called with the socket at each send, because the `Selector` must then recheck it."""
+        """Called with the socket at each send, so that the `Selector` queries its readiness
+        again.
+        """
 
     def has_input(self) -> bool:
-        """Return whether another message is waiting. This costs a quarter of a failed read."""
+        """Return whether another message is waiting. This is four times cheaper than a failed
+        read.
+        """
         return bool(int(self.socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN)
 
     def read_monitor_events(self) -> list[tuple[int, int]]:
@@ -359,17 +367,18 @@ class Dealer(_ZmqSocket):
             raise CannotConnect(f"can't connect to {endpoint}: {error}") from error
 
     def reconnect(self) -> None:
-        """Replace the connection with a new one, which recovers faster from a partition.
+        """Replace the connection with a new one, to recover faster from a network partition.
 
-        With TCP's backoff, an old connection can stay idle for as long again as the outage lasted.
-        A new connection is retried every second.
+        Because of TCP's exponential backoff, the old connection could stay idle after an outage for
+        as long as the outage lasted. A new connection is attempted every second instead.
         """
         if self.address:
             self.connect_to(self.address)
 
     def connect_to(self, address: str) -> None:
         previous, self.address = self.address, address
-        with suppress(zmq.ZMQError):  # after a refusal, there is nothing to disconnect
+        # Disconnecting fails if the server has already refused the connection.
+        with suppress(zmq.ZMQError):
             if previous:
                 self.socket.disconnect(previous)
             self.socket.connect(address)
@@ -480,7 +489,8 @@ class Router(_ZmqSocket):
         # Process pending events first, or an unread accept event would mark the connection as
         # unidentified again.
         self.track_connections(now_ms)
-        with suppress(zmq.ZMQError):  # the peer uses an old ZeroMQ protocol, or none
+        # This fails if the peer uses an old version of ZeroMQ's protocol, or does not use ZeroMQ.
+        with suppress(zmq.ZMQError):
             fd = int(self._last_frame.get(zmq.SRCFD)) if self._last_frame else -1
             self._unidentified.pop(fd, None)
             self._identified[fd] = routing_id
@@ -490,7 +500,7 @@ class Router(_ZmqSocket):
         return str(self._last_frame.get("User-Id")) if self._last_frame else ""
 
     def expire_connections(self, routing_id: bytes) -> None:
-        """Mark a peer's connections as unidentified and overdue, for `close_unidentified`."""
+        """Make the next `close_unidentified_connections` close all connections of this peer."""
         self._unidentified |= {
             fd: 0 for fd, other_id in self._identified.items() if other_id == routing_id
         }
@@ -547,7 +557,8 @@ class Selector:
         self._epoll = select.epoll()
         self._handlers: dict[Any, Callable[[], None]] = {}
         self._sockets: dict[int, Any] = {}  # ZeroMQ sockets, by notification descriptor
-        # Sockets used since their last query, and descriptors whose handler left input unprocessed.
+        # Sockets whose readiness must be queried before the next wait: ZeroMQ sockets that were
+        # used since their last query, and descriptors whose handler left input unprocessed.
         self._to_recheck: dict[Any, None] = {}
         self._wants_write: set[Any] = set()
         self._paused: set[int] = set()
@@ -565,7 +576,10 @@ class Selector:
             self._to_recheck[key] = None
 
     def mark_for_recheck(self, key: Any) -> None:
-        """Recheck a socket after a send, or a descriptor whose handler left input unprocessed."""
+        """Check a socket's readiness again before the next wait, because epoll may not report it.
+
+        Call this after sending on a ZeroMQ socket, or if a handler leaves input unprocessed.
+        """
         self._to_recheck[key] = None
 
     def watch_descriptors(self, fds: tuple[int, ...]) -> None:
@@ -594,7 +608,8 @@ class Selector:
             self._update_event_mask(fd)
 
     def _update_event_mask(self, fd: int) -> None:
-        # A hangup cannot be masked, so use edge triggering to report it only once.
+        # epoll reports a hangup even for a paused descriptor. Use edge triggering while paused, so
+        # that the hangup is reported only once.
         reading = select.EPOLLET if fd in self._paused else select.EPOLLIN
         self._epoll.modify(fd, reading | (select.EPOLLOUT if fd in self._wants_write else 0))
 
@@ -620,7 +635,8 @@ class Selector:
                 ready.append(socket)
         for key in ready:
             handler = self._handlers.get(key)
-            if handler is not None:  # otherwise an earlier handler has closed the socket
+            # The handler is missing if an earlier handler has closed this socket.
+            if handler is not None:
                 handler()
                 if not isinstance(key, int) and key in self._handlers:
                     self._to_recheck[key] = None
