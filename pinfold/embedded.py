@@ -219,7 +219,9 @@ class EmbeddedCluster(VirtualTime):
         return busy
 
     def _fire_alarm(self, member: Member) -> bool:
-        """Deliver a `Tick` to a member whose alarm is due. Return whether it made progress."""
+        """Deliver a `Tick` to a state machine whose timer is due. Return whether it made
+        progress.
+        """
         self._step_member(member, Tick())
         alarm = member.driver.alarm
         return (

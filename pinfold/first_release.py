@@ -1,8 +1,9 @@
 """Converts data of the first release (record format 2, block file format 1).
 
 No other module knows these formats. Every converted file is first written to a staging folder
-beside its original. Only when all have succeeded do they replace their originals, each by one
-rename, so the next run completes one that was interrupted at that stage.
+beside its original. When all conversions have succeeded, each staged file is renamed over its
+original. If the command is interrupted during the renames, running it again completes the
+migration.
 """
 
 from __future__ import annotations
@@ -52,9 +53,9 @@ from pinfold.core.plain import pack, unpack
 STAGING: Final = ".migrating"
 PREAMBLE: Final = struct.Struct("<8sHHIIIQ")
 NODE_FIELDS: Final = 8
-"""The leading fields of an old node record that are kept.
+"""How many leading fields of an old node record are kept.
 
-The remaining fields counted blocks, and the node reports them again when it registers.
+The remaining fields were block counts, which the node reports again when it registers.
 """
 Tables = dict[str, dict[Any, Any]]
 
@@ -139,9 +140,7 @@ def _stage_conversions(paths: list[Path]) -> tuple[list[Path], list[Path]]:
 
 
 def _convert_spec(old: Any) -> Spec:
-    """Convert an old spec, adding the key's `root` and the `get_checksum_function` of the current
-    format.
-    """
+    """Convert a group's spec to the current format, which adds `key.root` and `checksum`."""
     return unpack(Spec, [old[0], [*old[1], ""], *old[2:], fastest_checksum_name()])
 
 

@@ -125,7 +125,7 @@ def _format_size(given: str | int) -> str:
 
 
 class _Host:
-    """The clock and stop flag that the directory and node loops get from this process."""
+    """The `Host` of the directory and node loops in this process, with a clock and a stop flag."""
 
     fds = ()
 
@@ -145,8 +145,8 @@ class _Host:
 class _Port:
     """An in-memory transport between state machines in one thread, with immediate delivery.
 
-    With `copies`, write payloads are copied. That is needed when a tier may read a payload after
-    the response, when the caller may already be reusing its buffers.
+    If `copies` is true, the payload of each write is duplicated. That is needed if a tier may still
+    read the payload after the put has returned and the caller is reusing its buffers.
     """
 
     ready_fds = ()
@@ -244,8 +244,8 @@ class _LocalWire(_Port):
 
         port: Any = _Port(DIRECTORY, ports)
         store = open_store()
-        # Skip revisions ahead by the clock: the folder may be a copy whose disk tier is newer than
-        # its metadata.
+        # Start from a revision derived from the current time. The data folder may be a duplicate
+        # whose disk tier is newer than its metadata.
         floor = floor_at(time.time_ns()) if store.term else 0
         identity = ShardIdentity(cluster=store.identity.store_id, floor=lambda: floor)
         loop = DirectoryLoop(
@@ -267,7 +267,7 @@ class _LocalWire(_Port):
         stack: ExitStack,
     ) -> NodeLoop:
         config = settings.node_config(NODE)
-        # In the caller's process, HBM is the fastest tier.
+        # This cache runs in the caller's process, where HBM is faster than DRAM, so put HBM first.
         sorted_tiers = tuple(sorted(config.tiers, key=lambda capacity: capacity.tier))
         config = evolve(config, directories=(DIRECTORY,), tiers=sorted_tiers)
         tiers: dict[Tier, ByteTier] = {}
@@ -406,7 +406,9 @@ class _LocalWire(_Port):
         return [fd for fd, _ in self._poller.poll(wait_ms)]
 
     def _close_store(self) -> None:
-        self._directory.store.close()  # the loop may have reopened its store
+        # Close the loop's current metadata store, because the loop may have reopened the original
+        # one.
+        self._directory.store.close()
 
     def _now_ms(self) -> int:
         return self._host.clock_us() // 1_000

@@ -208,6 +208,6 @@ class AliasFinder:
         sys.modules[old] = import_module(current)
 
 
-# Insert the finder first. After the standard finder, each module of a renamed package would be
-# loaded a second time.
+# Put this finder ahead of the standard one. Otherwise the standard finder would load each module of
+# a renamed package a second time, under its old name.
 sys.meta_path.insert(0, AliasFinder())
