@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from pinfold.backends.metadata.lmdb import LmdbStore
 
 MARGIN_S = 86_400
-"""`--after` skips as many revisions as a directory can issue in this time."""
+"""A safety margin: `restore --after` skips all revisions that could be issued in this time."""
 
 
 def open_lmdb_store(
@@ -240,7 +240,8 @@ def move_metadata(cli: CliContext, to: str) -> None:
             _back_up_etcd(settings, remote)
             with open_lmdb_store(settings, staged) as copy:
                 _upload_to_etcd(remote, copy)
-            # The installed file is marked as a backup, so no directory starts on it.
+            # Replace the local store with its backup. A directory refuses to start on a backup, so
+            # the outdated local metadata cannot be used by mistake.
             _install_store(staged, data)
     else:
         with suppress(StoreMissing), open_lmdb_store(settings, data) as existing:
@@ -328,9 +329,10 @@ def _check_records_on_disk(settings: Settings, consequence: str) -> None:
 
 
 def _find_other_version_cluster(settings: Settings) -> list[str]:
-    """Return the cluster ID of existing metadata in another version's format, or an empty list.
+    """Return the cluster ID of a metadata store that another pinfold version wrote, in a list.
 
-    Metadata that this version cannot read certainly does not belong to a new cluster.
+    Return an empty list if there is no such store. A store in another format cannot have been
+    created just now for a new cluster, so its ID can be trusted.
     """
     from pinfold.backends.base import StoreError, StoreVersion
 
@@ -343,7 +345,7 @@ def _find_other_version_cluster(settings: Settings) -> list[str]:
 
 
 def _find_marked_cluster_id(settings: Settings) -> str:
-    """Return the cluster ID in the ownership markers of the configured disk and shared stores.
+    """Return the cluster ID from the mark files of the configured disk and shared stores.
 
     Raises ConfigError if there is no ID, or more than one.
     """
@@ -386,7 +388,8 @@ def _stage_new_store(settings: Settings, source: Path | None) -> Iterator[Path]:
         if is_new:
             with suppress(PermissionError):
                 copy_owner(data.parent, data)
-        # Copy before locking: a reader skips the page integrity check on a locked store.
+        # Copy the source store before locking the folder. Opening a store whose folder is locked
+        # would skip the integrity check of its pages.
         if source is not None:
             with open_lmdb_store(settings, source) as source_store:
                 source_store.backup(staging / "store")

@@ -27,21 +27,19 @@ from pinfold.settings.sources import ConfigError
 from pinfold.transport.keys import make_client_identity
 
 IN_FLIGHT_MAX: Final = 8
-"""The number of groups that a command reads or writes concurrently. Their data is held in
-memory.
-"""
+"""How many groups a CLI command reads or writes concurrently, with their data in memory."""
 CELL_WAIT_MS: Final = 2_000
 CLOSE_TIMEOUT_MS: Final = 500
 """How long a command may take on exit to release its holds and session."""
 NAMED_LEASE_MS: Final = 600_000
-"""The lease of a named session, which must last from one command to the next."""
+"""The lease of a named session, which must last from one CLI invocation to the next."""
 
 
 class CliConnection:
-    """A command's blocking connection to the cluster.
+    """A CLI command's blocking connection to the cluster.
 
-    `session` is the name of a session to join or open, which outlives the command. Without a name,
-    the command has its own session, which ends with the command.
+    `session` is the name of a session to join or open, which outlives this process. Without a name,
+    the connection has its own session, which ends when the connection closes.
     """
 
     def __init__(self, cli: CliContext, *, session: str = "", lease_ms: int = 0) -> None:
@@ -49,13 +47,15 @@ class CliConnection:
         overrides: dict[str, Any] = {"session_name": session}
         if lease_ms or session:
             overrides["lease_ms"] = lease_ms or NAMED_LEASE_MS
-        # An engine that uses the same session name keeps its session.
+        # Join an existing session with this name instead of replacing it, because an inference
+        # engine may be using it.
         overrides["join_session"] = True
         key = load_client_key(cli.config.settings.keys.file)
         identity = Peer(make_client_identity(token, key))
         self.config = cli.config.settings.client_config(identity, token, **overrides)
         client_settings = cli.config.settings.client
-        # A command prefers a complete result to a fast one.
+        # For the CLI, a complete result matters more than speed, so wait longer for slow cells than
+        # an engine would.
         if cli.config.origins["client.cell_wait"] == "default":
             client_settings = evolve(
                 client_settings, cell_wait_ms=min(CELL_WAIT_MS, self.config.timeout_ms)
@@ -84,9 +84,9 @@ class CliConnection:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Close the command's own session, or send the pending releases of a named session.
+        """Close an unnamed session, or keep a named session open and send its pending releases.
 
-        Anything that remains is released when the lease expires.
+        Any remaining holds are released when the session's lease expires.
         """
         try:
             self._loop.close(end_session=not self.config.session_name, timeout_ms=CLOSE_TIMEOUT_MS)

@@ -115,9 +115,9 @@ class CliContext:
 
 
 def split_lines(paragraphs: list[str]) -> list[str]:
-    """Split pinfold's own multi-line text into lines for `print_result`.
+    """Split multi-line text into single lines, because `print_result` escapes line breaks.
 
-    Line breaks inside a line would be escaped.
+    Use this only for text that pinfold itself wrote.
     """
     return [line for paragraph in paragraphs for line in paragraph.split("\n")]
 
@@ -191,7 +191,8 @@ def _on_config_option(
 
 
 def _on_cell_option(context: click.Context, _parameter: click.Parameter, value: str | None) -> None:
-    if value == "":  # an unset shell variable must not select every cell
+    # An empty value may come from an unset shell variable, and must not select every cell.
+    if value == "":
         raise click.UsageError("--cell must not be empty", context)
     get_cli_context(context).cell = value or get_cli_context(context).cell
 

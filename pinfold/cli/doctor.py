@@ -468,7 +468,8 @@ def doctor(cli: CliContext, backups: Path | None) -> int:
     Prints one line per check. Exits with 1 if any check fails.
     """
     timeout_ms = 1_000
-    with suppress(ConfigError):  # reported as a finding
+    # Ignore a configuration error here, because `run_diagnostics` reports it.
+    with suppress(ConfigError):
         timeout_ms = cli.config.explicit_values.get("client.timeout", timeout_ms)
     findings = run_diagnostics(lambda: cli.config, timeout_ms, backups)
     failed = sum(1 for finding in findings if finding.verdict == FAIL)

@@ -44,7 +44,7 @@ LEASE_OPTION = click.option(
 )
 
 POLL_MS = 200
-"""The interval at which a waiting command checks that it still has its hold."""
+"""How often a waiting `pinfold pin` or `pinfold ref` checks that its hold still exists."""
 
 
 def _add_hold_options(command: F) -> F:
@@ -117,7 +117,8 @@ def _take_hold(
         while not host.stop_reason:
             host.on_readable(wait_readable(host.fds, POLL_MS))
             if granted.hold not in conn.collect(lambda state: tuple(state.holds)):
-                # Releasing the lost hold raises a refusal that explains why it ended.
+                # The hold has been lost. Try to release it anyway, because the directory's refusal
+                # explains to the user why the hold ended.
                 conn.send_command(make_release(granted.hold))
         conn.send_command(make_release(granted.hold), 1_000)
 
@@ -156,7 +157,9 @@ def _release_holds(
         raise click.UsageError(
             "pass one hold ID, or --all to close the session and release all its holds"
         )
-    if session.startswith("client/"):  # how `top` shows the owner of an unnamed session
+    # `pinfold top` lists an unnamed session under its client's identity, which a user may mistake
+    # for a session name.
+    if session.startswith("client/"):
         raise click.UsageError(
             f"{session} is a process (HOST:PID), not a session: stop it, and its holds expire "
             "with its lease"
@@ -168,7 +171,8 @@ def _release_holds(
                 {"hold": released.hold, "group": released.group}, lambda: [released.group.hex()]
             )
             return
-        # The first command joins the session, so send one that releases nothing.
+        # The client joins the named session only when it sends its first command. Send a command
+        # that has no effect, so that there is a session to close.
         conn.send_command(commands.ReleaseRequest(""))
         closed: answers.SessionClosed = conn.call(calls.CloseSessionOp(everything=True))
     cli.print_result(

@@ -58,9 +58,10 @@ ROLE_OPTION = click.option(
 
 
 class _KeyArgumentCommand(click.Command):
-    """A command that accepts a public key as an argument.
+    """A CLI command that accepts a public key as an argument.
 
-    One key in 64 starts with a hyphen. A leading space keeps click from parsing it as an option.
+    One key in 64 starts with a hyphen, which click would parse as an option. This class prevents
+    that by prepending a space to such a key.
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -118,7 +119,8 @@ def cluster(cli: CliContext, folder: Path, nodes: tuple[str, ...]) -> None:
             path: [f"{each}#{public}" for each in values[path]]
             for path in ("client.endpoints", "node.directories")
         }
-        if values["etcd.endpoints"]:  # the addresses are a leader and its standbys
+        # With etcd, the addresses belong to one directory's leader and standbys.
+        if values["etcd.endpoints"]:
             first, *others = addresses["client.endpoints"]
             addresses |= {"node.directories": [first], "node.standbys": others}
         write_atomically(file, format_toml(cli.config.explicit_values | addresses))

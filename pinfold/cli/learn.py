@@ -116,7 +116,11 @@ def _format_task(lesson: Lesson, line: int) -> list[str]:
 def _format_verdict(
     lesson: Lesson, code_status: str, results: list[LessonResult], used_copy: bool
 ) -> list[str]:
-    """Format the first world's counterexample, or its absence, and the worlds that passed."""
+    """Format the model checker's results for a lesson.
+
+    Show the counterexample of the first configuration, if any, and list the configurations that
+    passed.
+    """
     first = results[0]
     command = f"pinfold learn {LESSONS.index(lesson)}"
     passed_lines = [

@@ -30,7 +30,7 @@ EPOCH_OPTION = click.option(
 )
 PROGRESS_MS = 10_000
 POLL_MS = 100
-"""The polling interval. A replica must be polled, because no event announces its completion."""
+"""The polling interval, used because the directory sends no event when a replica is complete."""
 
 
 @click.command()
@@ -146,7 +146,8 @@ def evict(
         raise click.UsageError(
             "pass either a group, or --tenant with an optional --model and --revision"
         )
-    if revision == "":  # an unset shell variable must not purge every revision
+    # An empty value may come from an unset shell variable, and must not purge every model revision.
+    if revision == "":
         raise click.UsageError("--revision must not be empty")
     if group is None:
         _purge_tenant(cli, tenant, model, revision or "", wait)
@@ -186,7 +187,8 @@ def _wait_with_progress(
 ) -> str:
     """Wait for a purge or drain, print its progress, and return its outcome.
 
-    Only the --timeout flag limits the whole wait; the `client.timeout` setting limits each call.
+    The total wait is unlimited unless the --timeout flag was given. A `client.timeout` from the
+    configuration limits only each individual call.
     """
     step_ms = min(conn.config.timeout_ms, PROGRESS_MS)
     deadline_ms = (

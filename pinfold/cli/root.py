@@ -112,7 +112,9 @@ class LazyGroup(click.Group):
         try:
             return super().invoke(ctx)
         except BrokenPipeError:
-            discard_stdout()  # the reader needs no more output
+            # The process that reads stdout, such as `head`, has closed the pipe and wants no more
+            # output.
+            discard_stdout()
             return 0
 
 
@@ -153,7 +155,7 @@ def run(arguments: Sequence[str] | None = None) -> int:
     except (click.Abort, KeyboardInterrupt):
         return print_error(cli, "interrupted", 1)
     except (InvariantViolation, MisuseError):
-        raise  # bugs in pinfold keep their traceback
+        raise  # These errors are bugs in pinfold, so show the traceback.
     except PinfoldError as error:
         return print_error(
             cli, format_error(cli, error), exit_code_for(error), error_reason_of(error)

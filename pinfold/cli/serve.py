@@ -279,7 +279,7 @@ def _format_connect_flag(document: dict[str, Any]) -> str:
 class _RestartState:
     started_s: float = float("-inf")
     exits: int = 0
-    """The number of consecutive exits without a run of `STABLE_S` between them."""
+    """How many times in a row the process has exited before running for `STABLE_S`."""
     restart_s: float | None = None
 
 

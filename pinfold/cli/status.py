@@ -150,7 +150,7 @@ def status(cli: CliContext, node: str, during: int) -> None:
 def _format_performance(
     rate: float | None, unresponsive: list[NodeName], latencies: list[StageLatency]
 ) -> list[str]:
-    """Format the hit rate, each step's latency at its slowest process, and the bottleneck."""
+    """Format the hit rate, the worst latency of each request stage, and the slowest stage."""
     worst = {each.step: each for each in sorted(latencies, key=lambda each: each.p99_us)}
     lines = [] if rate is None else [f"hit rate {rate:.1%}"]
     lines += [f"{node} is not responding, but its lease has not expired" for node in unresponsive]
@@ -461,7 +461,8 @@ def explain() -> None:
 def _explain_command(cli: CliContext, session: str, body: commands.Body) -> None:
     with CliConnection(cli, session=session) as conn:
         if session:
-            # Commands on holds are evaluated in the hold's session, so resume that session first.
+            # A hold can be released only in the session that owns it. Join that session first, by
+            # sending a command that has no effect.
             conn.send_command(commands.ReleaseRequest(""))
         explanation: answers.Explained = conn.send_query(
             commands.Explain(conn.config.client, "", current_session_id(conn), body)

@@ -31,7 +31,10 @@ UNBOUNDED: Final = "unbounded"
 
 
 class _ReproduceOnFailure:
-    """A context manager that prints the command to reproduce a run, unless `passed` is set."""
+    """A context manager that prints the command line that reproduces a failed workload.
+
+    Set `passed` before the context exits to print nothing.
+    """
 
     def __init__(self, command: list[str]) -> None:
         self.command = command
@@ -263,7 +266,10 @@ def _run_workload(
     command: list[str],
     html_file: Path | None,
 ) -> int:
-    """Create and run a workload, and return the exit code. Creating it rejects an invalid trace."""
+    """Create and run a workload, and return the exit code.
+
+    `make_workload` raises an error if the request trace is invalid.
+    """
     workload = make_workload()
     if workload.options.faults and len(workload.requests) < REQUESTS_MIN:
         raise click.UsageError(
