@@ -66,7 +66,7 @@ READ_REPORT_MS: Final = 500
 """Interval at which shared-memory reads are reported to the node that holds the copies."""
 
 REPORTED_COPIES_MAX: Final = 4_096
-"""Maximum distinct copies in one such report to a node. Reads of further copies are not counted."""
+"""Maximum distinct copies in one report of shared-memory reads. Further copies go unreported."""
 
 CLIENT_MESSAGE_TYPES: Final = frozenset(
     kind for union in get_args(ClientMessage | PeerReturned) for kind in get_args(union) or (union,)
@@ -74,9 +74,10 @@ CLIENT_MESSAGE_TYPES: Final = frozenset(
 """Message types that a client accepts. Any other message from a server is ignored."""
 
 NODE_RESPONSE_TYPES: Final = CLIENT_MESSAGE_TYPES - frozenset(get_args(DirectoryAnswer))
-"""Message types accepted from peers other than a directory.
+"""Message types that a client accepts from peers other than a directory.
 
-Directory responses are excluded, because the client relies on them to verify data.
+A node must not be able to forge a directory's response, because the client uses those responses to
+verify the data that nodes send.
 """
 
 
@@ -109,7 +110,8 @@ class ClientLoop:
         self.problems: deque[Problem] = deque(maxlen=PROBLEMS_MAX)
         self._clock_ms = clock_ms
         self._lock = threading.Lock()  # guards the inbox, futures, flags and read counts below
-        self._is_awake = False  # the loop will check the inbox before it blocks
+        # True if the loop will check the inbox before it next blocks, so that it needs no wakeup.
+        self._is_awake = False
         self._inbox: deque[Call | CancelCall | SendApart | LongBatch] = deque()
         self._futures: dict[int, CallFuture] = {}
         self._last_call_id = 0
@@ -125,7 +127,9 @@ class ClientLoop:
         self._zero_copy_wire: Any = None
         """The transport if it can send directly from the caller's buffers, otherwise None."""
         self._borrowed_writes: dict[Any, list[tuple[str, str]]] = {}
-        """The node and token of each write whose buffers the transport may still read, by call."""
+        """For each call, the writes whose buffers the transport may still read, as `(node,
+        token)`.
+        """
         self._rejected_by: set[str] = set()
         """Directories that have rejected this client since the last message from any server."""
         self._version_mismatches: dict[str, str] = {}
@@ -204,7 +208,9 @@ class ClientLoop:
         if not is_awake:
             try:
                 self._wire.wake()
-            except BaseException:  # after Ctrl-C, the caller never gets the futures
+            except BaseException:
+                # If Ctrl-C interrupts `wake`, the caller never receives the futures, so cancel
+                # their calls.
                 for future in new_futures:
                     self.abandon_call(future)
                 raise
@@ -236,10 +242,10 @@ class ClientLoop:
             self._wire.wake()
 
     def stop(self, *, end_session: bool, timeout_ms: int) -> None:
-        """Stop the loop within `timeout_ms`, after its pending calls and releases are done.
+        """Stop the loop once its pending calls and hold releases are done, or after `timeout_ms`.
 
-        With `end_session`, which is meant for an unnamed session, also close the session. Repeated
-        calls do nothing.
+        With `end_session`, which is meant for an unnamed session, also close the session. Calling
+        this method again does nothing.
         """
         with self._lock:
             is_first, self._closed = not self._closed, True
@@ -352,7 +358,10 @@ class ClientLoop:
         self._start_calls(calls)
 
     def _switch_cluster(self, peer: str) -> None:
-        """Switch to a replacement cluster, unless another directory address may still work."""
+        """Handle a directory address that now belongs to a different cluster.
+
+        Switch to that cluster, unless another directory address may still reach the original one.
+        """
         directories, failing = self.config.directories, self.machine.state.breakers
         leave = getattr(self._wire, "leave_cluster", None)
         if (
@@ -367,10 +376,10 @@ class ClientLoop:
             self.driver.flush()
 
     def _find_permanent_refusal(self, problem: Problem) -> Refusal | None:
-        """Return the refusal for a problem that retries cannot fix, otherwise None.
+        """Return the refusal for a transport problem that retries cannot fix, otherwise None.
 
-        A version mismatch qualifies only before the first contact. If the directory was replaced
-        later, nodes may still respond.
+        A protocol version mismatch counts only if this client has never reached the directory. Once
+        it has, nodes may still serve it even if the directory was replaced by another version.
         """
         if problem.kind == UnknownKey.__name__:
             return Refusal("Forbidden", problem.detail, check="key")
@@ -479,7 +488,10 @@ class ClientLoop:
         return [] if exchange is None else [exchange.owner, *[call for call, _ in exchange.sharers]]
 
     def _attach_trace(self, message: Any) -> Any:
-        """Return a query or command with the trace of the first traced call that waits for it."""
+        """Return a request with trace context attached, if a traced call is waiting for it.
+
+        If several such calls wait, use the trace of the first.
+        """
         span = next(
             (
                 self._spans[call]
@@ -511,7 +523,7 @@ class ClientLoop:
             future.set_exception(CallFailed(self._explain_failure(message)))
 
     def _explain_failure(self, failed: Failed) -> Failed:
-        """Say what a timed-out call waited for, or that the outage is a version mismatch."""
+        """Add detail to a failure: what a timed-out call waited for, or a version mismatch."""
         if failed.refusal.reason == "DeadlineReached":
             detail = explain_step(failed.refusal.detail)
             failed = evolve(failed, refusal=evolve(failed.refusal, detail=detail))

@@ -47,7 +47,7 @@ from pinfold.loops.throttle import Throttle, compute_request_cost, infer_tenant
 from pinfold.transport.base import PolledWire
 
 DIRECTORY_EVENT_TYPES: Final = frozenset(get_args(events.DirectoryEvent))
-"""Message types that a directory accepts. Any other is a peer's error and must not be fatal."""
+"""Message types that a directory accepts. It drops any other message instead of crashing."""
 
 RENEWALS: Final = (reports.Heartbeat, commands.KeepAlive)
 
@@ -55,9 +55,10 @@ READ_MS_MAX: Final = 100
 """Time budget for reading input in one loop iteration, before stepping begins."""
 
 STEP_MS_MAX: Final = 100
-"""Time budget for stepping in one loop iteration.
+"""Time budget for running the state machine in one loop iteration.
 
-One input can hold hundreds of commands, and a lease renewal that arrives meanwhile must wait.
+The budget keeps lease renewals from waiting too long behind other messages, each of which can
+contain hundreds of commands.
 """
 
 THROTTLE_WAIT_MS: Final = 100
@@ -68,10 +69,10 @@ RESTART_PAUSE_MS: Final = 100
 
 UNSTORED_PAUSE_MS: Final = 1_000
 UNSTORED_PAUSE_FACTOR: Final = 10
-"""How long new groups are refused after a definitely failed commit.
+"""How long new groups are refused after a commit that is known to have failed.
 
-The pause lasts at least `UNSTORED_PAUSE_MS`, and at least this multiple of the time that reloading
-the state took.
+The pause is `UNSTORED_PAUSE_FACTOR` times as long as reloading the state took, and at least
+`UNSTORED_PAUSE_MS`.
 """
 
 STABLE_TERM_MS: Final = 60_000
@@ -169,11 +170,14 @@ class DirectoryLoop:
         self._claimed_term = 0
         """The last term that this process claimed, or 0 for none."""
         self.has_term = False
-        """Whether the current term is persisted. Until then, state and time are frozen."""
+        """Whether the current term is persisted. Until it is, only queries run and no timer
+        fires.
+        """
         self._store_failure = ""
         """Why the metadata store rejects writes, or "" if it accepts them.
 
-        From `_store_retry_ms` on, the next `Create` is let through to test the store.
+        After the time `_store_retry_ms`, one `Create` is accepted to test whether writes work
+        again.
         """
         self._store_retry_ms = 0
         self._is_probing_store = False
@@ -219,9 +223,11 @@ class DirectoryLoop:
         )
 
     def _fence_predecessor(self) -> int | StoreError:
-        """Fence the previous directory before loading, so that none of its commits are missed.
+        """Fence the previous directory, so that it cannot commit after this one has loaded the
+        state.
 
-        Return the claimed term, or the error that definitely prevented the claim.
+        Return the term that this directory claimed. If the claim is known to have failed, return
+        the error instead.
         """
         term = self.store.term + 1
         try:
@@ -256,11 +262,12 @@ class DirectoryLoop:
         )
 
     def _check_not_superseded(self) -> int:
-        """Return the store's term, or raise StoreFenced if another directory has a later one.
+        """Return the metadata store's term, or raise StoreFenced if another directory has a later
+        one.
 
-        That directory is then the leader, and this one's state may be stale. A commit would detect
-        this too, but not every response needs a commit, and starting a new term here would take the
-        store back from the leader.
+        The other directory is then the leader, and this one's state may be stale. A failed commit
+        would reveal that too, but this check is still needed for two reasons. Some responses are
+        sent without a commit, and starting a new term here would fence the real leader.
         """
         claimed = self.store.term
         if claimed > self._claimed_term > 0:
@@ -323,8 +330,9 @@ class DirectoryLoop:
         self._load_state()
         try:
             self._claim_term()
-            # If an earlier attempt failed, space has been freed since. Do not wait for a put to
-            # test it.
+            # If an earlier attempt to start a term failed, this success shows that the metadata
+            # store has space again. Accept new groups after the next commit, without waiting for a
+            # put to test the store.
             self._is_probing_store = self._store_retry_ms > 0
         except (TermEnded, StoreError) as error:
             if isinstance(error, StoreFenced) or not error.definite:
@@ -418,9 +426,9 @@ class DirectoryLoop:
             self.stats.record_responses("answer", others, self._host.clock_us())
 
     def _apply_rate_limit(self, source: Peer, message: Any, now: int) -> bool:
-        """Return True if the message may be stepped now, or False if the throttle has taken it.
+        """Return True if the message may be processed now, or False if it was queued or refused.
 
-        Session calls, releases and empty lookups (health probes) always pass.
+        Session calls, releases and empty lookups (health probes) are never rate-limited.
         """
         if (
             is_exempt_from_shedding(message)
@@ -479,8 +487,9 @@ class DirectoryLoop:
     def _shed_load(self) -> None:
         """Refuse the requests beyond `inbox_max` with `Overloaded`.
 
-        Their sequence numbers are not consumed. The refusals can be sent immediately, because no
-        step awaits a commit, so they reveal only durable state.
+        A refused command does not consume its sequence number, so the client can resend it. The
+        refusals are sent immediately. That is safe because no change is waiting for a commit at
+        this point, so they reveal only durable state.
         """
         kept: deque[tuple[Peer, Any, int]] = deque()
         overloaded = Refusal(

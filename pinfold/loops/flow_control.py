@@ -31,21 +31,25 @@ if TYPE_CHECKING:
 
 WRITE_BUFFER_BYTES: Final = 32 * MIB
 READ_BUFFER_BYTES: Final = 64 * MIB
-"""Limits on buffered write and read payloads outside the tiers. One request may exceed each."""
+"""Limits on the buffers for incoming writes and for read responses, apart from the tiers.
+
+Each limit may be exceeded by the size of one request.
+"""
 CLIENT_BUFFER_BYTES: Final = 8 * MIB
 """The most read buffer space that one client may use."""
 QUEUE_MAX: Final = 4_096
 """Maximum queued reads per client."""
 SLOT_WAIT_MS: Final = {"copy_known": 50, "has_space": 500}
-"""How long a write waits for its DRAM slots before it uses a buffer and an extra copy.
+"""How long a write waits for its DRAM slots before it is received into a temporary buffer.
 
-The key is the failed check: the write has overtaken its reservation, or waits for a demotion.
+Each key is the precondition that failed. `copy_known` means that the write arrived before the order
+that reserves its slots. `has_space` means that a demotion must first free the slots.
 """
 NOTICE_MS: Final = 250
 STALL_MS: Final = 1_000
-"""How long the read buffers may stay full and unchanged before responses are dropped.
+"""How long the read buffers may stay full without progress before the node frees some.
 
-The responses of the client with the most unsent bytes are dropped.
+The node then drops the responses of the client with the most unsent bytes.
 """
 
 
@@ -75,7 +79,9 @@ class FlowControl:
         self._reads: dict[Peer, dict[str, Read]] = {}
         self._notice_ms = self._last_progress_ms = self._held_bytes = 0
         self.has_io_progress = False
-        """Whether any storage I/O has completed since the last progress notices."""
+        """Whether any storage I/O has completed since `send_progress_notices` last notified
+        clients.
+        """
         self.isolation: TenantIsolation | None = None
         self.has_paused_bulk = False
         self._bulk_bytes = 0
@@ -88,9 +94,9 @@ class FlowControl:
     def _choose_destination(
         self, source: Peer, write: Write, sizes: Sequence[int], waited_ms: int
     ) -> Destination | None:
-        """Choose a write's destination, or return None to make the write wait.
+        """Choose the buffers that receive a write's bytes, or return None to make the write wait.
 
-        Low-priority tenants together get one slice of `fetch_bytes` per loop iteration.
+        Low-priority tenants together may write about `fetch_bytes` bytes per loop iteration.
         """
         if not (
             self.isolation

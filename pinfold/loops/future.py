@@ -28,11 +28,11 @@ WAIT_DESCRIPTIONS: Final = {
     "ask": "a response to the query",
     "close": "the directory to close the session",
 }
-"""What a call waits for in each step of the client state machine."""
+"""For each stage of a client call, what the call is waiting for. Used in timeout messages."""
 
 
 def explain_step(detail: str) -> str:
-    """Replace the name of a step in a refusal's detail with what the call was waiting for."""
+    """Rewrite "in step X" in a timeout message as "while waiting for", with a description of X."""
     head, found, tail = detail.partition(" in step ")
     step, separator, rest = tail.partition(";")
     if not found or step not in WAIT_DESCRIPTIONS:

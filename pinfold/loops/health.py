@@ -1,7 +1,8 @@
-"""A node's failure detector, which adds the symptoms of partial failures to heartbeats.
+"""A node's failure detector, which reports signs of partial failures (symptoms) in heartbeats.
 
-It watches the node's messages and storage I/O. Symptoms only steer placement
-(`core/directory/records/health.py`), so a wrong one cannot break an invariant.
+The detector watches the node's messages and storage I/O. The directory uses symptoms only to choose
+where to place groups (`core/directory/records/health.py`), so a false report cannot break an
+invariant.
 """
 
 from __future__ import annotations
@@ -19,18 +20,21 @@ from pinfold.core.node import Node
 from pinfold.core.reports import Heartbeat, Part, Symptom
 
 STALL_MS: Final = 2_000
-"""Storage I/O or a fetch that waits this long is reported as a symptom."""
+"""Storage I/O, or a read from another node, that takes this long is reported to the directory."""
 HUNG_MS: Final = 10_000
 """A disk that completes no I/O for this long makes the node unready."""
 SYMPTOM_LINGER_MS: Final = 5_000
-"""How long a storage symptom is still reported after its cause was last seen.
+"""How long a disk or shared store is still reported as unhealthy after its last problem.
 
-A slow disk or store looks healthy as soon as placement avoids it.
+Without this delay, a slow disk or store would look healthy as soon as the directory stopped placing
+groups on it.
 """
 PROBE_MS: Final = 60_000
 """An unreachable node is probed for this long, then forgotten."""
 SLOW_MS, SLOW_HEARTBEATS = 250, 3
-"""`SLOW_HEARTBEATS` consecutive round trips of at least `SLOW_MS` are reported as a symptom."""
+"""The directory counts as slow after `SLOW_HEARTBEATS` consecutive round trips of `SLOW_MS` or
+more.
+"""
 DISK: Final = NodeName("")
 COMPLETION_TYPES: Final = frozenset(get_args(events.Completion))
 
@@ -48,11 +52,12 @@ class FailureDetector:
         # Send time of the oldest unanswered heartbeat, by directory.
         self._heartbeat_sent_ms: dict[str, int] = {}
         self._round_trips: deque[int] = deque([0], SLOW_HEARTBEATS)
-        # Medium and start time, oldest first.
+        # The running storage operations, oldest first: each one's disk or shared store and start
+        # time.
         self._operations: dict[int, tuple[NodeName, int]] = {}
         self._listings: dict[int, NodeName] = {}
         self._last_progress_ms: dict[NodeName, int] = {}
-        # Symptom text and last time seen.
+        # For each disk or shared store, a description of its last problem and when it was seen.
         self._storage_symptoms: dict[NodeName, tuple[str, int]] = {}
         # Send time of the oldest unanswered read, by node address.
         self._read_sent_ms: dict[str, int] = {}
@@ -94,7 +99,8 @@ class FailureDetector:
             if medium is not None:
                 self._last_progress_ms[medium] = now
                 reason = event.reason if isinstance(event, events.WorkFailed) else None
-                # A full disk is a symptom only if it fails a request. Otherwise it is merely small.
+                # Report a full disk only if it made a request fail. Otherwise the disk merely has
+                # less space than configured.
                 if reason is Reason.NO_SPACE and (medium or ready.reply):
                     self._storage_symptoms[medium] = "is full", now
                 elif reason is Reason.FAILED and medium:
@@ -168,9 +174,10 @@ class FailureDetector:
                 )
 
     def _detect_peer_symptoms(self) -> Iterator[Symptom]:
-        """Yield a symptom for each unresponsive node, and probe that node with an empty read.
+        """Yield a `Symptom` for each node that does not answer this node's reads, and probe it.
 
-        The node's refusal of the probe clears the symptom.
+        The probe is an empty read. A responsive node refuses it, and that response ends the
+        reports.
         """
         now = self._now()
         self._read_sent_ms = {

@@ -50,9 +50,10 @@ class TenantIsolation:
         )
 
     def take_demands(self, now: int) -> tuple[tuple[str, int, int], ...]:
-        """Return each tenant's demand and delayed-request count for a heartbeat, and reset them.
+        """Return `(tenant, demand, delayed requests)` for the next heartbeat, and reset the counts.
 
-        A tenant that was throttled is reported as demanding its whole limit.
+        The demand is the fraction of the tenant's read limit that it used at this node, in
+        millionths. A tenant that was throttled is reported as needing its whole limit.
         """
         throttle, elapsed = self.throttle, max(1, now - self._reported_ms)
         demand_by_tenant = {
@@ -75,10 +76,11 @@ class TenantIsolation:
         return UNLIMITED if copy is None else limits_of(self.tenant_limits, copy.spec.key.tenant)
 
     def try_admit_read(self, source: Peer, read: Read, caller: str, now: int) -> bool:
-        """Return True if a read may proceed, or False if the throttle has taken it.
+        """Return True if a read may proceed, or False if it was queued or refused by the rate
+        limit.
 
-        `caller` is the tenant of the sender's access key, or "" if it has none. Fetches by nodes
-        are exempt, but a tenant's key cannot claim that exemption.
+        `caller` is the tenant of the sender's access key, or "" if it has none. Reads by other
+        nodes are not limited, but a sender with a tenant's key cannot pass as a node.
         """
         copy = self._machine.state.copies.get(read.copy)
         if copy is None or (caller != copy.spec.key.tenant if caller else read.patient):
@@ -99,9 +101,10 @@ class TenantIsolation:
         return sum([sizes[block] for block in set(request.blocks) if 0 <= block < len(sizes)])
 
     def try_defer(self, source: Peer, request: Read | Write, now: int) -> bool:
-        """Queue a migration's read or a low-priority tenant's request, and return whether it did.
+        """Queue a request if it is background work, and return whether it was queued.
 
-        `take_deferred` returns the queued requests.
+        Background work is a read for a migration, or any request of a low-priority tenant.
+        `take_deferred_requests` returns the queued requests.
         """
         limits = self.limits_for_request(request)
         traffic = WRITE if isinstance(request, Write) else MIGRATION if request.patient else ONLINE
@@ -116,9 +119,10 @@ class TenantIsolation:
         return True
 
     def take_deferred(self, now: int) -> Iterator[tuple[Peer, Read | Write]]:
-        """Yield the background requests for one loop iteration: one slice, plus all overdue ones.
+        """Yield the queued background requests to serve in one loop iteration.
 
-        The slice of `fetch_bytes` bounds how long an online read waits behind background work.
+        These are requests for about `fetch_bytes` bytes, plus all overdue requests. The byte limit
+        bounds how long a client's read waits behind background work.
         """
         budget = self._machine.config.fetch_bytes
         while self.background and (budget > 0 or self.background[0][0] <= now):
@@ -127,9 +131,9 @@ class TenantIsolation:
             yield source, request
 
     def prioritize_io(self, operation: Transfer) -> tuple[int, bool]:
-        """Return a storage operation's scheduling delay, and whether it is bulk work.
+        """Return a storage operation's scheduling delay, and whether it is a low-priority write.
 
-        Bulk work also yields the disk to waiting reads.
+        Such a write also lets waiting reads use the disk first.
         """
         if isinstance(operation, ReleaseInstance | ListStore):
             return scheduling_delay_ms(ONLINE, UNLIMITED), False

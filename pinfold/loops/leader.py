@@ -18,10 +18,11 @@ LEADER_TIMEOUT_MS: Final = 100
 
 
 class LeaderWire:
-    """A transport wrapper that makes a directory's `addresses` act as one peer.
+    """A transport wrapper that makes the `addresses` of a leader and its standbys act as one peer.
 
-    Responses appear to come from the first address. The protocol tolerates the duplicates that this
-    causes. `on_new_leader` is called with the address of each new leader.
+    Responses appear to come from the first address. While the leader is unknown, requests go to
+    every address, and the protocol tolerates the resulting duplicates. `on_new_leader` is called
+    with the address of each new leader.
     """
 
     def __init__(
@@ -41,9 +42,9 @@ class LeaderWire:
         self._broadcast_from_ms: int | None = now_ms()
         self._down: set[Peer] = set()
         self._renewal: tuple[int, Heartbeat | Register] | None = None
-        """When to repeat a node's last lease renewal, and that renewal.
+        """The time at which to resend the node's last heartbeat or registration, and that message.
 
-        Repeating it saves a new leader from waiting for the next one.
+        Resending it to the standbys lets a new leader learn of the node before its next heartbeat.
         """
 
     def __getattr__(self, name: str) -> Any:
@@ -54,7 +55,8 @@ class LeaderWire:
             self._wire.send(target, message)
             return
         self._wire.send(self._leader, message)
-        # These messages get no response. A new leader requests an inventory anyway.
+        # These messages get no response, so do not start the timeout for the leader. Losing one in
+        # a failover is harmless, because a new leader requests an inventory.
         if isinstance(message, Report | Inventory):
             return
         now = self._now_ms()

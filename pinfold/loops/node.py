@@ -51,9 +51,9 @@ ROUTINE_EVENTS: Final = frozenset(
 REQUESTS = requests.NodeRequest | requests.HaveRead
 
 MESSAGES_MAX: Final = 16
-"""Messages stepped before their storage I/O is started.
+"""How many messages the state machine processes before the loop starts their storage I/O.
 
-This keeps a burst from exceeding the limits on in-flight operations.
+This keeps a burst of messages from exceeding the limits on in-flight operations.
 """
 
 SILENCE_MS: Final = 10_000
@@ -87,7 +87,10 @@ class Limits:
     stop_ms: int = 20_000
     """How long a stopping node may flush its memory to SSD. 0 disables the flush."""
     ephemeral: bool = False
-    """Whether a new host gets an empty disk, so that an unmarked disk is new, not unavailable."""
+    """Whether the disk may be empty after a restart.
+
+    If so, a disk without a mark file is treated as new instead of as not mounted.
+    """
 
 
 class NodeLoop:
@@ -159,8 +162,8 @@ class NodeLoop:
     def _recover_disk(self, ssd: FolderTier) -> None:
         """Report the copies on disk to the state machine.
 
-        Only headers are read, because the directory would give up on a node that first read all its
-        data.
+        Only file headers are read. Reading all the data would take so long that the directory would
+        stop waiting for the node to return.
         """
         report = ssd.scan(verify_bytes=False)
         for found in report.found:
@@ -386,7 +389,8 @@ class NodeLoop:
         This helps an operator who started the node with a wrong endpoint, or before its directory.
         """
         now = self.now()
-        # This process has stalled, so the directory's messages may simply be unread.
+        # This process was itself stalled, so the directory's messages may simply be unread. Restart
+        # the timeout.
         if now - self._awake_ms >= SILENCE_MS:
             self._last_seen_ms = dict.fromkeys(self._last_seen_ms, now)
         self._awake_ms = now
@@ -433,8 +437,9 @@ class NodeLoop:
             if isinstance(message, orders.OtherCluster) and message.boot == self.machine.boot:
                 self._claim_folders(message)
             if source in self._last_seen_ms:
-                # A node that waits for its name retries only when the holder's lease ends, so
-                # silence until then is expected.
+                # If another process has registered this node's name, the node does not contact the
+                # directory again until that process's lease ends (`left_ms`). Expect no message
+                # before then.
                 self._last_seen_ms[source] = self.now() + getattr(message, "left_ms", 0)
                 if type(message) is orders.HeartbeatSeen:
                     self._isolation.update_limits(message)
@@ -498,8 +503,8 @@ class NodeLoop:
             self.driver.hold(ready)
         else:
             ready = self.driver.handle(event, now_us // 1_000)
-        # An accepted order updates the link with its number, so an unchanged link means it was
-        # fenced.
+        # Accepting an order replaces the node's link record for that directory. If the record is
+        # unchanged, the order was rejected as stale (fenced).
         if shard is not None and links.get(shard) is previous_link:
             self.stats.count_event("fenced.order")
         self.stats.observe_step(event, ready, now_us)

@@ -26,7 +26,10 @@ ADMIN: Final = "admin"
 NODE: Final = "node"
 CLIENT: Final = "client"
 ROLE: Final = re.compile(r"directory|admin|(node|client):[A-Za-z0-9_.-]{1,128}")
-"""Valid roles. Names exclude the slash, which separates a tenant from its session names."""
+"""The pattern of a valid access key role.
+
+A tenant name may not contain a slash, because session names are stored as `TENANT/NAME`.
+"""
 
 NODE_MESSAGES: Final = (reports.Register, reports.Heartbeat, reports.Inventory, reports.Report)
 COPY_REQUESTS: Final = (requests.Write, requests.EndWrite, requests.AbortWrite, requests.Read)
@@ -75,7 +78,7 @@ class Roles:
         return kind, name
 
     def authorize_at_directory(self, source: str, message: Any) -> Any:
-        """Return the event to step at the directory, or None if the sender may not send it."""
+        """Return the event to pass to the directory, or None if the sender's role forbids it."""
         kind, name = self._split_role(source)
         if isinstance(message, NODE_MESSAGES):
             return message if (kind, name) == (NODE, message.node) else None
@@ -90,9 +93,10 @@ class Roles:
     def authorize_at_node(
         self, source: str, message: Any, tenant_of: Callable[[CopyId], str | None]
     ) -> Any:
-        """Return the permitted form of a request to a node, or the refusal to respond with.
+        """Return a request to a node if the sender's role permits it, otherwise a refusal.
 
-        `tenant_of` returns a copy's tenant, or None if the copy does not exist.
+        A report of shared-memory reads is reduced to the copies of the sender's tenant. `tenant_of`
+        returns a copy's tenant, or None if the copy does not exist.
         """
         kind, name = self._split_role(source)
         if kind == ADMIN or (kind == NODE and isinstance(message, requests.Read)):

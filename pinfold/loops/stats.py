@@ -62,7 +62,7 @@ BUCKET_BOUNDS_US: Final = tuple(digit * 10**power for power in range(1, 8) for d
 """Upper bounds of the histogram buckets, from 10 us to 50 s. One more bucket takes the rest."""
 
 TRACKED_MAX: Final = 1_000
-"""How many of the oldest holds are examined, and how many recent missed lookups are remembered."""
+"""Limit on the holds examined for a status report, and on the missed lookups remembered."""
 REPORTED_HOLDERS_MAX: Final = 20
 REPORTED_TENANTS_MAX: Final = 100
 """Maximum tenants with a quota that are reported. Those that use the most space come first."""
@@ -168,7 +168,7 @@ class DirectoryStats(Stats):
         self._moves: dict[GroupId, tuple[CopyId, int]] = {}
         """The target and start time of each move in progress."""
         self._holds: dict[HoldKind, dict[HoldId, tuple[int, int]]] = {kind: {} for kind in HoldKind}
-        """Each hold's start time and number of protected copies or groups, oldest first."""
+        """For each hold, oldest first: when it began, and how many copies or groups it protects."""
         self._held_counts = dict.fromkeys(HoldKind, 0)
         for hold in holds:
             self._track_hold(hold.id, hold, now_us)
@@ -279,7 +279,9 @@ class DirectoryStats(Stats):
     def find_oldest_holders(
         self, state: DirectoryState, now_us: int, session_prefix: str = ""
     ) -> tuple[Holder, ...]:
-        """Return the owners of the oldest holds, filtered by `session_prefix`."""
+        """Return the sessions that have the oldest holds, if their names start with
+        `session_prefix`.
+        """
         holders: dict[str, Holder] = {}
         oldest = [
             (started_us, key, count)
@@ -330,9 +332,11 @@ class NodeStats(Stats):
         self._operation_traces: dict[int, str] = {}
         """The trace of each traced storage operation, by operation ID."""
         self._scrub_ids: set[int] = set()
-        """IDs of the loads that scrub the node's copies, for which no client waits."""
+        """IDs of the storage reads that only verify checksums (scrubbing), and serve no client."""
         self._fetches: dict[CopyId, int] = {}
-        """Start times of the copies that this node is making. Tracked only with a tracer."""
+        """When each running move or replication by this node began, by target copy. Used for
+        tracing.
+        """
         self._heartbeat_sent_us = 0
 
     def observe_step(self, event: Any, ready: Ready, now_us: int) -> None:
@@ -362,7 +366,7 @@ class NodeStats(Stats):
             self._trace_step(self.tracer, event, ready, now_us)
 
     def _trace_step(self, tracer: Tracer, event: Any, ready: Ready, now_us: int) -> None:
-        """Assign storage operations to traces, and trace moves from order to completion."""
+        """Record the trace of each new storage operation, and a span for each finished move."""
         if (
             isinstance(event, Order)
             and isinstance(event.body, Fetch | Spill)

@@ -1,8 +1,9 @@
-"""A token bucket with a queue for each tenant, and the directory's request limit on top of it.
+"""Per-tenant rate limiting with token buckets, and the cost of a request to the directory.
 
-A request waits for less than a client's retry interval. It is then refused with a retry delay, but
-keeps its position in the queue. A throttling server therefore never looks unresponsive, and a
-request that its client has abandoned costs the tenant nothing.
+A request over the limit is queued, for less time than a client waits before it retries. It is then
+refused with a retry delay, and its position in the queue is kept for the retry. A throttling server
+therefore never looks unresponsive, and a request that its client has abandoned costs the tenant
+nothing.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from pinfold.core.ids import Peer
 from pinfold.core.limits import OTHERS, THROTTLED, WHOLE, TenantLimits, limits_of
 
 SECOND: Final = 1_000 * WHOLE
-"""The cost of using a tenant's whole limit for one second.
+"""The number of tokens that a tenant earns in one second at its full rate limit.
 
-Costs are in nanoseconds at the whole limit, so a bucket gains its share (a part of `WHOLE`) each
-millisecond.
+One token is one nanosecond's worth of the limit. A server may get only a share of the limit,
+expressed in millionths, so its bucket gains that many tokens per millisecond.
 """
 BURST: Final = SECOND // 4
 QUEUE_MAX: Final = 16_384
@@ -38,9 +39,10 @@ class _TokenBucket:
     refilled_ms: int
     credit: int = BURST
     queue: dict[tuple[Peer, Any], tuple[Any, int, int]] = field(factory=dict)
-    """Queued `(message, arrival time, cost)`, in order of first arrival.
+    """The delayed requests as `(message, arrival time, cost)`, in order of first arrival.
 
-    The message is None after a refusal, while the entry reserves its position for the retry.
+    After a request is refused, its entry stays with a message of None, to keep the position in the
+    queue for the client's retry.
     """
 
 
@@ -185,9 +187,10 @@ def infer_tenant(state: DirectoryState, message: Any) -> str:
 
 
 def compute_request_cost(state: DirectoryState, limits: TenantLimits, message: Any) -> int:
-    """Return a request's cost, which counts each item of a batch.
+    """Return a request's cost in rate limit tokens, counting each item of a batch.
 
-    A duplicate or early command is not applied, so it is free.
+    A duplicate command, or one that arrives ahead of its sequence order, costs nothing because it
+    is not applied.
     """
     if type(message) is commands.Command:
         deferred = state.deferred.get(message.session)

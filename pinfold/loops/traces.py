@@ -19,9 +19,10 @@ from pinfold.core.ids import CopyId
 
 TRACE_SEPARATOR: Final = "|"
 TRACED_REQUESTS: Final = (commands.Locate, requests.Read, requests.Write, requests.EndWrite)
-"""Requests whose token carries the trace.
+"""Request types that carry their trace context as a suffix of the request token.
 
-`Await` is excluded, because the directory may have promised a response under the plain token.
+`Await` is excluded, because the directory may already have registered the wait under the token
+without a suffix, and would respond with that token.
 """
 
 

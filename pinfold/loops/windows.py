@@ -1,4 +1,4 @@
-"""Feeds long batches of calls to the client state machine in order, one window at a time.
+"""Starts the calls of a long batch gradually, with a limited number (a window) in flight.
 
 If the calls all started at once, they would time out while queued behind each other, and would
 reserve space long before their bytes could be sent.
@@ -19,7 +19,10 @@ WINDOW_BYTES: Final = 256 << 20
 
 
 def _call_weight(op: Op) -> int:
-    """Return the bytes that a call takes from the window, at least 1/`WINDOW_CALLS` of it."""
+    """Return how many bytes a call counts toward its batch's in-flight limit, `WINDOW_BYTES`.
+
+    A minimum per call ensures that at most `WINDOW_CALLS` calls are in flight.
+    """
     return max(WINDOW_BYTES // WINDOW_CALLS, op.spec.size_bytes if isinstance(op, PutGroup) else 0)
 
 
@@ -29,9 +32,9 @@ def is_long_batch(ops: Sequence[Op]) -> bool:
 
 @define(eq=False)
 class LongBatch:
-    """A batch of calls that exceeds one window. The calls share one deadline.
+    """A batch with too many calls or bytes to start at once. Its calls share one deadline.
 
-    `running_weight` is the total weight of the calls in flight.
+    `running_weight` is the number of bytes that the calls in flight count toward `WINDOW_BYTES`.
     """
 
     waiting: OrderedDict[CallId, Op]
@@ -40,15 +43,15 @@ class LongBatch:
 
     @property
     def needs_refill(self) -> bool:
-        """Whether half of the window is free.
+        """Whether the calls in flight have fallen to half of the limit, so that more should start.
 
-        Refilling half a window at once lets the calls share messages and commits.
+        Starting many calls together lets them share messages and commits.
         """
         return self.running_weight <= WINDOW_BYTES // 2
 
 
 class BatchWindows:
-    """The long batches of one connection, each with its window of calls in flight."""
+    """The long batches of one connection, and the calls of each that are in flight."""
 
     def __init__(self) -> None:
         self.batches: list[LongBatch] = []
