@@ -114,7 +114,7 @@ class ClusterProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """The exit code of the latest run: None while running, and -N if signal N ended it."""
+        """The process's last exit code: None while it runs, and -N if signal N ended it."""
         return self.process.poll() if self.process is not None else None
 
     @property

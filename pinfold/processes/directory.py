@@ -89,7 +89,9 @@ class DirectoryProcess:
             raise
 
         def revision_floor() -> int:
-            """Return the lowest revision to use: 0 for a new cluster, whose IDs can start small."""
+            """Return the lowest revision to use: 0 for a new cluster, else one based on the
+            clock.
+            """
             return floor_at(time.time_ns()) if directory_settings.cluster or loop.store.term else 0
 
         with ProcessHost(self._parent_fd) as host:

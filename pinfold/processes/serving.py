@@ -3,9 +3,9 @@
 A server process is a loop over `wire.poll`. Each reason to stop appears in that poll as a readable
 file descriptor:
 
-- A signal makes the interpreter write to a pipe. A handler must not take a lock that the loop may
-  hold.
-- The parent's exit closes the other end of a pipe. The kernel closes it however the parent dies.
+- On a signal, the interpreter writes to a pipe. The signal handler cannot wake the loop itself,
+  because it would need a lock that the interrupted loop may have.
+- When the parent process exits, for any reason, the kernel closes the parent's end of a pipe.
 """
 
 from __future__ import annotations
@@ -151,8 +151,9 @@ class ProcessHost:
     def _wake_on_parent_exit(self) -> None:
         """Ask the kernel to send SIGCONT when the parent exits.
 
-        SIGCONT wakes a stopped process, which then sees the closed pipe, and does not affect a
-        running one. A fatal signal would be wrong: it is also sent when the parent *thread* exits.
+        SIGCONT wakes a paused process, which then sees the closed pipe and exits, and it does not
+        affect a running process. A fatal signal would be wrong, because the kernel also sends the
+        signal when only the parent's spawning thread exits.
         """
         with suppress(OSError, AttributeError):
             ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, int(signal.SIGCONT), 0, 0, 0)
@@ -190,7 +191,7 @@ def notify_systemd(message: str) -> None:
     address = os.environ.get("NOTIFY_SOCKET", "")
     if address:
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-            # A supervisor that is slow to read must not stall the server.
+            # Send watchdog pings without blocking, so that a slow systemd cannot stall the server.
             sock.setblocking(message != "WATCHDOG=1")
             sock.sendto(
                 message.encode(), f"\0{address[1:]}" if address.startswith("@") else address
@@ -244,7 +245,9 @@ def run_server(log: Log, serve: Callable[[], int]) -> int:
     except KeyboardInterrupt:
         return 0
     finally:
-        gc.freeze()  # otherwise the interpreter scans all objects once more at exit
+        # Exclude all objects from garbage collection, or the interpreter would scan them all at
+        # exit.
+        gc.freeze()
 
 
 def exit_code_of(error: BaseException) -> int:

@@ -55,9 +55,9 @@ POLL_S: Final = 0.1
 STUCK_S: Final = 60.0
 """A leader whose loop completes no iteration for this long resigns."""
 IDLE_LEASES: Final = 5
-"""The number of node leases without input after which a leader without live nodes resigns.
+"""A leader with no live nodes resigns after receiving no message for this many node leases.
 
-The leader cannot distinguish a network partition from an idle cluster.
+It cannot tell whether the cluster is idle or it is cut off from the cluster by a partition.
 """
 FATAL: Final = (StoreCopied, StoreDamaged, StoreForeign, StoreVersion, ConfigError)
 
@@ -76,7 +76,8 @@ class ElectedDirectory:
         if settings.directory.bind.endswith(":0"):
             raise ConfigError("a directory on etcd needs a fixed port: pass --bind tcp://HOST:PORT")
         self._key = load_server_key(settings.keys, DIRECTORY)
-        # An unusable address must fail now, not during a failover.
+        # Bind the address once as a test, so that an unusable address fails now and not during a
+        # failover.
         with self._listen("", None) as wire:
             self._address = wire.address
         self._etcd = etcd.connect_etcd(settings)
@@ -115,7 +116,9 @@ class ElectedDirectory:
                 while store := self._stand_by("" if metrics_server is None else metrics_server.url):
                     if (code := self._serve_as_leader(store)) is not None:
                         return code
-                    gc.collect()  # automatic collection is off, and the old term's state is large
+                    # Free the previous term's large state. Automatic garbage collection is
+                    # disabled.
+                    gc.collect()
                 return 0
             finally:
                 stop.set()
@@ -124,7 +127,10 @@ class ElectedDirectory:
                     self._election.step(candidate=False)
 
     def _stand_by(self, metrics_url: str) -> EtcdStore | None:
-        """Return the warm store once elected, or None if asked to stop."""
+        """Wait as a standby until elected, then return the up-to-date metadata store.
+
+        Return None if the process is asked to stop first.
+        """
         host, stop = self._host, Event()
         self.log.info("standing by")
         follower = self._start_periodic_thread(self._follow, 2 * POLL_S, stop)
@@ -196,7 +202,8 @@ class ElectedDirectory:
 
     def _run_leader_loop(self, loop: DirectoryLoop) -> int:
         """Run the loop, and return its exit code or raise the reason to step down."""
-        # The first iteration sets the idle budget, even without input.
+        # The leader resigns when `idle_budget_ms` runs out without input. Starting `inputs` at -1
+        # makes the first iteration initialize that budget.
         inputs, idle_budget_ms = -1, 0.0
         while (code := loop.run_once()) is None:
             # Cap the elapsed time, so that a stall of this process does not count as time without
@@ -210,7 +217,7 @@ class ElectedDirectory:
                     1 if loop.machine.state.node_due else IDLE_LEASES
                 )
             elif idle_budget_ms < 0 and self._election.lags_ms:
-                # Let a standby win the election.
+                # Stay out of the election for one lease, so that a standby wins it.
                 self._eligible_s = boot_time_s() + self.settings.etcd.lease_ms / 1_000
                 raise StoreFenced("no node or client reaches this directory")
         if code == 3:
@@ -261,7 +268,11 @@ class ElectedDirectory:
         self.log.warn_rate_limited("etcd", "cannot synchronize with etcd; retrying", reason=reason)
 
     def _campaign(self) -> None:
-        """Take one election step, as a candidate only if the store is warm and the loop runs."""
+        """Take one step of the leader election.
+
+        This directory is a candidate only if its records are up to date and its main loop is not
+        stuck.
+        """
         is_eligible = self._is_warm and boot_time_s() - self._last_iteration_s < STUCK_S
         self._election.step(
             candidate=is_eligible,
