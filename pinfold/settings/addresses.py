@@ -78,6 +78,7 @@ def normalize_address(text: str, path: str = "client.endpoints") -> str:
             raise ParseError(text, describe_address_format(path), cause)
     if not host or (is_metrics and host == "*"):
         host = "0.0.0.0" if is_listener else "127.0.0.1"
-    # Interface names are case-sensitive.
+    # Keep the case of a listen address, because it may name a network interface, and such names are
+    # case-sensitive.
     host = host if is_listener and host.lower() != "localhost" else host.lower()
     return f"{'' if is_metrics else 'tcp://'}{host}:{int(port)}{key}"

@@ -264,5 +264,5 @@ class AllowlistFile:
             stat = self.file.stat()
         except OSError:
             return ()
-        # The ctime also changes on chown and chmod.
+        # Use ctime instead of mtime, so that a change of owner or permissions also causes a reload.
         return stat.st_ino, stat.st_ctime_ns, stat.st_size

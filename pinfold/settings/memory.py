@@ -30,7 +30,8 @@ def read_cgroup_limit() -> int | None:
                 Path(path.lstrip("/")),
             )
             for level in (cgroup, *cgroup.parents):
-                # Not the memory controller, or no limit ("max").
+                # Skip this level if the file is missing (not the memory controller) or contains
+                # "max" (no limit).
                 with suppress(OSError, ValueError):
                     limits.append(
                         int((ROOT / "sys/fs/cgroup" / controllers / level / name).read_text())

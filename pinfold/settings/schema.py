@@ -561,13 +561,14 @@ def parse_quotas(texts: tuple[str, ...], shards: int = 1) -> tuple[tuple[str, in
 
 
 GROUP_BYTES: Final = 512 * 2**20
-"""256 blocks of 2 MiB."""
+"""Upper bound on the default maximum group size: 256 blocks of 2 MiB."""
 
 
 def max_group_slots(configured_bytes: int, tiers: tuple[TierRoom, ...]) -> int:
     """Return the maximum group size in slots.
 
-    If `configured_bytes` is 0, choose the size whose reserve costs the node a sixteenth of its
+    A node with several tiers keeps space for one group of this size in reserve. If
+    `configured_bytes` is 0, choose the size that makes this reserve a sixteenth of the node's
     capacity. A node with a single tier needs no reserve.
     """
     slots = [tier.slots for tier in tiers]
@@ -633,7 +634,9 @@ ZERO_ALLOWED: Final = frozenset(
 )
 
 CHOICES: Final[dict[str, Collection[str]]] = {
-    "eviction": EVICTION,  # the registry itself, not a copy: custom policies may be added later
+    # Refer to the registry of policies instead of copying it, because custom policies may be
+    # registered later.
+    "eviction": EVICTION,
     "placement": PLACEMENT,
     "degradation": tuple(each.name.lower() for each in Degradation),
 }
@@ -643,7 +646,7 @@ UPPER_BOUNDS: Final[dict[str, int]] = {
     "low": 1_000,
     "session_lease_ms_max": 86_400_000,
 }
-"""Watermarks are in per mille."""
+"""Upper bounds of specific settings. The watermarks `high` and `low` are in thousandths."""
 
 
 def strip_unit_suffix(name: str) -> str:

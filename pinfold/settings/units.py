@@ -41,8 +41,9 @@ DURATION_HINT: Final = 'a duration such as "200ms", "1s" or "5m"'
 SIZE_HINT: Final = 'a size such as "4KiB", "64MiB" or "1GB"'
 
 BARE_BYTES_MIN: Final = 10**6
-"""The smallest size accepted without a unit, which means bytes, as in Kubernetes. Smaller numbers
-are refused, because `64` probably means 64 GiB.
+"""The smallest size that may be written without a unit. It then means bytes, as in Kubernetes.
+
+Smaller numbers without a unit are refused, because a user who writes `64` probably means 64 GiB.
 """
 
 _TERM: Final = re.compile(r"(\d+(?:_\d+)*(?:\.\d*)?|\.\d+)(e[+-]?\d\d?)?\s*([a-zµμ]*)\s*")
