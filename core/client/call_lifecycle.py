@@ -18,16 +18,16 @@ from pinfold.core.ids import CopyId, GroupId, Peer, State, why_unreadable
 
 NO_PEER = Peer("")
 REPLICATING_MAX = 32
-"""Maximum puts that request replicas at once.
+"""Maximum number of puts that may request replicas at the same time.
 
-Below `node.jobs_max`, beyond which a node fails transfers.
+This is kept below `node.jobs_max`, because a node fails any transfer beyond that limit.
 """
 
 
 def release_call_resources(ctx: StepContext, record: CallRecord) -> CallRecord:
-    """Release everything that a call owns or waits for.
+    """Release everything that a call uses or waits for.
 
-    That is its exchanges, queue position, sequence number, unfinished write and hold.
+    This covers its pending requests, queue position, sequence number, unfinished write and hold.
     """
     for token in record.tokens:
         rpc.drop_exchange(ctx, ctx.state.exchanges[token])
@@ -82,7 +82,8 @@ def make_failure(ctx: StepContext, op: Any, refusal: Refusal, definite: bool) ->
 def expire_call(ctx: StepContext, record: CallRecord) -> None:
     """Fail a call whose deadline has passed.
 
-    The failure is definite if the call has no command or write that could still take effect.
+    The failure is reported as definite (the call had no effect) if the call has no command or write
+    that could still take effect.
     """
     was_throttled = record.put_off is not None and record.put_off.reason == "RateLimited"
     if (

@@ -74,9 +74,9 @@ class PutGroup:
     request: str = ""
     keep_pin: bool = False
     begun: Created | Joined | Exists | None = None
-    """The result of `BeginGroup`, if `WriteBlocks` has already written the blocks.
+    """The result of an earlier `BeginGroup`, if `WriteBlocks` has already written the blocks.
 
-    The put then only seals the group. None for an ordinary put.
+    The put then only asks the node to verify and publish the group. None for an ordinary put.
     """
     beside: GroupId | None = None
     """A group whose node is preferred for this one (see `Create.beside`)."""
@@ -123,9 +123,9 @@ class GetGroup:
 
 @define
 class ReadRoute:
-    """Read using a route that the caller has pinned.
+    """Read a group by a route whose copy the caller has already pinned.
 
-    `Done.value` is a `GotGroup` without a hold. A stale route fails.
+    `Done.value` is a `GotGroup` without a hold. The call fails if the route is stale.
     """
 
     route: Route
@@ -134,8 +134,9 @@ class ReadRoute:
 
 @define
 class CloseSessionOp:
-    """Close the session and release its holds, or with `everything` all holds of its name.
+    """Close the session and release its holds.
 
+    With `everything`, release the holds of all sessions that have the same session name.
     `Done.value` is `SessionClosed`, with session 0 if none was open.
     """
 
@@ -165,10 +166,10 @@ class Calls:
 
 @define
 class SendApart:
-    """The transport cannot send the message with this `sequence`.
+    """The transport's report that it cannot send the message with this `sequence` number.
 
-    Its commands are resent separately so that only the faulty one fails. That one is not retried,
-    because it would block all later sequence numbers.
+    The client resends the message's commands separately, so that only the unsendable command fails.
+    That command is not retried, because it would block all later sequence numbers.
     """
 
     sequence: int
@@ -206,7 +207,7 @@ ClientEvent = (
 class Done:
     """A successful result.
 
-    `(term, revision)` is the directory's position, or (0, 0) if the directory was not contacted.
+    `term` and `revision` are the directory's when it responded, or 0 if it was not contacted.
     """
 
     value: Any

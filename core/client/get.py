@@ -50,7 +50,7 @@ WAITING_POLICIES: Final = (MovePolicy.WAIT, MovePolicy.TARGET)
 STALE_ROUTE_REASONS: Final = frozenset(
     {"StaleCopy", "Freeing", "NotVerified", "Corrupt", "TierFailed"}
 )
-"""Node refusals after which the directory may know another readable copy."""
+"""Reasons for which a node refuses to read one copy, although another copy may be readable."""
 
 CORRUPTION_REASONS: Final = frozenset({"Corrupt", "ManifestMismatch"})
 
@@ -62,7 +62,10 @@ RETRY_LOAD_REASONS: Final = frozenset(
 BACKOFF_REASONS: Final = frozenset(
     {"Corrupt", "TierFailed", "Unreachable", "BreakerOpen", "NotVerified"}
 )
-"""Failures that the directory cannot know of yet: an immediate lookup would give the same route."""
+"""Read failures after which the client waits before it looks up the route again.
+
+The directory cannot know of such a failure yet, so an immediate lookup would return the same route.
+"""
 
 
 def start_get(ctx: StepContext, record: CallRecord) -> None:
@@ -120,7 +123,7 @@ def _near_node(ctx: StepContext, op: GetGroup) -> NodeName:
 
 
 def read_from_near_node(ctx: StepContext, record: CallRecord) -> None:
-    """Read from the near node by a cached route while the directory is unreachable.
+    """Read from the client's preferred node by a cached route, while the directory is unreachable.
 
     The read may fail, but never returns wrong data.
     """
@@ -180,7 +183,7 @@ def fill_read_window(ctx: StepContext, record: CallRecord) -> None:
         if not record.tokens:
             _complete_read(ctx, record, route, blocks)
         return
-    # A route has only the total size.
+    # Use the average block size, because a route has only the group's total size.
     block_bytes = max(1, -(-route.size_bytes // max(1, route.blocks)))
     blocks_per_request = max(
         1, min(config.chunk_blocks_max, config.read_chunk_bytes // block_bytes)
@@ -233,7 +236,10 @@ _position = attrgetter("at")
 def _complete_read(
     ctx: StepContext, record: CallRecord, route: answers.Route, blocks: tuple[int, ...]
 ) -> None:
-    """Assemble the received parts, verify a full read against the manifest, and finish the call."""
+    """Join the responses to a read, and finish the call.
+
+    If all blocks were read, first verify them against the manifest hash.
+    """
     op = record.op
     parts = sorted(record.parts, key=_position)
     sizes, checksums, data = parts[0].sizes, parts[0].checksums, parts[0].data
@@ -309,8 +315,9 @@ def on_completion(ctx: StepContext, record: CallRecord, completion: Completion) 
         and answer.outcome == "readable"
         and completion.message.copy != NO_COPY
     ):
-        # The load from the shared store succeeded. Read immediately and reset the attempts: other
-        # loads may evict the replica, and that must not make the call fail.
+        # A node has loaded the group from the shared store, so read it immediately. Reset the
+        # attempt count, because the call must not fail if other loads keep evicting the new
+        # replica.
         start_read_attempt(ctx, record if record.rotten else ctx.update_call(record, attempt=0))
     elif isinstance(answer, answers.Awaited):
         pause_call(ctx, record)
@@ -330,11 +337,12 @@ def _on_route(ctx: StepContext, record: CallRecord, route: answers.Route) -> Non
 
 
 def load_from_store(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
-    """Request a replica of a group that exists only in a shared store, which serves no reads.
+    """Ask for a replica on a node, because the group exists only in a shared store.
 
-    The replica goes to the near node, or to one that the directory chooses. The store keeps its
-    copy, so the node may fail or evict the replica. A failed load uses an attempt. Waiting for free
-    space does not, and is bounded by the deadline.
+    Clients cannot read a shared store directly. The replica goes to the client's preferred node, or
+    to one that the directory chooses. The store keeps its copy, so it is safe for that node to fail
+    or to evict the replica. A failed load counts toward `route_attempts`. Waiting for free space
+    does not, and is bounded by the deadline.
     """
     op = record.op
     assert isinstance(op, GetGroup)

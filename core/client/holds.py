@@ -127,8 +127,9 @@ def apply_answer(ctx: StepContext, pending: PendingCommand, event: answers.Answe
                 for part in range(getattr(body, "parts", 1)):
                     holds.pop(HoldId(session, sequence, first + part), None)
         elif isinstance(answer, answers.RequestReleased) and answer.request:
-            # Holds without a request ID are never released this way. Holds inherited when the
-            # session opened have an older session ID, so they compare as earlier.
+            # `ReleaseRequest` releases the holds that earlier commands took under this (non-empty)
+            # request ID. Holds inherited from a previous session count as earlier, because their
+            # session ID is lower.
             current = (ctx.state.session.id, pending.sequence)
             ended = [
                 hold_id
@@ -145,9 +146,7 @@ def apply_answer(ctx: StepContext, pending: PendingCommand, event: answers.Answe
 
 
 def hold_if_active(ctx: StepContext, hold: HoldId | None) -> HoldId | None:
-    """Return the hold of a response that has just arrived, or None if the hold has already
-    ended.
-    """
+    """Return `hold` if the client still has it, or None if it was already released or lost."""
     return hold if hold in ctx.state.holds else None
 
 
@@ -172,7 +171,7 @@ def release_hold(ctx: StepContext, hold: HoldId) -> None:
 
 
 def undo_answer(ctx: StepContext, answer: answers.ItemAnswer | answers.BatchAnswer) -> None:
-    """Release the holds and abort the writes granted by a response that no call is waiting for."""
+    """Release the holds and abort the writes that a response grants, because its call has ended."""
     for hold in granted_holds(answer):
         release_hold(ctx, hold)
     for item in answer.items if isinstance(answer, answers.BatchAnswer) else (answer,):

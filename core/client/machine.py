@@ -140,7 +140,8 @@ def on_call(ctx: StepContext, event: Call) -> None:
     refusal = _admission_refusal(ctx, event)
     if refusal is not None:
         if isinstance(event.op, PutGroup) and event.op.begun is not None:
-            holds.undo_answer(ctx, event.op.begun)  # no other call will end this write
+            # Abort the write that `BeginGroup` started, because no other call will end it.
+            holds.undo_answer(ctx, event.op.begun)
         ctx.reply(event.call, make_failure(ctx, event.op, refusal, refusal.info.definite))
         ctx.count_event(f"failed.{refusal.reason}")
         return
@@ -165,8 +166,8 @@ def _admission_refusal(ctx: StepContext, event: Call) -> Refusal | None:
     """Return the refusal of a new call, or None to admit it.
 
     Limits are checked first, then the circuit breaker, then the rate limit, so that a refused call
-    consumes nothing (REFUSE-1). The last two never refuse a release: it waits for the breaker, or
-    continues in the background.
+    consumes nothing (REFUSE-1). The circuit breaker and the rate limit never refuse a call that
+    releases holds: such a call waits for the breaker, or continues in the background.
     """
     state, config, op = ctx.state, ctx.config, event.op
     if event.timeout_ms < 0:
@@ -198,7 +199,9 @@ def _admission_refusal(ctx: StepContext, event: Call) -> Refusal | None:
 
 
 def _breaker_refusal(ctx: StepContext, op: Any) -> Refusal | None:
-    """Return a refusal if the call's first peer is blocked by its circuit breaker, else None."""
+    """Return a refusal if a circuit breaker blocks the first server that the call needs, else
+    None.
+    """
     if isinstance(op, GetGroup) and ctx.config.degradation is Degradation.LOCAL_ONLY:
         return None
     target = DIRECTORY
@@ -228,14 +231,15 @@ def _on_cancel_call(ctx: StepContext, event: CancelCall) -> None:
 
 
 def deliver_completions(ctx: StepContext) -> None:
-    """Deliver this step's completions to their calls, in order."""
+    """Deliver the responses and local failures of this step to their calls, in order."""
     while ctx.completions:
         completion = ctx.completions.popleft()
         record = ctx.state.calls.get(completion.call)
         if record is not None:
             _dispatch_completion(ctx, record, completion)
         elif isinstance(completion.answer, answers.ItemAnswer | answers.BatchAnswer):
-            holds.undo_answer(ctx, completion.answer)  # an earlier completion ended the call
+            # The call ended earlier in this step, so release what this response grants.
+            holds.undo_answer(ctx, completion.answer)
 
 
 def _dispatch_completion(ctx: StepContext, record: CallRecord, completion: Completion) -> None:
@@ -250,7 +254,10 @@ def _dispatch_completion(ctx: StepContext, record: CallRecord, completion: Compl
 
 
 def fall_back_to_near_node(ctx: StepContext) -> None:
-    """Switch the gets that wait for an unreachable directory to the near node (`LOCAL_ONLY`)."""
+    """Make the gets that wait for an unreachable directory read from the preferred node instead.
+
+    Used only in the `LOCAL_ONLY` degradation mode.
+    """
     for call in list(ctx.state.calls):
         record = ctx.state.calls[call]
         if isinstance(record.op, GetGroup) and record.step in ("seek", "pin", "await", "bring"):
@@ -338,7 +345,10 @@ def _is_early_abort(ctx: StepContext, exchange: Exchange, refusal: Refusal) -> b
 
 
 def resume_stalled_calls(ctx: StepContext) -> None:
-    """Resume, in order, the stalled calls of a node that now has fewer bytes in flight."""
+    """Resume the calls that flow control has blocked at a node, now that fewer bytes are in flight.
+
+    The calls resume in the order in which they were blocked.
+    """
     node = next(iter(ctx.unblocked_nodes))
     del ctx.unblocked_nodes[node]
     while node in ctx.state.stalled and rpc.has_window_space(ctx, node):
@@ -357,7 +367,8 @@ def resume_stalled_calls(ctx: StepContext) -> None:
 def fire_due_timers(ctx: StepContext) -> None:
     """Fire all due timers in a fixed order.
 
-    The order is call deadlines, pauses, command retries, exchange retries and lease renewal.
+    The order is call deadlines, pauses, command retries, retries of other requests, and lease
+    renewal.
     """
     state, now = ctx.state, ctx.now
     for call in [call for call, record in state.calls.items() if record.deadline <= now]:
@@ -400,7 +411,8 @@ def is_pause_over(record: CallRecord, now: int) -> bool:
 
 def _on_exchange_timer(ctx: StepContext, exchange: Exchange) -> None:
     if exchange.slot == "open" and not session.needs_session(ctx) and not ctx.state.queue:
-        # No call needs a session any more. The next attempt to open one reuses the token.
+        # Stop resending `OpenSession`, because no call needs a session any more. A later attempt
+        # reuses the same request token.
         rpc.drop_exchange(ctx, exchange)
         session.cancel_session_open(ctx)
     elif exchange.slot in ("seek", "refresh") and not routes.has_waiting_calls(ctx, exchange):

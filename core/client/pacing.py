@@ -43,7 +43,10 @@ def take_token(bucket: TokenBucket, now: int, per_s: int, burst: int) -> tuple[T
 
 
 NEVER_MS = 3_600_000
-"""The wait reported by a bucket that never refills. A call's deadline always comes first."""
+"""The wait time reported for a token bucket that never refills.
+
+It is long enough that the waiting call reaches its deadline first.
+"""
 
 
 def compute_backoff_ms(seed: int, attempt: int, base_ms: int, max_ms: int) -> tuple[int, int]:
@@ -71,7 +74,9 @@ class BreakerLimits:
     together.
     """
     probe_ms: int = 1_000
-    """Time after which an unanswered probe lets another request through."""
+    """How long a half-open breaker waits for a response to its trial request before it allows
+    another.
+    """
 
 
 @define

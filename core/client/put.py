@@ -8,8 +8,9 @@ A put normally takes two round trips.
      | '---NoSpace--> pause --> create, with a new sequence number
      '---- the node is lost, or the other writer aborts: uses one of `put_attempts`
 
-After a join, the put pins the group if the caller wants a pin, and otherwise looks it up. Equal
-manifests give `Done(not created)`, and different ones `ManifestMismatch`.
+`Joined` means that another client is writing the group. The put waits for that write, and then pins
+the group if the caller wants a pin, and otherwise looks it up. Equal manifests give
+`Done(not created)`, and different ones `ManifestMismatch`.
 
 The directory sends a notification when the group is readable (`Create.promise`), and is polled if
 none arrives. After any failure that follows `Created`, the client sends `AbortWrite` to the node
@@ -108,7 +109,8 @@ def submit_create(ctx: StepContext, record: CallRecord) -> None:
 def _unreachable_nodes(ctx: StepContext) -> tuple[NodeName, ...]:
     """Return the nodes that have failed repeatedly since their last response.
 
-    A failed put keeps resending `AbortWrite`, which detects when its node is back.
+    A node leaves this list when it responds again. The client finds out because a failed put keeps
+    resending `AbortWrite` to its node.
     """
     names, since = ctx.state.node_names, ctx.now - ctx.config.background_ms
     failing = [
@@ -204,7 +206,7 @@ def _on_created(ctx: StepContext, record: CallRecord, answer: answers.Created) -
 
 
 def _await_readable(ctx: StepContext, record: CallRecord, copy: CopyId) -> None:
-    """Wait for the directory's promised notification that the copy is readable or was aborted."""
+    """Wait for the directory's notification that the copy is readable or its write was aborted."""
     after_ms = ctx.config.await_slice_ms
     send_await(
         ctx,
@@ -228,7 +230,9 @@ def fill_write_window(ctx: StepContext, record: CallRecord) -> None:
     assert node is not None
     assert copy is not None
     assert route is not None
-    in_flight = len(record.tokens) - 1  # one token is the promised notification
+    # Count the write requests: all of the call's pending requests except its wait for the
+    # directory's notification.
+    in_flight = len(record.tokens) - 1
     if record.cursor >= len(sizes) and not in_flight:
         ctx.update_call(record, step="end")
         rpc.send_request(
@@ -278,14 +282,18 @@ def _on_write_ended(ctx: StepContext, record: CallRecord, answer: requests.Write
         return
     _record_write_time(ctx, record, record.route)
     for token in record.tokens:
-        if token != record.promise:  # a write request whose acknowledgment was lost
+        # Stop resending write requests whose acknowledgments were lost.
+        if token != record.promise:
             rpc.drop_exchange(ctx, ctx.state.exchanges[token])
     ctx.update_call(record, step="await")
     rpc.reschedule_request(ctx, record.promise, ctx.config.attempt_ms)
 
 
 def _record_write_time(ctx: StepContext, record: CallRecord, route: answers.Route) -> None:
-    """Record the write's duration at its first confirmation, from the node or the directory."""
+    """Record how long the write took, to detect slow nodes.
+
+    Only the first confirmation counts, whether it comes from the node or from the directory.
+    """
     if record.write_began is not None:
         slow_nodes.record_write(ctx, route.node, route.size_bytes, record.write_began)
         record.write_began = None
@@ -309,7 +317,8 @@ def _on_awaited(
     if answer.outcome == "timeout":
         send_await(ctx, record, "readable", op.spec.group, record.copy or NO_COPY)
     elif answer.outcome != "readable" and record.step == "join" and record.avoid:
-        # The joined write was most likely this call's previous attempt, which it aborted.
+        # The write that this put waited for was most likely its own previous, aborted attempt. So
+        # retry without counting another attempt.
         pause_call(ctx, release_call_resources(ctx, record))
     elif answer.outcome != "readable":
         _restart_put(
@@ -332,8 +341,9 @@ def _on_awaited(
 def _on_existing_copy(
     ctx: StepContext, record: CallRecord, route: answers.Route, completion: Completion
 ) -> None:
-    """Finish a put whose group another client has written. It succeeds only if the data is
-    equal.
+    """Finish a put whose group another client has already written.
+
+    The put succeeds only if the stored data equals its own.
     """
     if route.manifest == _expected_manifest(_put_op(record)):
         _complete_put(ctx, record, route.copy, False, completion)
@@ -378,7 +388,7 @@ def _on_refusal(
             and len(ctx.state.node_names) > 1
             and record.attempt + 1 < ctx.config.put_attempts
         ):
-            # This node's disk is full, and there are others.
+            # This node's disk is full, so retry the put on another node.
             _restart_put(ctx, record, refusal, completion)
         else:
             fail_call(
@@ -420,11 +430,11 @@ def _resend_write(ctx: StepContext, record: CallRecord, node: Peer, completion: 
 def _restart_put(
     ctx: StepContext, record: CallRecord, refusal: Refusal, completion: Completion | None = None
 ) -> None:
-    """Abort this attempt and start over with a new `Create`.
+    """Abort this write attempt and start over with a new `Create`.
 
-    The directory responds with `Joined` until it has ended the old write, and the call then waits
-    for that end. The `Create` also names the failed node in `avoid`, because that node may be
-    unreachable from this client, or may not have the reservation yet.
+    Until the directory has ended the old write, it responds that the group is still being written
+    (`Joined`), and the put waits. The new `Create` asks to avoid the failed node, which may be
+    unreachable from this client or may not have received the reservation yet.
     """
     unsure = record.unsure and not _proves_write_failed(refusal, completion)
     avoid = (

@@ -16,8 +16,10 @@ from pinfold.core.evolve import evolve
 from pinfold.core.prng import random_below
 
 REFRESH_READS, REFRESH_MS, REFRESH_GROUPS = 8, 1_000, 128
-"""A route is refreshed after this many reads. A connection sends one lookup per interval, of at
-most this many groups.
+"""The read count, interval and batch size of background route refreshes.
+
+A cached route is looked up again after `REFRESH_READS` reads. A client sends at most one such
+lookup per `REFRESH_MS`, for at most `REFRESH_GROUPS` groups.
 """
 SUSPECT_MS: Final = 10_000
 """How long other copies are preferred after a node has failed to respond."""

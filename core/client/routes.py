@@ -60,9 +60,10 @@ def get_cached_route(ctx: StepContext, group: GroupId) -> CachedRoute | None:
 
 
 def forget_route(ctx: StepContext, group: GroupId, copy: CopyId = NO_COPY) -> None:
-    """Drop a group's cached route. If `copy` is given, drop it only if it lists that copy.
+    """Drop a group's cached route. If `copy` is given, drop the route only if it lists that copy.
 
-    The route's copy is remembered as the oldest one that may still be read.
+    The client remembers the revision of the route's copy, so that it never reads an older copy
+    later.
     """
     cached = ctx.state.routes.get(group)
     if cached is not None and (
@@ -75,10 +76,11 @@ def forget_route(ctx: StepContext, group: GroupId, copy: CopyId = NO_COPY) -> No
 def is_copy_current(state: ClientState, group: GroupId, copy: CopyId) -> bool:
     """Whether a copy found in local memory may be read without asking the directory.
 
-    It may not if this client has seen a newer copy.
+    Return False if this client has seen a newer copy of the group.
 
-    Other threads call this in the middle of a step. That is safe because a group that moves between
-    `state.routes` and `state.left` is added to one table before it is removed from the other.
+    Other threads call this while the state machine runs. That is safe because a group that moves
+    between `state.routes` and `state.left` is added to one table before it is removed from the
+    other.
     """
     before = state.left.get(group, 0)
     cached = state.routes.get(group)
@@ -120,9 +122,9 @@ def queue_lookup(ctx: StepContext, record: CallRecord, group: GroupId, near: Nod
 
 
 def send_lookups(ctx: StepContext) -> None:
-    """Send this step's queued lookups as shared `Locate` queries.
+    """Send this step's queued route lookups, batched into `Locate` queries.
 
-    The queries do not count as accesses, because nodes report the reads.
+    The queries do not mark the groups as recently used, because the nodes report the actual reads.
     """
     size = ctx.config.locate_max
     for near, lookups in ctx.pending_lookups.items():

@@ -31,9 +31,9 @@ from pinfold.core.limits import THROTTLED
 BUSY_WAIT_FACTOR: Final = 5
 """How many `node_attempt_ms` periods a request waits for a busy node before it is resent."""
 FLIGHT_REQUESTS_MAX: Final = 512
-"""Maximum reads and writes in flight per node.
+"""Maximum number of read and write requests in flight per node.
 
-Each request, however small, counts as at least this fraction of `flight_bytes_max`.
+To enforce it, each request counts as at least `flight_bytes_max // FLIGHT_REQUESTS_MAX` bytes.
 """
 DIRECTORY = Peer("")
 """A target that stands for whichever directory address is in use when the message is sent."""
@@ -80,9 +80,13 @@ class StepContext:
         self.now = now
         self.completions: deque[Completion] = deque()
         self.pending_lookups: dict[NodeName, list[tuple[CallId, GroupId]]] = {}
-        """Calls that need a route, grouped by preferred node. Each group shares a `Locate`."""
+        """The calls that need a route, by preferred node. Calls with the same node share a
+        `Locate`.
+        """
         self.unblocked_nodes: dict[Peer, None] = {}
-        """Nodes with stalled calls whose bytes in flight have decreased during this step."""
+        """Nodes whose bytes in flight have decreased in this step, and that have calls blocked by
+        flow control.
+        """
         self.sends: list[Send] = []
         self.replies: list[Reply] = []
 
@@ -231,8 +235,8 @@ def send_request(
     """Send a request that already has its token, and resend it until it is answered.
 
     The first send waits for `after_ms` and for the circuit breaker. `extra_ms` extends the response
-    timeout. Return False if a node's circuit breaker is open; the owner then also receives a
-    completion with the refusal.
+    timeout. Return False if a node's circuit breaker is open; the requesting call then also
+    receives a completion with the refusal.
     """
     timer = Timer(ctx.now + after_ms)
     size = size and max(size, ctx.config.flight_bytes_max // FLIGHT_REQUESTS_MAX)
@@ -266,9 +270,9 @@ def send_request(
 
 
 def _should_fail_fast(ctx: StepContext, exchange: Exchange) -> bool:
-    """Whether a node's open circuit breaker fails the exchange immediately.
+    """Whether a request to a node must fail immediately because its circuit breaker is open.
 
-    A background exchange does not fail: it waits until the breaker lets a request through.
+    A background request does not fail: it waits until the breaker lets a request through.
     """
     return (
         exchange.target != DIRECTORY
@@ -327,10 +331,10 @@ def reschedule_request(ctx: StepContext, token: str, after_ms: int) -> None:
 
 
 def on_exchange_timer(ctx: StepContext, exchange: Exchange) -> None:
-    """Handle an exchange's due timer: resend, keep waiting or fail.
+    """Handle a pending request's due timer: resend the request, keep waiting or fail it.
 
-    A call's exchange with a node fails after `node_attempts`. A background exchange continues until
-    `give_up_at`. An exchange with the directory ends when its owner does.
+    A call's request to a node fails after `node_attempts` sends. A background request continues
+    until `give_up_at`. A call's request to the directory continues until the call ends.
     """
     if exchange.give_up_at and ctx.now >= exchange.give_up_at:
         drop_exchange(ctx, exchange)
@@ -360,7 +364,7 @@ def _fail_exchange(ctx: StepContext, exchange: Exchange, refusal: Refusal) -> No
 
 
 def drop_exchange(ctx: StepContext, exchange: Exchange) -> None:
-    """Remove an exchange, so that a late response is ignored."""
+    """Forget a pending request, so that it is not resent and a late response is ignored."""
     del ctx.state.exchanges[exchange.token]
     if exchange.size:
         flights, target = ctx.state.flights, exchange.target
@@ -375,8 +379,9 @@ def drop_exchange(ctx: StepContext, exchange: Exchange) -> None:
 
 
 def defer_exchange(ctx: StepContext, exchange: Exchange, refusal: Refusal | None = None) -> None:
-    """Schedule a resend after a temporary refusal, or after an outdated response (`refusal`
-    None).
+    """Schedule a request to be resent after a temporary refusal.
+
+    A `refusal` of None means that the response was outdated instead.
     """
     _set_exchange_timer(
         ctx,

@@ -38,9 +38,10 @@ from pinfold.core.evolve import evolve
 from pinfold.core.limits import THROTTLED
 
 MAYBE_UNCONSUMED_REASONS: Final = frozenset({"TooLarge", "WrongShard", "BadRequest", "NotStored"})
-"""Refusals that the directory may issue before it checks the sequence number.
+"""Refusals that the directory may issue before it checks a command's sequence number.
 
-The number would then stay unused and block all later ones. A `Cancel` consumes it in either case.
+An unused sequence number would block all later ones. So after these refusals, the client sends a
+`Cancel` under the same number, which is harmless if the number was already used.
 """
 
 RELEASE_COMMANDS: Final = (commands.Unpin, commands.Unref, commands.ReleaseRequest)
@@ -145,10 +146,11 @@ def _send_command(ctx: StepContext, pending: PendingCommand) -> None:
 
 
 def detach_call(ctx: StepContext, sequence: int, owner: CallId) -> None:
-    """Detach a call from the sequence number that it was waiting for.
+    """Detach a call from the pending command that it was waiting for.
 
-    When no call is left, a `Cancel` either prevents the command or reveals its result. A release is
-    not canceled, because it is still needed even if late.
+    If no other call waits for that command, send a `Cancel`, which either prevents the command or
+    returns its result. A command that releases holds is never canceled, because the holds must
+    still be released.
     """
     pending = ctx.state.numbers[sequence]
     items = tuple(
@@ -227,17 +229,19 @@ def on_command_answer(ctx: StepContext, event: answers.Answered) -> None:
     answer = event.answer
     if isinstance(answer, answers.Refused):
         reason = answer.refusal.reason
-        # A release or `Cancel` must be applied eventually, so it is resent after `NotStored`.
+        # A `Cancel` or a release of holds must be applied eventually, so resend it if the directory
+        # could not persist it (`NotStored`).
         must_resend = reason == "NotStored" and (
             pending.cancelled or is_release_command(pending.body)
         )
-        # The check `low` fails for a stale message that one with a newer `low` has overtaken.
+        # The directory refuses a message with the check `low` if a newer message, with a higher
+        # `low` (lowest unanswered sequence number), arrived first. Resend it.
         if reason in DOOR or must_resend or answer.refusal.check == "low":
             timer = rpc.make_refusal_timer(ctx, pending.timer, answer.refusal)
             _set_command_timer(ctx, evolve(pending, early=reason == "Early"), timer)
             for other in list(state.numbers.values()) if answer.refusal.check == THROTTLED else ():
-                # A release that waits behind a throttled command must not time out and end the
-                # session.
+                # Extend the deadlines of background commands. They wait behind the throttled
+                # command, and their timeout would end the session.
                 if other.give_up_at:
                     state.numbers[other.sequence] = evolve(
                         other, give_up_at=ctx.now + ctx.config.background_ms
@@ -268,7 +272,10 @@ def on_command_answer(ctx: StepContext, event: answers.Answered) -> None:
 
 
 def _deliver_answer(ctx: StepContext, pending: PendingCommand, event: answers.Answered) -> None:
-    """Give each call its part of a batch's response, and undo the parts that have no call."""
+    """Give each call the response to its command in a batch.
+
+    If the call has already ended, release the holds and abort the writes that its response grants.
+    """
     answer = event.answer
     parts: tuple[answers.ItemAnswer | answers.BatchAnswer, ...] = (answer,) * len(pending.items)
     if len(pending.items) > 1 and isinstance(answer, answers.BatchAnswer):

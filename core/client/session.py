@@ -80,7 +80,8 @@ def on_open_answer(ctx: StepContext, exchange: Exchange, answer: answers.QueryAn
     """Handle the response to `OpenSession`."""
     state = ctx.state
     if isinstance(answer, answers.SessionOpened) and answer.session in state.old_sessions:
-        # The replaced cluster also used this session ID, so let it expire and open another.
+        # The previous cluster at this address also used this session ID, so old hold IDs could
+        # become valid again. Let the session expire and open another.
         state.session = Session(opening=state.session.opening + 1)
     elif isinstance(answer, answers.SessionOpened):
         sent_at, lease = exchange.started, answer.lease_ms
@@ -93,7 +94,8 @@ def on_open_answer(ctx: StepContext, exchange: Exchange, answer: answers.QueryAn
             sent_at + lease // 3,
             found=answer.holds,
         )
-        # A client that only joins the name leaves the existing holds to the client that took them.
+        # With `join_session`, the holds that already exist under the session name belong to other
+        # clients, so the first session does not take them over.
         if state.has_resumed or not ctx.config.join_session:
             state.holds.update(
                 {line.hold: HoldInfo(line.kind, line.request) for line in answer.holds}
@@ -107,8 +109,8 @@ def on_open_answer(ctx: StepContext, exchange: Exchange, answer: answers.QueryAn
     elif isinstance(answer, answers.Refused):
         state.session = Session(opening=state.session.opening + 1)
         if answer.refusal.reason == "SessionEnded":
-            # This token's session has already ended. `send_queued_commands` will open another with
-            # a new token.
+            # The session that this `OpenSession` token opened has already ended.
+            # `send_queued_commands` will open another with a new token.
             return
         mark_holds_lost(ctx, tuple(state.holds))
         state.releases.clear()
@@ -149,13 +151,14 @@ def on_keepalive_answer(ctx: StepContext, exchange: Exchange, answer: answers.Qu
             renew_at=exchange.started + renew_after_ms,
         )
         ctx.wake_at(state.session.renew_at)
-        # The directory keeps a lost hold until it is released, whichever session took it.
+        # Release each lost hold, even one from an earlier session, because the directory keeps its
+        # record until then.
         for hold in answer.lost:
             if hold in state.holds:
                 release_hold(ctx, hold)
             elif hold.session != answer.session and hold not in state.lost_holds:
-                # An unknown hold of this session is skipped, because the response that grants it
-                # may still arrive.
+                # Only holds of earlier sessions are released here. For an unknown hold of the
+                # current session, the response that grants it may still arrive.
                 state.releases.append(commands.Unpin(hold))
         forget_holds(ctx, answer.lost)
         mark_holds_lost(ctx, answer.lost)
@@ -206,11 +209,11 @@ def end_session(ctx: StepContext, refusal: Refusal) -> None:
 
 
 def abandon_session(ctx: StepContext, refusal: Refusal = SESSION_ABANDONED) -> None:
-    """End the session when a command stays unanswered for too long, blocking all later ones.
+    """End the session because a command stays unanswered for too long and blocks all later ones.
 
-    Lease expiry then releases the session's holds. A named session could keep holds whose responses
-    were lost, so its `CloseSession` is resent until it is answered, and `open_session` waits for
-    that.
+    Lease expiry then releases the session's holds. With a session name, however, the next session
+    would inherit holds that this client never learned of. So `CloseSession` is then resent until it
+    is answered, and `open_session` waits for that response.
     """
     session = ctx.state.session.id
     end_session(ctx, refusal)

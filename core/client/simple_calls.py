@@ -43,8 +43,9 @@ def start_simple_call(ctx: StepContext, record: CallRecord) -> None:
 
 
 def _releases_lost_hold(ctx: StepContext, body: commands.Body | commands.Batch) -> bool:
-    """Whether `body` releases a lost hold of this session, which the client has already
-    released.
+    """Whether `body` releases a hold of this session that was reported lost.
+
+    The client releases such holds itself, so a second release must not be sent.
     """
     if not isinstance(body, commands.Unpin | commands.Unref) or body.hold in ctx.state.holds:
         return False

@@ -13,11 +13,14 @@ from pinfold.core.ids import NodeName
 SAMPLE_BYTES_MIN: Final = 32 * 1024
 """Minimum size of a timed write. Smaller writes do not measure bandwidth."""
 BASE_MS, BYTES_PER_MS = 25, 10_000
-"""A write is slow if it takes longer than this base latency plus its size at this rate."""
-SLOW_WRITES, AVOID_MS = 3, 10_000
-"""After this many consecutive slow writes, a node is avoided for this long.
+"""The latency and bandwidth that define a slow write.
 
-The next write then tests the node again.
+A write is slow if it takes longer than `BASE_MS + size // BYTES_PER_MS`.
+"""
+SLOW_WRITES, AVOID_MS = 3, 10_000
+"""A node is avoided for `AVOID_MS` after `SLOW_WRITES` consecutive slow writes.
+
+The first write after that period measures the node again.
 """
 
 

@@ -1,9 +1,9 @@
 """The client state machine's configuration and state: pending requests, holds and cached routes.
 
-Records are treated as immutable: a change stores a new record in its table. Only call records and
-exchanges are mutated in place, so `ClientState.copy` duplicates them.
+The objects in the state are treated as immutable: a change stores a new object in its table. Only
+`CallRecord` and `Exchange` are mutated in place, so `ClientState.copy` duplicates them.
 
-Every wait is recorded here and never in a closure: a call names the sequence number, exchanges or
+Every wait is recorded here and never in a closure: a call names the sequence number, requests or
 time that it is waiting for.
 """
 
@@ -24,7 +24,7 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import CopyId, GroupId, HoldId, HoldKind, NodeName, Peer, SessionId, Tier
 
 BACKGROUND: CallId = ""
-"""The owner of requests that no call waits for: cancels, releases, aborts and session messages."""
+"""The call ID of background requests: cancels, releases, aborts and session messages."""
 
 
 class Degradation(IntEnum):
@@ -35,8 +35,8 @@ class Degradation(IntEnum):
     RECOMPUTE = 1
     """Fail the call and advise recomputing the group."""
     LOCAL_ONLY = 2
-    """Read from the near node using cached routes, without contacting the directory. Changes are
-    refused.
+    """Read from the preferred node by cached routes, without contacting the directory. Writes and
+    other changes are refused.
     """
     REFUSE = 3
     """Fail with `Degraded`: the caller should reject the request (for example, a long context)."""
@@ -195,7 +195,8 @@ class PendingCommand:
     """An unanswered sequence number, and the commands that were sent under it.
 
     If `cancelled`, `Cancel` is now sent instead of `body`. `early` means that the directory refused
-    it as `Early`. A `give_up_at` of 0 means that the owners' deadlines bound the retries.
+    the message because an earlier sequence number was missing. If `give_up_at` is 0, the message is
+    resent until the waiting calls reach their deadlines.
     """
 
     sequence: int
@@ -205,9 +206,9 @@ class PendingCommand:
     early: bool = False
     give_up_at: int = 0
     released: tuple[str, ...] = ()
-    """Request IDs released under a later sequence number.
+    """Request IDs whose holds a later `ReleaseRequest` command has already released.
 
-    Any holds that this command took for them have already ended.
+    If this command's response grants holds under one of these IDs, the client ignores them.
     """
 
     @property
@@ -226,10 +227,10 @@ class PendingCommand:
 
 @define
 class Exchange:
-    """A request with a token, which is resent unchanged until it is answered.
+    """A pending query or node request, which is resent unchanged until it is answered.
 
-    A `target` of "" is the directory. `slot` names the step of the owning call. A `give_up_at` of 0
-    means that the owner's deadline bounds the retries.
+    A `target` of "" is the directory. `owner` is the call that sent the request, and `slot` names
+    that call's step. If `give_up_at` is 0, the request is resent until the call's deadline.
     """
 
     token: str
@@ -259,9 +260,9 @@ class SessionPhase(IntEnum):
 class Session:
     """The client's view of its current session.
 
-    `opening` increases whenever a session ends, so that one token never opens two sessions.
-    `renewed_at` is when the last acknowledged `OpenSession` or `KeepAlive` was sent; the lease
-    started then or later.
+    `opening` is a counter in the request token of `OpenSession`. It increases whenever a session
+    ends, so that one token never opens two sessions. `renewed_at` is when the last acknowledged
+    `OpenSession` or `KeepAlive` was sent; the lease started then or later.
     """
 
     phase: SessionPhase = SessionPhase.NONE
@@ -271,9 +272,9 @@ class Session:
     renewed_at: int = 0
     renew_at: int = 0
     over: SessionId = SessionId(0)
-    """The newest session with this client's name, which the next `OpenSession` replaces."""
+    """The newest session with the same session name, which the next `OpenSession` replaces."""
     found: tuple[HoldLine, ...] = ()
-    """The holds that the session's name already had when the session was opened."""
+    """The holds that already existed under the session name when this session was opened."""
 
 
 @define
@@ -314,8 +315,9 @@ class ReadPart:
 class CallRecord:
     """A call in flight.
 
-    It waits for a command (`queued` or `sequence`), for exchanges (`tokens`), for a route
-    (`sought`), for `sleep_until`, or for space in a node's flow control window (`stalled`).
+    It waits for a command's response (`queued` or `sequence`), for other requests (`tokens`), for a
+    route lookup (`sought`), for the time `sleep_until`, or for space in a node's flow control
+    window (`stalled`).
     """
 
     call: CallId
@@ -339,9 +341,9 @@ class CallRecord:
     """A hold taken for this call. It is released when the call ends, unless the caller gets it."""
     route: Route | None = None
     promise: str = ""
-    """The token of the directory's notification that the written copy is readable.
+    """The token with which the directory will notify the client that the written copy is readable.
 
-    It is also in `tokens` once the write has begun.
+    Once the write has begun, this token is also listed in `tokens`.
     """
     writing: Peer | None = None
     """The node to which `copy` is being written. It is sent `AbortWrite` unless the put
@@ -351,8 +353,8 @@ class CallRecord:
     avoid: NodeName = NodeName("")
     """The last node at which a write failed, or ""."""
     unknown_until: int = 0
-    """Until this time, the node may lack the reservation of `copy`. 0 once it has accepted a
-    write.
+    """The time until which a write is retried if the node does not know `copy`, because the
+    directory's reservation may not have arrived yet. 0 once the node has accepted a write.
     """
     unsure: bool = False
     """Whether an earlier attempt may have taken effect."""
@@ -362,17 +364,17 @@ class CallRecord:
     rotten: Refusal | None = None
     """The first refusal that reported corrupt data, or None."""
     stored: Done | None = None
-    """The result of a put that is waiting for further copies."""
+    """The result that a put will return once its additional replicas are readable, or None."""
     write_began: int | None = None
-    """The write's start time if it is a sample of its node's bandwidth, else None."""
+    """When the write started, if it is timed to measure the node's bandwidth. Otherwise None."""
 
 
 @define
 class ClientState:
     """The complete state of a client.
 
-    `(term, revision)` is the newest directory position seen so far. A query that gets an older
-    response is resent.
+    `(term, revision)` is the highest that any directory response has carried so far. A query whose
+    response has a lower one is resent.
     """
 
     random: int
@@ -385,8 +387,8 @@ class ClientState:
     has_resumed: bool = False
     """Whether this client has opened its first session.
 
-    Later sessions join the name instead of replacing its sessions, because a successor process may
-    be using it.
+    Only the first session replaces other sessions with the same session name. Later ones share the
+    name instead, because a successor process may be using it by then.
     """
     next_sequence: int = 1
     term: int = 0
@@ -410,7 +412,7 @@ class ClientState:
     routes: OrderedDict[GroupId, CachedRoute] = field(factory=OrderedDict)
     """The route cache, least recently used first."""
     left: OrderedDict[GroupId, int] = field(factory=OrderedDict)
-    """The oldest copy revision that may be read without a lookup, for groups without a route.
+    """For each group without a cached route, the oldest copy revision that may still be read.
 
     A group is added when this client moves or evicts it or drops its route, so that an old copy is
     not read from a node that still has it. The entry is removed when a route is cached again. The
@@ -430,7 +432,7 @@ class ClientState:
     node_names: dict[Peer, NodeName] = field(factory=dict)
     """The names of the nodes that this client has written to, by address."""
     old_sessions: tuple[SessionId, ...] = ()
-    """Sessions that had holds in a replaced cluster.
+    """The IDs of sessions that had holds in a previous cluster at the same address.
 
     Reusing such a session ID would make the old hold IDs valid again.
     """
@@ -438,7 +440,9 @@ class ClientState:
     """Groups whose routes are looked up again by the first read after `refresh_at`."""
     refresh_at: int = 0
     replicating: dict[CallId, None] = field(factory=dict)
-    """Puts that wait for further copies. Only the first `REPLICATING_MAX` request them."""
+    """Puts that are waiting for additional replicas. Only the first `REPLICATING_MAX` of these puts
+    send replication requests at a time.
+    """
     slow_writes: dict[NodeName, tuple[int, int]] = field(factory=dict)
     """For each node, the number of consecutive slow writes and the time when the last write
     ended.
@@ -504,9 +508,9 @@ def make_initial_state(config: ClientConfig) -> ClientState:
 def audit_client_state(state: ClientState, config: ClientConfig) -> tuple[str, ...]:
     """Return the violated invariants of a client state. The result should always be empty.
 
-    Every call must have a pending event that will resume it, no table may exceed its limit, and
-    every sequence number, exchange and hold must have an owner (the client's side of ANSWER-1,
-    ONCE-1 and HOLD-1).
+    Every call must have a pending event that will resume it, and no table may exceed its limit.
+    Calls must also be consistent with the sequence numbers, requests and holds that they use (the
+    client's side of ANSWER-1, ONCE-1 and HOLD-1).
     """
     violations: list[str] = []
     if list(state.numbers) != sorted(state.numbers) or any(
