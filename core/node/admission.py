@@ -1,8 +1,9 @@
 """Admission of new copies: a queue of `Reserve` and `Fetch` orders that wait for space.
 
-An order that does not fit its preferred tier waits while local moves free space. Waiting keeps a
-burst of puts in DRAM, and lets local moves borrow any free slot: an order fails with NO_SPACE only
-when no remaining move will release slots. Orders are served in arrival order.
+An order that does not fit its preferred tier waits while moves between the node's tiers free space.
+So a burst of puts still goes to DRAM. Such moves may also use any free slot temporarily, because an
+order fails with NO_SPACE only when no running move will release slots. Orders are served in arrival
+order.
 """
 
 from __future__ import annotations
@@ -36,13 +37,16 @@ def on_reserve_or_fetch(ctx: StepContext, _order: Order, body: Reserve | Fetch) 
 
 
 def admit_queued_orders(ctx: StepContext) -> None:
-    """Start the queued orders that no longer need to wait, and replay their parked writes."""
+    """Start the queued orders that no longer need to wait, and run the writes that waited for
+    them.
+    """
     state = ctx.state
     while state.admission_queue:
         queued = next(iter(state.admission_queue.values()))
         body = queued.order
         if queued.demand and not ctx.can_allocate(body.spec, body.tier):
-            # Start demotions only if none is running. The end of the step starts any further ones.
+            # Start demotions only if none is running. Otherwise `rebalance_tiers` starts more at
+            # the end of this step.
             if not tiering.has_outgoing_move(state, body.tier):
                 tiering.start_demotions(ctx)
             if tiering.has_outgoing_move(state, body.tier):

@@ -94,7 +94,7 @@ def allocate_slots(pool: SlotPool, count: int) -> tuple[SlotPool, Runs] | None:
         while page and remaining:
             first, length = _lowest_free_run(page)
             length = min(length, remaining)
-            # Holds the page's remaining free bits.
+            # Clear the bits of the slots just allocated.
             page ^= (1 << length) - 1 << first  # noqa: PLW2901
             remaining -= length
             start = page_index * size + first
@@ -109,14 +109,14 @@ def allocate_slots(pool: SlotPool, count: int) -> tuple[SlotPool, Runs] | None:
 
 
 def _lowest_free_run(page: int) -> tuple[int, int]:
-    """Return `(first, length)` of the lowest run of set bits in a bitmap page."""
+    """Return `(first, length)` of the lowest range of consecutive free slots in a bitmap page."""
     first = (page & -page).bit_length() - 1
     shifted = page >> first
     return first, (shifted ^ shifted + 1).bit_length() - 1
 
 
 def release_slots(pool: SlotPool, runs: Runs) -> SlotPool:
-    """Return the pool with `runs` marked free.
+    """Return the pool with the slot ranges `runs` marked free.
 
     Raises `InvariantViolation` (USE-1) for a slot that is already free or out of range.
     """
@@ -129,7 +129,9 @@ def release_slots(pool: SlotPool, runs: Runs) -> SlotPool:
 
 
 def quarantine_slots(pool: SlotPool, runs: Runs) -> SlotPool:
-    """Count the allocated `runs` as quarantined, because a delayed write may still reach them."""
+    """Count the allocated slot ranges `runs` as quarantined, because a delayed write may reach
+    them.
+    """
     for _ in _iter_allocated_bits(pool, runs):
         pass
     return SlotPool(
@@ -138,7 +140,7 @@ def quarantine_slots(pool: SlotPool, runs: Runs) -> SlotPool:
 
 
 def lift_quarantine(pool: SlotPool, runs: Runs) -> SlotPool:
-    """Return the pool with the quarantined `runs` marked free."""
+    """Return the pool with the quarantined slot ranges `runs` marked free."""
     freed = release_slots(pool, runs)
     return SlotPool(
         freed.capacity,
@@ -150,7 +152,10 @@ def lift_quarantine(pool: SlotPool, runs: Runs) -> SlotPool:
 
 
 def _iter_allocated_bits(pool: SlotPool, runs: Runs) -> Iterator[tuple[int, int]]:
-    """Yield `(page, bits)` for `runs`, raising if a slot is free, repeated or out of range."""
+    """Yield `(page, bit mask)` for the slot ranges `runs`.
+
+    Raises `InvariantViolation` if a slot is free, repeated or out of range.
+    """
     for (first, length), (next_first, _) in pairwise([*sorted(runs), (pool.capacity, 0)]):
         if first < 0 or length < 1 or first + length > next_first:
             raise InvariantViolation(
@@ -163,7 +168,9 @@ def _iter_allocated_bits(pool: SlotPool, runs: Runs) -> Iterator[tuple[int, int]
 
 
 def split_into_pages(runs: Iterable[tuple[int, int]], size: int) -> Iterator[tuple[int, int]]:
-    """Yield `runs` as `(page, bits)` masks for bitmap pages of `size` slots."""
+    """Yield the slot ranges `runs` as `(page, bit mask)` pairs, for bitmap pages of `size`
+    slots.
+    """
     for first, length in runs:
         position, end = first, first + length
         while position < end:

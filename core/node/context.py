@@ -155,9 +155,10 @@ class StepContext:
     def advertised_usage(self) -> tuple[TierFill, ...]:
         """Return the usage of each tier as reported to the directory.
 
-        The directory subtracts `short` and `overhead` from the node's capacity, which already
-        excludes the reserve. `short` is scaled accordingly, or the reserve for a large configured
-        disk could exceed a small real one.
+        The directory subtracts each tier's missing slots (`short`) and header slots (`overhead`)
+        from the node's capacity. That capacity already excludes the node's fragmentation reserve
+        (`NodeConfig.capacity`), so `short` is scaled down in proportion. Otherwise the reserve for
+        a large configured disk could exceed a small real one.
         """
         config, lru = self.config, self.state.lru
         total = max(1, sum(tier_config.slots for tier_config in config.tiers))
@@ -181,7 +182,9 @@ class StepContext:
         return copy
 
     def update_place(self, copy: Copy, place: Place) -> Copy:
-        """Replace the copy's `Place` in the same tier, and update the LRU and spare lists."""
+        """Replace the copy's instance in the tier of `place`, and update the LRU and spare
+        lists.
+        """
         tier = place.instance.tier
         lru = self.state.lru.get(tier)
         if lru is not None:
@@ -208,7 +211,7 @@ class StepContext:
         return tier in self.state.slots and tier not in self.state.lost_tiers
 
     def can_allocate(self, spec: Spec, tier: Tier) -> bool:
-        """Return whether `allocate_place` would succeed for this group in `tier`."""
+        """Return whether `tier` is usable for this group and has enough free slots for it."""
         return self.can_use_tier(spec, tier) and spec.slots <= self.state.slots[tier].free_slots
 
     def allocate_place(self, copy: CopyId, spec: Spec, tier: Tier) -> Place | None:
@@ -241,7 +244,9 @@ class StepContext:
             queue[request.copy] = evolve(queued, writes=(*queued.writes, request))
 
     def cancel_queued_order(self, copy: CopyId, reason: str, check: str) -> None:
-        """Remove a copy from the admission queue and refuse its parked writes."""
+        """Remove a copy from the admission queue, and refuse the writes that were waiting for
+        it.
+        """
         queued = self.state.admission_queue.pop(copy, None)
         for request in queued.writes if queued is not None else ():
             self.send_refusal(request.client, request.token, copy, reason, check=check)
@@ -265,7 +270,7 @@ class StepContext:
     ) -> int:
         """Record the start of a storage operation, and guard the instances that it accesses.
 
-        Return the job number to put in the effect.
+        Return the operation's ID, which the caller puts in the `job` field of the I/O request.
         """
         job = self.allocate_id()
         self.state.ops[job] = StorageOp(

@@ -3,7 +3,7 @@
 A job ends once, with `CopyDone` or `CopyFailed`, and is never retried under its copy ID (see
 "Delayed failure" in why.md). Within a job, missing blocks are requested again. The deadline runs on
 the node's own clock, from the arrival of the order. The directory may resend an order under a new
-number; if its copy is already known, the node only reports the result again.
+order number; if its copy is already known, the node only reports the result again.
 """
 
 from __future__ import annotations
@@ -152,9 +152,9 @@ def _reject_order(ctx: StepContext, body: Reserve | Fetch, reason: Reason) -> No
 def fail_copy_job(ctx: StepContext, copy_id: CopyId, reason: Reason) -> None:
     """End a copy job, if it is still running, and report its failure.
 
-    A fetched copy keeps its slots until `Free`. This node releases a spill's object itself, because
-    the store's steward may be another node, which could free the object while the clone is still
-    running.
+    After a failed fetch, the copy keeps its slots until the directory orders `Free`. After a failed
+    write to a shared store, this node deletes the object itself. If the store's steward did so from
+    another node, it could delete the object while this node is still writing it.
     """
     job = ctx.state.jobs.pop(copy_id, None)
     if job is None:
@@ -183,10 +183,10 @@ def _complete_copy_job(ctx: StepContext, job: CopyJob) -> None:
 
 
 def on_store_clone_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -> None:
-    """Finish a copy job after its clone from or to a shared store.
+    """Finish a copy job after its data was copied from or to a shared store.
 
-    A fetched copy becomes readable on this node. A spilled object belongs to the store, so its
-    local record is deleted.
+    A copy fetched from the store becomes readable on this node. An object written to the store
+    belongs to the store, so this node forgets it.
     """
     job = ctx.state.jobs.get(op.copy)
     copy = ctx.state.copies[op.copy]
@@ -202,9 +202,9 @@ def on_store_clone_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) 
 
 
 def on_store_clone_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
-    """Fail a copy job after its clone has failed.
+    """Fail a copy job after copying from or to a shared store has failed.
 
-    If a spill found its source LOST or CORRUPT, that source instance is discarded too.
+    If the local source instance turned out to be LOST or CORRUPT, discard it too.
     """
     fail_copy_job(ctx, op.copy, event.reason)
     if event.reason in (Reason.LOST, Reason.CORRUPT):
@@ -285,7 +285,8 @@ def _bytes_in_flight(ctx: StepContext, source: Peer) -> int:
 def _resume_fetches(ctx: StepContext, source: Peer) -> None:
     """Resume the fetches that wait for `source`, in order, up to the limit of bytes in flight."""
     for copy in list(ctx.state.jobs):
-        # A failure earlier in this loop may have resumed or ended it.
+        # Look the job up again, because a failure earlier in this loop may have resumed or ended
+        # it.
         job = ctx.state.jobs.get(copy)
         if (
             job is not None

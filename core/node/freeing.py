@@ -148,7 +148,7 @@ def on_store_listed(ctx: StepContext, op: StorageOp, event: StoreListed) -> None
 
 
 def start_freeing(ctx: StepContext, copy: Copy, *, free_ordered: bool) -> None:
-    """Mark a copy FREEING, end its copy job and write, and retire all its instances.
+    """Mark a copy FREEING, cancel its transfer or write, and start releasing all its instances.
 
     `free_ordered` is true if the directory ordered this and so expects a `Freed` report.
     """
@@ -245,8 +245,9 @@ def on_release_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> Non
 def retry_releases(ctx: StepContext) -> None:
     """On each `Tick`, retry the failed releases that are due.
 
-    The entry stays during a retry, so that heartbeats still list it. Its `start` is 0 meanwhile,
-    because a time in the past would make the node request ticks continuously.
+    A `ReleaseRetry` is kept while its retry runs, so that heartbeats still list the failure. Its
+    time `at` is set to 0 meanwhile, because a time in the past would make the node request ticks
+    continuously.
     """
     for key, retry in list(ctx.state.release_retries.items()):
         if 0 < retry.at <= ctx.now:
@@ -287,9 +288,9 @@ def on_quarantine_lifted(ctx: StepContext, event: QuarantineLifted) -> None:
 def discard_bad_instance(ctx: StepContext, copy_id: CopyId, tier: Tier, reason: Reason) -> None:
     """Discard a copy's instance in `tier`, whose data is LOST or CORRUPT.
 
-    Another instance takes over, possibly a spare. If there is none, the copy is lost. The loss is
-    reported at once, so that the directory stops routing readers here, and the slots are released
-    as usual.
+    Reads then use another instance of the copy, possibly a spare. If there is none, the copy is
+    lost. The loss is reported at once, so that the directory stops routing readers here, and the
+    slots are released as usual.
     """
     copy = ctx.state.copies.get(copy_id)
     place = None if copy is None else find_place_in_tier(copy, tier)
@@ -311,10 +312,10 @@ def discard_bad_instance(ctx: StepContext, copy_id: CopyId, tier: Tier, reason: 
 def revert_to_spare(
     ctx: StepContext, copy: Copy, place: Place, spare: Place, *, bad: bool = False
 ) -> None:
-    """Make the spare the readable instance of a copy, and retire `place`.
+    """Make the spare the readable instance of a copy, and start releasing the instance `place`.
 
     The spare gets slots again, which always succeeds because spares occupy only free space. `bad`
-    means that `place` is lost or corrupt, which exempts the move from `local_moves_max`.
+    means that `place` is lost or corrupt; this switch then does not count toward `local_moves_max`.
     """
     source, target = place.instance.tier, spare.instance.tier
     allocation = ctx.allocate_place(copy.id, copy.spec, target)

@@ -1,9 +1,10 @@
 """Guards for processes and peers that access a copy's memory directly (see Guards in protocol.md).
 
 A guard protects one instance of a copy. It is granted if the instance is verified (for a write,
-still being filled), the copy is not being freed, and the node can detect the owner's exit. It ends
-on `Let`, on the exit of the owner's process, or on withdrawal of the peer's registration, and never
-by timeout. A retiring instance is released when its last guard ends.
+still being filled), the copy is not being freed, and the node can detect when the accessing process
+exits. A guard ends on a release request (`Let`), when that process exits, or when the accessing
+peer's registration is withdrawn. It never times out. A retiring instance is released when its last
+guard ends.
 """
 
 from __future__ import annotations
@@ -68,8 +69,8 @@ def write_refusal(copy: Copy | None, client: str) -> tuple[str, str]:
 def on_acquire(ctx: StepContext, request: Acquire) -> None:
     """Grant a guard, or refuse the request.
 
-    A repeated `(client, token)` gets the same guard while it is held, so a lost response leaks
-    nothing.
+    A retry with the same `(client, token)` gets the existing guard, so a lost response cannot leak
+    one.
     """
     state = ctx.state
     existing = state.guard_by_token.get((request.client, request.token))
@@ -155,7 +156,7 @@ def release_guard(ctx: StepContext, guard: Guard) -> None:
 def on_owner_gone(ctx: StepContext, event: ProcessExited | RegistrationWithdrawn) -> None:
     """Release the guards of an exited process or a withdrawn peer registration.
 
-    The kernel or the transport has confirmed that the owner can no longer access data.
+    The kernel or the transport has confirmed that the process or peer can no longer access data.
     """
     gone = [guard for guard in ctx.state.guards.values() if guard.owner == event.owner]
     for guard in gone:
@@ -199,7 +200,7 @@ def find_write_guard(state: NodeState, copy: CopyId) -> Guard | None:
 
 
 def is_tier_locked(state: NodeState, copy: CopyId) -> bool:
-    """Return whether a guard with `stay` keeps the copy in its current tier."""
+    """Return whether a guard forbids moving the copy to another tier (`Guard.stay`)."""
     return any(guard.stay and guard.copy == copy for guard in state.guards.values())
 
 

@@ -222,7 +222,9 @@ def check_verified_instances(state: NodeState, _config: NodeConfig) -> None:
 
 
 def check_freeing_is_final(state: NodeState, _config: NodeConfig) -> None:
-    """COPY-3: check that a FREEING copy has no copy job, pending seal or usable instance."""
+    """COPY-3: check that a FREEING copy has no transfer, pending verification or usable
+    instance.
+    """
     for copy in state.copies.values():
         if copy.condition is Condition.FREEING:
             _require(
@@ -239,7 +241,7 @@ def check_freeing_is_final(state: NodeState, _config: NodeConfig) -> None:
 
 
 def check_checksums_match_manifest(state: NodeState, _config: NodeConfig) -> None:
-    """BYTES-1: check that the checksums used to verify reads hash to the sealed manifest."""
+    """BYTES-1: check that the checksums used to verify reads match the copy's manifest hash."""
     for copy in state.copies.values():
         if copy.condition is Condition.VERIFIED and copy.checksums:
             found = manifest_hash(copy.spec.checksum, copy.spec.sizes, copy.checksums)
@@ -288,8 +290,8 @@ def check_pending_work(state: NodeState, config: NodeConfig) -> None:
 def check_admission_queue(state: NodeState, config: NodeConfig) -> None:
     """ANSWER-1: check that the admission queue can make progress.
 
-    Orders may wait only while a local move runs. The queue must hold exactly the copies that have
-    no instance and have not failed, and parked writes must be within their limit.
+    Orders may wait only while a move between local tiers runs. The queue must hold exactly the
+    copies that have no instance and have not failed. At most `writes_max` writes may wait for them.
     """
     _require(
         not state.admission_queue or bool(state.moves),

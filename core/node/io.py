@@ -144,7 +144,7 @@ def on_write(ctx: StepContext, request: Write) -> None:
 
 
 def _is_resent_write(copy: Copy, request: Write) -> bool:
-    """Return whether the writer is resending blocks of a sealed copy, after a lost response."""
+    """Return whether the writer is resending blocks of a completed write, after a lost response."""
     known_checksums = copy.checksums
     if copy.writer != request.client or has_invalid_blocks(request.blocks, len(known_checksums)):
         return False
@@ -164,9 +164,10 @@ def mark_blocks_stored(copy: Copy, blocks: tuple[int, ...], checksums: tuple[int
 
 
 def on_write_stored(ctx: StepContext, op: StorageOp) -> None:
-    """Respond to a `Write` whose blocks were stored, or start sealing if it had a manifest.
+    """Acknowledge a `Write` whose blocks were stored, or verify the copy after the last one.
 
-    If the copy was freed or its write aborted meanwhile, the writer gets a refusal.
+    The last `Write` is the one that carries the manifest hash. If the copy was freed or its write
+    aborted meanwhile, the writer gets a refusal.
     """
     copy = ctx.state.copies[op.copy]
     if copy.condition is Condition.FREEING:
@@ -206,7 +207,7 @@ def on_write_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
 
 
 def _is_duplicate_seal(pending_seal: PendingSeal | None, request: EndWrite | Write) -> bool:
-    """Return whether `request` is a duplicate of the request that started the pending seal."""
+    """Return whether `request` is a duplicate of the pending request to finish the write."""
     return pending_seal is not None and (pending_seal.client, pending_seal.token) == (
         request.client,
         request.token,
@@ -255,9 +256,10 @@ def on_end_write(ctx: StepContext, request: EndWrite | Write) -> None:
 
 
 def _seal_refusal(copy: Copy, manifest: bytes) -> str:
-    """Return the reason to refuse sealing, judging by the recorded blocks, or "" if there is none.
+    """Return the reason why the write cannot be finished, or "" if there is none.
 
-    A copy that was written through a write guard can be checked only by reading it.
+    This checks only the recorded blocks and checksums. A copy that was written directly to memory,
+    under a write guard, has no such records and can be checked only by reading it.
     """
     count = len(copy.spec.sizes)
     if copy.mapped:
@@ -270,14 +272,15 @@ def _seal_refusal(copy: Copy, manifest: bytes) -> str:
 
 
 def continue_seal(ctx: StepContext, copy: Copy) -> None:
-    """Continue a pending seal once no blocks of the copy are being stored."""
+    """Verify a copy whose writer has asked to finish, once no blocks are still being stored."""
     pending_seal = copy.pending_seal
     if pending_seal is None or list_running_writes(ctx.state, copy.id):
         return
     reason = _seal_refusal(copy, pending_seal.manifest)
     if reason:
         ctx.put_copy(evolve(copy, pending_seal=None))
-        # This `Write` succeeded, but other blocks are delayed or lost.
+        # The last `Write` was stored, but earlier blocks are still missing, so acknowledge only
+        # that request.
         if pending_seal.blocks and reason == "Incomplete":
             ctx.reply(
                 pending_seal.client,
@@ -342,7 +345,10 @@ def on_write_verified(ctx: StepContext, op: StorageOp, event: InstanceVerified) 
 
 
 def on_write_verify_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
-    """Refuse a seal whose verification failed. The copy stays RESERVED, so the writer may retry."""
+    """Refuse to finish a write whose verification failed.
+
+    The copy stays RESERVED, so the writer may retry.
+    """
     copy = ctx.state.copies[op.copy]
     pending_seal = copy.pending_seal
     if pending_seal is not None:
@@ -360,7 +366,8 @@ def on_abort_write(ctx: StepContext, request: AbortWrite) -> None:
     copy = ctx.state.copies.get(request.copy)
     reason, check = write_refusal(copy, request.client)
     if copy is not None and not copy.store and reason in ("Overloaded", "StaleCopy"):
-        # A write can be aborted even if it is being sealed, is queued or has already failed.
+        # A write can be aborted even if it is being verified, waits for space or has already
+        # failed.
         reason = ""
     if reason or copy is None:
         ctx.reject_request(request, reason, check=check)
@@ -380,7 +387,7 @@ def on_abort_write(ctx: StepContext, request: AbortWrite) -> None:
 
 
 def on_read(ctx: StepContext, request: Read) -> None:
-    """Load blocks from the copy's fastest instance. The storage operation acts as the guard."""
+    """Load blocks from the copy's fastest instance, which is guarded until the load completes."""
     copy = ctx.state.copies.get(request.copy)
     reason, check = read_refusal(copy)
     if reason or copy is None:
@@ -529,9 +536,9 @@ def on_load_failed(ctx: StepContext, op: StorageOp, event: WorkFailed) -> None:
 def _is_outage_too_long(ctx: StepContext, op: StorageOp) -> bool:
     """Record a failed client read, and return whether the outage exceeds `unreadable_limit_ms`.
 
-    Without the limit, the groups on a dead disk could never be put again. A disk that recovers
-    within the limit keeps all its groups, and one that recovers later keeps those that no client
-    requested. Failed scrub reads do not count.
+    After that limit, a copy whose read fails is declared lost. Otherwise the groups on a dead disk
+    could never be written again. A disk that recovers within the limit keeps all its groups, and
+    one that recovers later keeps those that no client requested. Failed scrub reads do not count.
     """
     if not op.client:
         return False

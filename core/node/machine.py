@@ -82,7 +82,8 @@ class Node:
     def end(self, now: int) -> Ready:
         """Return the final messages of a graceful shutdown.
 
-        They make the directory free the node's name and mark its copies absent.
+        They make the directory mark this node's copies absent, and let a new process register under
+        the node's name.
         """
         ctx = StepContext(self.state, self.config, self.boot, now)
         registration.send_final_heartbeats(ctx)
@@ -173,8 +174,8 @@ def on_instance_found(ctx: StepContext, event: events.InstanceFound) -> None:
 def on_instance_unread(ctx: StepContext, event: events.InstanceUnread) -> None:
     """Record a copy that the startup scan could not read.
 
-    It is reported as RESERVED, which proves neither presence nor absence. The directory therefore
-    waits for it as for an absent copy, and frees it when it is no longer needed.
+    The node reports it as RESERVED, because the data may or may not be intact. The directory then
+    treats it like an absent copy that may return, and frees it when it is no longer needed.
     """
     if ctx.state.started or event.copy in ctx.state.copies:
         ctx.ignore_event()
@@ -272,7 +273,10 @@ COMPLETION_HANDLERS: Final[
 }
 
 READING_OPS: Final = frozenset({OpKind.LOAD, OpKind.VERIFY, OpKind.CLONE})
-"""Operations whose success proves that their tier is readable. A clone rereads what it wrote."""
+"""Operations whose success proves that their tier is readable.
+
+CLONE is included because it verifies the data that it wrote.
+"""
 
 FAILURE_HANDLERS: Final[
     dict[OpKind, Callable[[StepContext, StorageOp, events.WorkFailed], None]]

@@ -37,8 +37,10 @@ from pinfold.core.reports import Condition, Heartbeat, Inventory, InventoryEntry
 from pinfold.core.requests import CopiesListed, ListCopies, NodeStat, NodeStatus
 
 INVENTORY_IN_FLIGHT_MS = 200
-"""How long a sent inventory counts as in flight, per 1,000 copies. Requests for another are ignored
-meanwhile, because each heartbeat response asks for one until the directory has processed it.
+"""How long the node assumes that the directory is still processing an inventory, per 1,000 copies.
+
+During that time the node ignores requests for another inventory, because each heartbeat response
+repeats the request until the directory has processed the first.
 """
 
 
@@ -64,11 +66,11 @@ def on_registered(ctx: StepContext, event: Registered) -> None:
 
 
 def on_name_taken(ctx: StepContext, event: NameTaken) -> None:
-    """Handle the response that another process holds this node's name.
+    """Handle the response that another process is registered under this node's name.
 
-    If this process held the name before, it has been replaced and is fenced. Otherwise it retries
-    until the holder's lease expires. It is also fenced if the holder proves to be alive, by sending
-    a message after the end of the lease that it had at the first attempt.
+    If this process was registered before, it has been replaced and is fenced. Otherwise it retries
+    until the other process's lease expires. If the other process is still sending messages after
+    its original lease would have expired, it is alive, and this process is fenced.
     """
     link = ctx.state.links.get(event.shard)
     is_for_this_boot = (event.node, event.boot) == (
@@ -100,7 +102,7 @@ def on_name_taken(ctx: StepContext, event: NameTaken) -> None:
 def on_other_cluster(ctx: StepContext, event: OtherCluster) -> None:
     """Register again with the directory's cluster ID, which the I/O layer has checked on disk.
 
-    A process that has already joined another cluster is fenced instead, because it holds that
+    A process that has already joined another cluster is fenced instead, because it still has that
     cluster's data in memory.
     """
     link = ctx.state.links.get(event.shard)
@@ -165,11 +167,11 @@ def on_register_again(ctx: StepContext, event: RegisterAgain) -> None:
 
 
 def on_fenced_off(ctx: StepContext, event: FencedOff) -> None:
-    """Fence this node, because another process has taken over its name.
+    """Fence this node, because another process has registered under its name.
 
-    This is final, whichever shard reports it: a node that one shard cannot use serves none. If the
-    event names this process's own boot, the node has a newer incarnation whose `Registered` is lost
-    or delayed, so it registers again instead.
+    Fencing is permanent and applies to all shards, whichever shard reports it. There is one
+    exception: if the event carries this process's own boot ID, the newer registration is its own,
+    and the `Registered` response was lost or delayed. The node then registers again.
     """
     link = ctx.state.links.get(event.shard)
     if link is None or event.incarnation != link.incarnation or ctx.state.fenced:
@@ -296,7 +298,9 @@ def flush_reports(ctx: StepContext) -> None:
         if inventory_due:
             for copy in ctx.state.copies.values():
                 if copy.id.shard == link.shard and copy.failed:
-                    report_result_again(ctx, copy)  # an inventory entry cannot express failure
+                    # Report failed copies separately, because an inventory entry cannot express
+                    # failure.
+                    report_result_again(ctx, copy)
         if ctx.heartbeat_due and link.registered:
             _send_heartbeat(ctx, link)
         ctx.flush_facts(link)
@@ -434,7 +438,8 @@ def on_node_stat(ctx: StepContext, request: NodeStat) -> None:
 
 def _make_inventory_entry(config: NodeConfig, copy: Copy) -> InventoryEntry:
     place = find_readable_place(copy, config) or (copy.places[0] if copy.places else None)
-    # A copy without an instance is listed as HBM, so that it is not taken for an unreadable file.
+    # List a copy that has no instance yet as HBM, so that the directory does not mistake it for an
+    # unreadable file on disk.
     tier = Tier.HBM if place is None else place.instance.tier
     slots = sum([count_slots(place.slots) for place in copy.places])
     return InventoryEntry(copy.id, copy.condition, copy.manifest, tier, slots)

@@ -46,7 +46,7 @@ class TierRoom:
     high_percent: int = 98
     low_percent: int = 96
     header_slots: int = 0
-    """Slots that each copy occupies in addition to its blocks."""
+    """The number of header slots that each copy occupies in addition to its blocks."""
 
 
 @define(frozen=True)
@@ -158,15 +158,18 @@ class NodeConfig:
 
     @property
     def capacity(self) -> int:
-        """The slots that the directory may reserve: the sum of all tiers, less the node's reserve.
+        """The slots that the directory may reserve: the sum of all tiers, less a fragmentation
+        reserve.
 
         A group is stored in one tier, so free space that is split between tiers may be unusable.
-        The reserve is min(G, tier size) for each tier but the largest, with G = `group_slots`. If
-        the directory has counted a group of g <= G slots and no local move runs, at least g +
-        reserve slots are free. If the group fits no smaller tier, those have at most the reserve
-        free, so the largest has g. Moves need no reserve, because an order waits for them
-        (`admission.py`). Only slots that the directory no longer counts (deferred by guards, or
-        quarantined) can take this space.
+        For each tier but the largest, the node therefore withholds `group_slots` slots (or the
+        whole tier, if it is smaller). A group that the directory admits then always fits: if it
+        fits in no smaller tier, the free space in those tiers is within the reserve, so the largest
+        tier has enough.
+
+        Moves between local tiers need no reserve, because an order waits for them (`admission.py`).
+        Only slots that the directory no longer counts (still guarded, or quarantined) can break
+        this guarantee.
         """
         sizes = sorted(tier_config.slots for tier_config in self.tiers)
         return sum(sizes) - sum(min(self.group_slots, size) for size in sizes[:-1])
@@ -256,8 +259,8 @@ class Copy:
 class Guard:
     """A guard held by an external process or peer that accesses an instance directly.
 
-    It ends on `Let`, on the exit of the owner's process or on withdrawal of its registration, and
-    never by timeout.
+    It ends on a release request (`Let`), when the process exits, or when the peer's registration is
+    withdrawn. It never times out.
     """
 
     guard: int
@@ -272,7 +275,7 @@ class Guard:
 
 
 class OpKind(IntEnum):
-    """The kind of a storage operation, one per effect class."""
+    """The kind of a storage operation. Each kind has one I/O request class in `core/effects.py`."""
 
     STORE = 0
     VERIFY = 1
@@ -341,15 +344,15 @@ class LocalMove:
     source: Tier
     target: Tier
     exempt: bool = False
-    """True if the move does not count toward `local_moves_max`: a spare replaces a bad instance, or
-    the node is flushing for shutdown.
+    """True if the move does not count toward `local_moves_max`. That is the case when a spare
+    replaces a lost or corrupt instance, and when the node writes its memory to disk for shutdown.
     """
     slots: int = 0
 
 
 @define
 class QueuedOrder:
-    """An order that waits for local moves to free space, with the parked writes for its copy."""
+    """An order that waits for free space, with the writes already received for its copy."""
 
     order: Reserve | Fetch
     writes: tuple[Write, ...] = ()
@@ -388,8 +391,11 @@ class DirectoryLink:
     cluster: str = ""
     """The cluster ID that the directory reported in `OtherCluster`, or "" until then."""
     holder_alive_ms: int = 0
-    """The directory time from which a message proves that the name's current holder is alive. 0 if
-    its lease had already expired at this node's first attempt.
+    """A time on the directory's clock, used when another process is registered under this node's
+    name.
+
+    If the directory receives a message from that process at or after this time, the process is
+    alive. 0 if its lease had already expired at this node's first registration attempt.
     """
     heartbeat_at: int = 0
     inventory_at: int = 0
@@ -410,7 +416,7 @@ class NodeState:
     order rather than a counter, so that no value grows without bound.
     """
     spares: dict[Tier, OrderedDict[CopyId, None]]
-    """Per file tier, the copies with a SPARE instance there, in the order of their release."""
+    """Per file tier, the copies with a spare there, in the order in which to release them."""
     copies: dict[CopyId, Copy]
     guards: dict[int, Guard]
     guard_by_token: dict[tuple[Peer, str], int]
@@ -432,16 +438,18 @@ class NodeState:
     quarantine: dict[CopyId, tuple[tuple[Tier, Runs], ...]]
     failed_spills: dict[CopyId, Reason]
     shortfall: dict[Tier, int]
-    """Per tier, the configured slots that the device has failed to provide (`tiering.py`); no entry
-    for 0.
+    """Per tier, how many of the configured slots the device lacks because it is full (see
+    `tiering.py`). Tiers that lack none have no entry.
     """
     unreadable_since: dict[CopyId | Tier, int]
     """Per copy or tier whose reads are failing, the time of the first failure since the last
     successful read.
     """
     scrub_queue: dict[CopyId, bool]
-    """Copies to verify in the background, one at a time. False marks a copy recovered at startup,
-    which is skipped if a read has verified it since.
+    """The copies to verify in the background, one at a time.
+
+    The value is False for a copy recovered at startup, which is skipped if a read has verified it
+    since.
     """
     unacked_facts: dict[CopyId, Lasting]
     """The latest unacknowledged fact about each copy. Every heartbeat repeats these."""

@@ -46,8 +46,9 @@ from pinfold.core.orders import Prefetch
 from pinfold.core.reports import Condition, TierChanged
 
 MOVE_CANDIDATES_MAX = 64
-"""Maximum copies skipped per demotion or flush, because they are guarded or fit no slower tier.
-Demotion starts with the coldest copy.
+"""Maximum number of copies that one demotion or flush may skip while it looks for a copy to move.
+
+A copy is skipped if it is guarded or fits in no slower tier. Demotion starts with the coldest copy.
 """
 
 PROMOTIONS_MAX = 4_096
@@ -72,7 +73,9 @@ def rebalance_tiers(ctx: StepContext) -> None:
     _start_promotions(ctx)
     start_demotions(ctx)
     if not state.moves:
-        state.promotions.clear()  # no demotion can free space for these promotions
+        # Drop the queued promotions: no demotion is running, so space for them will not become
+        # free.
+        state.promotions.clear()
 
 
 def _can_start_move(ctx: StepContext) -> bool:
@@ -348,10 +351,10 @@ def _start_local_move(
 
 
 def on_local_move_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -> None:
-    """Switch a copy to its new instance after a clone between local tiers.
+    """Switch a copy to its new instance after its data was copied between local tiers.
 
-    The switch is skipped if the new data is wrong, the copy is being freed, or a guard with `stay`
-    keeps the copy in its tier.
+    The switch is skipped if the new data is wrong, the copy is being freed, or a guard forbids
+    changing its tier.
     """
     move = ctx.state.moves[op.copy]
     copy = ctx.state.copies[op.copy]
@@ -380,7 +383,7 @@ def on_local_move_done(ctx: StepContext, op: StorageOp, event: InstanceCloned) -
 
 
 def _convert_to_spare(ctx: StepContext, copy: Copy, place: Place) -> None:
-    """Turn an instance into a spare. This returns its slots, and so ends the move."""
+    """Turn an instance into a spare, which frees its slots and ends the move between tiers."""
     tier = place.instance.tier
     ctx.state.slots[tier] = release_slots(ctx.state.slots[tier], place.slots)
     ctx.update_place(copy, evolve(place, slots=(), stage=Stage.SPARE))
@@ -409,7 +412,10 @@ def _abort_local_move(ctx: StepContext, copy: Copy, target: Place) -> None:
 
 
 def is_local_move(op: StorageOp, copy: CopyId) -> bool:
-    """Return whether a clone is a move between local tiers: both ends belong to the same copy."""
+    """Return whether a CLONE operation is a move between local tiers.
+
+    In such a move, the source and the target are instances of the same copy.
+    """
     return len(op.guarded) == 2 and all(guarded_copy == copy for guarded_copy, _ in op.guarded)
 
 
@@ -438,9 +444,9 @@ def reduce_capacity(ctx: StepContext, op: StorageOp) -> None:
 
 
 def restore_capacity(ctx: StepContext) -> None:
-    """Advertise the full configured capacity again.
+    """Advertise the full configured capacity again, after a device was found full.
 
-    Only a write can show that a device that was full has space now.
+    This lets new writes arrive, which are the only way to learn whether the device has space again.
     """
     for tier in tuple(ctx.state.shortfall):
         _set_shortfall(ctx, tier, 0)
@@ -467,7 +473,8 @@ def _instance_slots(ctx: StepContext, op: StorageOp) -> int:
 def _set_shortfall(ctx: StepContext, tier: Tier, short: int, keep_slots: int = 0) -> None:
     """Record that the device of `tier` lacks `short` of its configured slots.
 
-    The node keeps advertising at least `keep_slots`, so that the device is tried again.
+    The node still advertises at least `keep_slots` of capacity, so that later writes can test
+    whether the device has space again.
     """
     state, config = ctx.state, ctx.config
     other_tiers = sum([count for other, count in state.shortfall.items() if other is not tier])
