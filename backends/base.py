@@ -37,15 +37,15 @@ class StoreMissing(StoreError):
 
 
 class StoreForeign(StoreError):
-    """The path holds unrelated files, another program's database, or the store of another shard or
-    owner. Nothing was written.
+    """The path holds unrelated files, another program's database, or the metadata store of another
+    shard or directory. Nothing was written.
     """
 
     exit_code = 2
 
 
 class StoreCopied(StoreError):
-    """The metadata store is a copy, so the original may have newer state.
+    """The metadata store's files were copied from another store, which may have newer state.
 
     Run `pinfold restore`. Nothing was changed.
     """
@@ -118,7 +118,10 @@ class StoreClosed(StoreError):
 
 
 class ScanInterrupted(StoreError):
-    """The store ended a scan's snapshot in order to grow. Restart the scan."""
+    """A scan lost its snapshot, for example because the database was resized.
+
+    Restart the scan.
+    """
 
 
 class StoreFenced(StoreError):

@@ -21,7 +21,7 @@ Checksum = Callable[[Any], int]
 
 _PIECE_BYTES: Final = 2**16
 _KEEP_GIL_BYTES_MAX: Final = 2**24
-"""Buffers up to this size are hashed in pieces, so that xxhash keeps the GIL.
+"""Buffers up to this size are hashed in small pieces, so that xxhash does not release the GIL.
 
 xxhash releases the GIL for inputs above `_PIECE_BYTES`. Reacquiring it takes 5 ms in a busy process
 such as an engine, while hashing 16 MiB takes less than 1 ms.
@@ -64,7 +64,10 @@ fixed, odd, pseudorandom weights and summed modulo 2**64. The host hashes these 
 
 
 def make_dot63_weights() -> bytearray:
-    """Return the dot63 weights: one little-endian int64 per int32 word of a slot."""
+    """Return the multipliers of the GPU checksum `dot63`.
+
+    There is one little-endian int64 for each int32 word of a slot.
+    """
     weights = bytearray(shake_128(b"pinfold-dot63").digest(2 * SLOT_BYTES))
     weights[::8] = bytes([low | 1 for low in weights[::8]])
     return weights

@@ -28,7 +28,7 @@ class Streams:
         caller_streams = caller.by_device if caller is not None else {}
         self.by_device: dict[Any, Any] = {}
         for device in {tensor.device for tensor in tensors if tensor.is_cuda}:
-            # A tensor subclass can claim a device in a build without CUDA.
+            # A tensor subclass can report a CUDA device even if torch was built without CUDA.
             with suppress(AssertionError):
                 self.by_device[device] = (
                     caller_streams[device]
@@ -98,7 +98,10 @@ def unpack_tensor(flat: Any, tensor: Any) -> None:
 
 
 def split_by_parts(flat: Any, parts: Sequence[Any]) -> Iterator[tuple[Any, Any]]:
-    """Yield `(slice, part)` pairs that divide `flat` among `parts`, by size and in order."""
+    """Divide the byte tensor `flat` into consecutive views with the sizes of the tensors `parts`.
+
+    Yield `(view, tensor)` pairs, in order.
+    """
     offset = 0
     for part in parts:
         yield flat[offset : offset + part.nbytes], part
@@ -133,7 +136,7 @@ def download_blocks(blocks: Sequence[Sequence[Any]]) -> list[memoryview]:
 
 
 def scatter_blocks(sources: Iterable[Any], blocks: Iterable[Sequence[Any]]) -> None:
-    """Start copying each byte tensor into the parts of its block."""
+    """Start copying each byte tensor in `sources` into the tensors that make up its block."""
     for flat, parts in zip(sources, blocks, strict=True):
         for region, part in split_by_parts(flat, parts):
             unpack_tensor(region, part)

@@ -121,7 +121,7 @@ class ScanReport:
     foreign: tuple[str, ...] = ()
     """File names that do not belong to pinfold."""
     removed: tuple[str, ...] = ()
-    """Unpublished files of a previous process, deleted when the tier was opened."""
+    """Incomplete files left by a previous process, which were deleted when the tier was opened."""
 
 
 class ByteTier(Protocol):
@@ -199,20 +199,20 @@ class ByteTier(Protocol):
 
 
 class FolderTier(ByteTier, Protocol):
-    """A persistent tier in a folder, which may be unmounted or belong to another owner.
+    """A persistent tier in a folder, which may be unmounted or belong to another cluster or node.
 
-    While the folder's ownership marker is missing or wrong, every call raises `TierIo` or
-    `TierRefused`, and nothing is listed, declared lost or released.
+    While the folder's mark is missing or wrong, every call raises `TierIo` or `TierRefused`, and
+    nothing is listed, declared lost or released.
     """
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
-        """Require the folder's ownership marker to equal `mark` from now on.
+        """Require the folder's mark file to equal `mark` from now on.
 
-        `marked` says that the folder has had a marker before, and `used` that this owner has used
-        the folder. A missing marker is written only if the folder is new or predates markers. So
+        `marked` is true if the folder has had a mark before, and `used` if the caller has used the
+        folder before. A missing mark is written only if the folder is new or predates marks. So
         none is written if the folder was `marked` (its disk is unmounted), or if it holds copies
-        and was not `used`. Raises TierIo if the marker is missing, or TierRefused if it names
-        another owner.
+        and was not `used`. Raises TierIo if the mark is missing, or TierRefused if it names another
+        cluster, node or store.
 
         A node claims its disk once it knows its cluster. Until then, `release` should raise TierIo.
         """
@@ -227,7 +227,7 @@ class FolderTier(ByteTier, Protocol):
 
 
 def describes_same_bytes(spec: Spec, other: Spec) -> bool:
-    """Return whether two specs describe the same bytes. Their advisory fields may differ."""
+    """Return whether two specs have the same group, block sizes and checksum algorithm."""
     return spec is other or (
         spec.group == other.group and spec.sizes == other.sizes and spec.checksum == other.checksum
     )
@@ -324,9 +324,9 @@ def format_blocks(blocks: Sequence[int]) -> str:
 def split_into_runs(
     sizes: Sequence[int], blocks: Sequence[int], bytes_max: int
 ) -> Iterator[list[int]]:
-    """Split `blocks` into runs of consecutive indexes, each of at most `bytes_max` bytes.
+    """Split `blocks` into lists of consecutive indexes, each covering at most `bytes_max` bytes.
 
-    A larger block forms a run of its own.
+    A larger block gets a list of its own.
     """
     run: list[int] = []
     run_bytes = 0

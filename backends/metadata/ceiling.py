@@ -4,10 +4,11 @@ A commit completes immediately. The store only guarantees that no revision is is
 
     store = CeilingStore(LmdbStore(...), on_error=log_error)
 
-The inner store holds the meta record, whose revision is the *ceiling*: an upper bound on all issued
-revisions. It also holds which folders are marked, the purges and the tenant limits. A restore from
-nothing leaves the same state (see "Directory restart and restore" in protocol.md). So each start is
-such a restore, and a directory with persistent metadata can also start from this state.
+The wrapped store holds the meta record, whose revision is the *ceiling*: an upper bound on all
+issued revisions. It also records which data folders have marks, the purges and the tenant limits. A
+restore without a backup leaves the same state (see "Directory restart and restore" in protocol.md).
+So each start is such a restore, and a directory with persistent metadata can also start from this
+state.
 
 The directory never reveals a revision above the ceiling. A background thread writes the next
 ceiling long before the current one is reached. If that write fails, the directory continues up to
@@ -31,9 +32,9 @@ from pinfold.core.evolve import evolve
 CEILING_HEADROOM: Final = 2**18
 """The minimum distance from the current revision to a new ceiling.
 
-The first ceiling of a term is this far ahead. A later one is ahead by the number of revisions that
-the term has used, if that is more. So a long-running term can survive a long disk outage, and a
-restart skips few revisions.
+The first ceiling of a term is this far ahead. A later ceiling is ahead by the number of revisions
+that the term has used, if that is more. So a directory that has run for long can survive a long
+disk outage, while one that restarts soon skips few revisions.
 """
 
 BackgroundRunner = Callable[[Callable[[], Outcome]], "Future[Outcome]"]
@@ -82,7 +83,8 @@ class CeilingStore(MetadataStore):
         self._in_flight: _CeilingWrite | None = None
         """The ceiling write in flight, or None.
 
-        A write with an unknown outcome stays here, because the inner store must be reopened.
+        A write with an unknown outcome is never cleared, because no further write may start until
+        the wrapped store is reopened.
         """
 
     @property
@@ -91,10 +93,10 @@ class CeilingStore(MetadataStore):
 
     @property
     def term(self) -> int:
-        """The inner store's term, or the last term seen if a write had an unknown outcome.
+        """The wrapped store's term, or a cached term if a write had an unknown outcome.
 
-        The last term seen is valid only under an exclusive lock, so a store that several
-        directories share raises StoreUncertain instead.
+        The cached term is reliable only if no other directory can open the store. A store that
+        several directories share raises StoreUncertain instead.
         """
         self._poll_ceiling_write()
         if self._inner.shared or self._in_flight is None or not self._in_flight.outcome.done():

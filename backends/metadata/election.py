@@ -55,7 +55,8 @@ class Election:
         A standby publishes `lag_ms`, unless it is None. Raises StoreError.
         """
         etcd, timeout_s, standby_key = self._etcd, self._lease_s / 4, STANDBYS + self.name.encode()
-        # After an error, the observation of every lease starts over.
+        # Clear the times at which each lease was first seen. If the etcd read fails, they stay
+        # cleared, so that an etcd outage does not count toward lease expiry.
         previously_seen, self._first_seen = self._first_seen, {}
         view = etcd.read_view(CONTROL, timeout_s)
         now, leader = boot_time_s(), view[LEADER]

@@ -47,7 +47,7 @@ from pinfold.core.driver import Outcome
 from pinfold.core.effects import Write
 
 BACKPRESSURE_S: Final = 0.25
-"""The longest time that a commit waits when journal folding has fallen behind."""
+"""The longest time that a commit waits for the thread that merges the journal into the records."""
 
 
 def _encode_with_nonce(number: int) -> bytes:
@@ -207,7 +207,8 @@ class EtcdStore(MetadataStore):
         revision = self._compare_and_swap(
             [etcd.if_unchanged(TERM, view[TERM].mod_revision), *elected], TERM, term
         )
-        # Reread the head, because the previous term could commit until now.
+        # Reread the number of the last commit, because the previous leader may have committed until
+        # now.
         view = self._read_control_keys()
         self._term, self._term_revision = term, revision
         self._head, self._head_revision = view.get_int(HEAD), view[HEAD].mod_revision
@@ -217,7 +218,8 @@ class EtcdStore(MetadataStore):
     def load(self) -> dict[str, dict[Any, Any]]:
         """Return all records.
 
-        After `update_replica`, read only the latest commits and give the replica to the caller.
+        A standby that has called `update_replica` reads only the latest commits, and returns its
+        in-memory records.
         """
         if self._replica is not None:
             with suppress(ScanInterrupted):
@@ -230,7 +232,7 @@ class EtcdStore(MetadataStore):
         self._replica = None
 
     def update_replica(self) -> None:
-        """Apply new commits to a standby's in-memory replica.
+        """Apply new commits to a standby's in-memory copy of the records.
 
         After ScanInterrupted, the next call reads all records again.
         """
@@ -276,10 +278,11 @@ class EtcdStore(MetadataStore):
     def _compare_and_swap(
         self, guard: list[Operation], key: bytes, number: int, *extra_operations: Operation
     ) -> int:
-        """Set `key` under a guard that this write invalidates, and return the new revision.
+        """Set `key` if the conditions in `guard` hold, and return the new etcd revision.
 
+        The write itself makes the conditions false, so a retried request is applied at most once.
         If etcd rejects the transaction, the key is read back: an earlier attempt may have
-        succeeded, and etcd may apply the request that exceeds its quota.
+        succeeded, and etcd may apply a request although it reports its quota as exceeded.
         """
         etcd, value, unanswered = (
             self.etcd,

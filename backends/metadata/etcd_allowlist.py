@@ -44,7 +44,7 @@ class SharedAllowlist:
                 )
 
     def merge_file(self, directory: str, file: Roles) -> None:
-        """Apply the edits made to the allowlist file of `directory` since the last merge."""
+        """Apply the edits made to one directory server's allowlist file since its last merge."""
         etcd, key = self._etcd, f"k/file/{directory}/".encode()
         stored = etcd.read_view(key)[key]
 

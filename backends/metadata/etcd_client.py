@@ -37,7 +37,7 @@ RETRY_PERIOD_S: Final = 8.0
 PAGE_BYTES: Final = 500_000
 PAGE_KEYS: Final = 4_000
 SPLIT_KEYS: Final = 50_000
-"""A range with more keys than this is split by the next key byte.
+"""A key range with more keys than this is read as 256 subranges, split by the next key byte.
 
 etcd counts all keys of the range for every page, which makes large ranges slow.
 """

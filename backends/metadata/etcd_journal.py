@@ -1,11 +1,11 @@
 """The key layout of a metadata store in etcd.
 
-Commits are appended to a journal, which a background thread folds into one key per record.
+Commits are appended to a journal, which a background thread merges into one key per record.
 
     c/id        the store's identity, and the ID of the etcd cluster that it was written to
     c/term      the highest claimed term. Every write is conditional on it
     c/head      the number of the last commit, and a nonce
-    c/folded    the number of the last commit that is in r/
+    c/folded    the number of the last commit that has been merged into r/
     j/N,PART    commit N, in several parts if it is large. Valid once c/head reaches N
     r/KEY       a record. An empty value stands for a large record in x/HASH,PART
 
@@ -50,9 +50,9 @@ def _large_record_prefix(key: bytes) -> bytes:
 
 
 def encode_commit(number: int, changes: Iterable[Change]) -> list[tuple[bytes, bytes]]:
-    """Encode commit `number` as journal keys and values, one pair per part.
+    """Encode commit `number` as journal keys and values, split into pieces that etcd accepts.
 
-    The first byte of a value is 1 in the last part, and 0 otherwise.
+    The first byte of a value is 1 in the last piece, and 0 otherwise.
     """
     pieces = _split_into_pieces(add_checksum(b"%d" % number, _CHANGES.encode(tuple(changes))))
     return [
@@ -62,9 +62,9 @@ def encode_commit(number: int, changes: Iterable[Change]) -> list[tuple[bytes, b
 
 
 def read_commits(etcd: EtcdClient, view: EtcdView, after: int) -> Iterator[tuple[Change, ...]]:
-    """Yield the commits from number `after + 1` up to the head of `view`.
+    """Yield the commits from number `after + 1` up to the last one in the snapshot `view`.
 
-    Commits that have already been folded are read from etcd's history.
+    Commits that have already been merged and removed from the journal are read from etcd's history.
     """
     views = [view]
     while views[-1].get_int(FOLDED) > after:
@@ -114,9 +114,9 @@ def read_records(etcd: EtcdClient, view: EtcdView) -> Iterator[tuple[bytes, byte
 
 
 def write_records(etcd: EtcdClient, guard: Sequence[Operation], changes: Iterable[Change]) -> None:
-    """Write records under r/, in as many transactions as needed.
+    """Write records to their own etcd keys (prefix r/), in as many transactions as needed.
 
-    Raises StoreFenced if `guard` fails.
+    Raises StoreFenced if one of the transaction conditions fails.
     """
     large = {key[:-1] for key in etcd.read_view(b"x/", keys_only=True)}
     batch: list[Operation] = []
@@ -150,10 +150,10 @@ def write_records(etcd: EtcdClient, guard: Sequence[Operation], changes: Iterabl
 
 
 def fold_journal(etcd: EtcdClient, term_revision: int) -> bool:
-    """Fold the oldest journal commits into r/, and return whether more remain.
+    """Merge the oldest journal commits into the per-record keys, and return whether more remain.
 
-    A delayed request cannot overwrite a newer record, because each request is conditional on
-    c/folded, which every attempt rewrites first.
+    Each attempt first rewrites the key c/folded, and makes its requests conditional on that write.
+    So a delayed request of an earlier attempt cannot overwrite a newer record.
     """
     view, in_term = etcd.read_view(CONTROL), etcd.if_unchanged(TERM, term_revision)
     start_revision = etcd.run_transaction(

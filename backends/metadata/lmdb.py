@@ -71,7 +71,7 @@ TERM_KEY: Final = b"\0term"
 OPENS_KEY: Final = b"\0opens"
 VERSIONS_KEY: Final = b"\0versions"
 FILE_KEY: Final = b"\0file"
-"""The key that records the data file's inode number, which reveals copies of the store.
+"""The key that records the data file's inode number, to detect that the file was copied.
 
 A copied file has a different inode, and a backup records none.
 """
@@ -177,17 +177,19 @@ class LmdbStore(MetadataStore):
         if value is not None:
             return decode_identity(verify_checksum(IDENTITY_KEY, value), self._path)
         if entries == 0 and self._lock is not None and not self._lock.created_file:
-            return None  # only pinfold's lock file shows that this was to become a store
+            # The database is empty and pinfold's lock file already existed, so creation was
+            # interrupted.
+            return None
         raise StoreForeign(
             f"{self._path} holds an LMDB database that is not a pinfold store; use another folder"
         )
 
     def _commit_opening(self, *, new: bool, copied: bool) -> None:
-        """Make the durable commit that every opening for writing starts with.
+        """Make the durable commit that is required whenever the store is opened for writing.
 
-        An earlier writer may not have known whether its last commit was durable. This commit makes
-        all visible data durable before the directory acts on it. On a full disk, an existing store
-        opens for reading, and `fence` makes this commit later.
+        The previous process may have left a commit that is visible but not durable. This commit
+        makes all visible data durable before the directory acts on it. If the disk is full, an
+        existing store opens for reading, and `fence` makes this commit later.
         """
         inode = self._read_inode()
         if self.is_copy and not copied:
@@ -287,7 +289,7 @@ class LmdbStore(MetadataStore):
         if outcome is not Outcome.DONE:
             raise self.failure or StoreError(f"cannot claim the store in {self._path}")
         self._term = term
-        # Reload the journal, because the previous term could commit until now.
+        # Reload the journal, because the previous term's directory may have committed until now.
         self._journal = Journal(self._database)
 
     def close(self) -> None:
@@ -330,8 +332,8 @@ class LmdbStore(MetadataStore):
         target.parent.mkdir(parents=True, exist_ok=True)
         partial = Path(tempfile.mkdtemp(prefix=f".{target.name}.", dir=target.parent))
         try:
-            # Mark the backup explicitly, because `cp` over the original would keep the original's
-            # inode.
+            # Flag the file as a backup. The inode check alone would miss a backup that `cp` writes
+            # over the original file, which keeps its inode.
             marked = {FILE_KEY: add_checksum(FILE_KEY, b"backup")}
             self._database.copy_to(
                 partial, lambda key, value: verify_checksum(key, value) is not None, marked

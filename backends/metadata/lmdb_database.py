@@ -57,9 +57,9 @@ SCAN_ENTRIES: Final = 256
 SCAN_BYTES: Final = 1024 * 1024
 """A snapshot is read in batches of about `SCAN_ENTRIES` entries or `SCAN_BYTES` bytes of values."""
 FREE_BYTES_MIN: Final = 1024 * 1024
-"""A failed write counts as a full disk if fewer bytes than this would remain free.
+"""A failed write is attributed to a full disk if fewer bytes than this would remain free.
 
-The error code cannot tell, because a short write has none of its own.
+The error code is not enough, because LMDB reports a short write as a generic I/O error.
 """
 
 READER_TABLE_BYTES: Final = 8_192
@@ -206,7 +206,8 @@ class Database:
                 mode=0o640,
                 lib_version=LIB_VERSION,
             )
-            # Clear the slots of dead readers, which would prevent the reuse of old pages.
+            # Remove dead processes from LMDB's reader table, because they would prevent the reuse
+            # of old pages.
             self._env.reader_check()
         except (lmdb.Error, OSError) as error:
             self.close()
@@ -390,7 +391,8 @@ class Database:
         self.check()
         used = self._env.info()["last_pgno"] * self._env.stat()["psize"]
         if not self._readonly and not self._readers and 2 * used > self.map_bytes:
-            self._grow_map()  # grow now, so that growth is unlikely to interrupt the snapshot
+            # Grow the memory map now, because growing it later would interrupt the snapshot.
+            self._grow_map()
         reader = _Reader(self._begin_read_transaction())
         self._readers.append(reader)
         return reader

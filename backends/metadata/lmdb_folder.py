@@ -47,7 +47,9 @@ RESTORE_PREFIXES: Final = (".restoring", "before-")
 """Folders that `pinfold restore` creates inside the store's folder."""
 
 CLOSED_BYTES_MAX: Final = 2**31
-"""A larger data file gets no clean-close marker, because hashing it takes seconds."""
+"""The largest data file whose hash is recorded on a clean close. Hashing a larger one takes
+seconds.
+"""
 
 NO_SPACE_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))
@@ -171,8 +173,8 @@ def record_clean_close(folder: Path) -> None:
 def is_unchanged_since_close(folder: Path) -> bool:
     """Return whether the data file is byte-identical to its state at the last clean close.
 
-    A writer modifies the file when it opens the store. So if corrupt data then crashes the writer,
-    the next open verifies all pages.
+    Opening the store for writing always modifies the file. So after any crash, including one caused
+    by corrupt data, this returns False and the next open verifies all pages.
     """
     try:
         recorded = (folder / CLOSED_NAME).read_text(errors="replace")

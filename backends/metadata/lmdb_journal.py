@@ -22,7 +22,7 @@ WRITES_MIN: Final = 8
 """A commit with fewer writes goes directly to the tables if the journal is empty."""
 WRITES_MAX: Final = 4_096
 BYTES_MAX: Final = 1 << 20
-"""The size limits of the journal, which also bound the pause while it is folded into the tables."""
+"""The size limits of the journal. They also bound the time needed to merge it into the tables."""
 
 KeyValue = tuple[bytes, bytes]
 _ENTRY_PACKER: Final = Packer(tuple[tuple[bytes, bytes | None], ...])
@@ -53,7 +53,8 @@ class Journal:
     def candidate_transactions(self, batch: Batch) -> Iterator[Batch]:
         """Yield alternative transactions that each commit `batch`, the cheapest first.
 
-        On a full disk, the second may fit although the first does not.
+        One appends to the journal, and the other merges the journal into the tables. On a nearly
+        full disk, the second may fit although the first does not.
         """
         size = sum([len(key) + len(value or b"") for key, value in batch.items()])
         is_full = self._writes + len(batch) > WRITES_MAX or self._bytes + size > BYTES_MAX

@@ -60,8 +60,8 @@ class MemoryMedium:
         self.tables: Tables = {table: {} for table in tables}
         self.durable: Tables = self.tables
         self.unsynced: deque[Batch] = deque()
-        # Tables that can be modified in place, because neither another medium nor `durable` shares
-        # their dictionary.
+        # The tables that can be modified in place, because neither a copy of this simulated disk
+        # nor `durable` shares their dictionary.
         self._owned: set[str] = set(tables)
 
     def apply(self, batch: Batch) -> None:
@@ -233,7 +233,7 @@ class MemoryStore(MetadataStore):
         self._reset_handle()
 
     def rival(self) -> Self:
-        """Open a second handle on the same medium, as if this handle had lost its lock."""
+        """Open a second handle on the same simulated disk, as if this handle had lost its lock."""
         return self._make_handle(self._medium)
 
     def copy(self) -> Self:

@@ -41,9 +41,9 @@ _NO_PREFIX: Final = bytes(KEY_BYTES_MAX + 1)
 """A prefix that matches no key, because it is longer than any key."""
 
 Migration = Callable[[Plain], Plain]
-"""A function that converts a record's plain form from one version to the next.
+"""A function that converts a record from one format version to the next.
 
-Its input has lists in place of tuples.
+It receives the record as nested built-in values (`core/plain.py`), with lists in place of tuples.
 """
 
 MIGRATIONS: Final[Mapping[tuple[str, int], Migration]] = {

@@ -153,7 +153,7 @@ class SchemaValidator:
         raise StoreVersion(f"the store has an unknown table {shown!r}, created by a newer pinfold")
 
     def freeze_record(self, table: str, record: Any) -> Plain:
-        """Convert `record` to an immutable form: nested tuples, or bytes.
+        """Encode `record` in an immutable form: nested tuples, or bytes.
 
         Raises StoreUnfit.
         """
@@ -176,5 +176,5 @@ class SchemaValidator:
         return frozen
 
     def thaw_record(self, table: str, frozen: Plain) -> Any:
-        """Build a new record from the result of `freeze_record`. Raises PlainError."""
+        """Decode the result of `encode_record` into a new record. Raises PlainError."""
         return self._forms[table][1](frozen)

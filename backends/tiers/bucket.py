@@ -1,9 +1,10 @@
 """A shared store in an S3-compatible bucket, with the same file names and format as a folder.
 
-A bucket has no locks, so deletions are fenced by ordering. A deleting node writes an intent object
-and then reads the fence. A term that adopts objects writes the fence and then reads the intent. At
-least one sees the other's write, so either the deletion is skipped or the object is not adopted.
-The intent has the name of an unpublished file, so garbage collection removes a leftover intent.
+A bucket has no locks, so deletions are fenced by the order of writes and reads. Before a node
+deletes an object, it writes an *intent* object and then reads the *fence*, which holds the newest
+term. Before a new term adopts objects, it writes the fence and then reads the intents. At least one
+side sees the other's write, so either the deletion is skipped or the object is not adopted. An
+intent is named like an incomplete file, so garbage collection removes leftover intents.
 """
 
 from __future__ import annotations
@@ -44,7 +45,9 @@ class BucketStore(SharedStore):
         self._may_mark = self._was_used = False
 
     def check(self, timeout_s: float = STARTUP_TIMEOUT_S, *, write: bool = False) -> str:
-        """Test read access, and write access if `write`, and return the ownership marker."""
+        """Test read access, and write access if `write`, and return the content of the bucket's
+        mark.
+        """
 
         def probe_bucket() -> str:
             self._read_fence_term(0)
@@ -69,9 +72,9 @@ class BucketStore(SharedStore):
             ) from None
 
     def _check_open(self) -> None:
-        """Check that the store is open, and write its ownership marker if that is still pending."""
+        """Check that the store is open, and write its mark if that is still pending."""
         super()._check_open()
-        # Write the ownership marker here, because the bucket may be unreachable during `claim`.
+        # Write the mark here, because the bucket may be unreachable during `claim`.
         if self._may_mark:
             if not self._objects.marked() and (
                 self._was_used or not any(map(parse_file_name, self._objects.walk()))
@@ -87,9 +90,9 @@ class BucketStore(SharedStore):
         return self._headers(copy)
 
     def fence(self, shard: int, term: int) -> None:
-        """Block deletions by terms before `term` (see `FencedStore`).
+        """Block deletions that were ordered in terms before `term` (see `FencedStore`).
 
-        Each term has its own fence object, so a delayed write cannot lower the fence.
+        Each term writes an object of its own, so a delayed write cannot overwrite a later term's.
         """
         self._check_ownership()
         if (current := self._read_fence_term(shard)) > term:
@@ -108,19 +111,22 @@ class BucketStore(SharedStore):
         """Delete the object unless a term after `term` has fenced the store (see `FencedStore`)."""
         copy, intent = instance.copy, partial_file_name(instance.copy)
         self._pending_files.pop(copy, None)
-        # Free the staged data first, so that an outage does not keep it in memory.
+        # Free the data buffered for upload first, so that a bucket outage does not keep it in
+        # memory.
         self._objects.discard_staged(intent)
         self._check_ownership()
         if term:
             self._objects.put_object(intent)
             if term < self._read_fence_term(copy.shard):
-                return  # keep the intent, because another node may have passed this check
+                # Skip the deletion, but keep the object that announces it: another node may have
+                # passed this check and still be deleting.
+                return
         self._objects.remove(published_file_name(copy))
         self._objects.remove(intent)
         self._headers.cache_clear()
 
     def adoptable(self, copies: Sequence[CopyId]) -> Iterator[Found | None]:
-        """Yield each object's metadata, or None if it is unusable or has a deletion intent."""
+        """Yield each object's metadata, or None if it is unusable or a node may be deleting it."""
         return map_in_parallel(
             lambda copy: (
                 None

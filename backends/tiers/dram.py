@@ -29,7 +29,7 @@ from pinfold.core.ids import SLOT_BYTES, CopyId, NodeName, Runs
 from pinfold.core.requests import Payload
 
 HEADROOM: Final = 64
-"""Spare bytes before a loaded block, into which the transport writes its message header."""
+"""The number of unused bytes before loaded blocks, into which the transport writes its header."""
 
 
 KEEP_GIL_BYTES_MAX: Final = 2**18

@@ -41,7 +41,10 @@ from pinfold.core.ids import CopyId, NodeName, Reason, Tier
 
 _SINGLE_INSTANCE_TRANSFERS: Final = (StoreBlocks, VerifyInstance, ReleaseInstance, LoadBlocks)
 BATCH_RELEASES: Final = 16
-"""The maximum number of SSD releases in a batch, which share one report and one commit."""
+"""The maximum number of SSD deletions in one batch.
+
+A batch needs only one report to the directory, and one metadata commit there.
+"""
 BATCH_BYTES: Final = 32 << 20
 BATCH_TASKS: Final = 64
 """The limits of a batch of SSD writes that share one sync."""
@@ -139,7 +142,9 @@ class _Task:
     """The task's size toward the limit of an SSD batch, or 0 if it cannot be batched."""
     store: str
     blocked_count: int = 0
-    """The number of per-copy queues in which this task still waits behind an earlier task."""
+    """The number of this task's copies that an earlier task is still using. The task can start at
+    0.
+    """
     submitted_ns: int = field(factory=monotonic_ns)
     due_ns: int = 0
     is_bulk: bool = False
@@ -248,7 +253,9 @@ class ThreadedExecutor:
             for copy in task.copies:
                 queue = self._copy_queues.setdefault(copy, deque())
                 task.blocked_count += bool(queue)
-                for earlier in queue:  # priority inheritance
+                # Priority inheritance: the tasks that block this one get its deadline, if that is
+                # earlier.
+                for earlier in queue:
                     earlier.is_bulk &= task.is_bulk
                     if task.due_ns < earlier.due_ns:
                         earlier.due_ns = task.due_ns

@@ -1,9 +1,10 @@
 """Fencing of deletions in a shared store.
 
-Rebuilt metadata has no record of the deletions that were in flight, and adopts every object that it
-finds. So a new term writes its number to `fence.SHARD` before it lists the store, and nodes skip
-deletions ordered by earlier terms. A lock on the ownership marker makes the check and the deletion
-atomic. A node that stalls between the two delays the adoption; a node that crashes does not.
+A directory whose metadata was rebuilt does not know which deletions were in flight, and adopts
+every object that it finds. So a new term writes its number to the file `fence.SHARD` before it
+lists the store, and nodes skip deletions ordered by earlier terms. A lock on the store's mark makes
+that check and the deletion atomic. A node that stalls while it has the lock delays the adoption; a
+node that crashes does not.
 """
 
 from __future__ import annotations
@@ -28,10 +29,10 @@ class FencedStore(Protocol):
     """Optional fencing methods of a shared store. Both may raise TierError."""
 
     def fence(self, shard: int, term: int) -> None:
-        """Block deletions by terms before `term`.
+        """Block deletions that were ordered in terms before `term`.
 
-        Once this returns, no `release_in` of an earlier term deletes an object that the shard can
-        adopt.
+        Once this returns, no `release_in` of an earlier term deletes an object that the shard's
+        directory can adopt.
         """
 
     def release_in(self, term: int, instance: Instance) -> None:
@@ -40,7 +41,7 @@ class FencedStore(Protocol):
 
 @contextmanager
 def lock_fence(folder: Path, shard: int, lock_mode: int = fcntl.LOCK_SH) -> Iterator[int]:
-    """Lock the deletion fence and yield its term, or 0 if none is set.
+    """Lock the deletion fence, and yield the oldest term that may delete (0 if unset).
 
     The term cannot change while the lock is held. Raises TierError instead of waiting for the lock.
     """
@@ -50,7 +51,7 @@ def lock_fence(folder: Path, shard: int, lock_mode: int = fcntl.LOCK_SH) -> Iter
                 stack.enter_context((folder / MARK_NAME).open("r+b")), lock_mode | fcntl.LOCK_NB
             )
         except OSError as error:
-            # Continue without a lock if the folder is unclaimed or its file system has no locks.
+            # Continue without a lock if the folder has no mark yet or its file system has no locks.
             if error.errno not in (errno.ENOENT, errno.ENOSYS, errno.EOPNOTSUPP):
                 raise
         try:

@@ -23,7 +23,9 @@ from pinfold.backends.tier import TierCorrupt, TierError, TierFull, TierIo, Tier
 
 NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 MARK_NAME: Final = "mark"
-"""The name of the ownership marker, a one-line file that identifies the folder's owner."""
+"""The name of the mark, a one-line file that identifies the folder's cluster, and its node or
+store.
+"""
 
 IOV_MAX: Final = 512
 """The maximum number of buffers per system call. The kernel's limit is 1024."""
@@ -65,7 +67,9 @@ class Files:
     def __init__(self, directory: Path) -> None:
         self.directory = Path(directory)
         self.owner = ""
-        """The required content of the ownership marker, or "" if the folder is unclaimed."""
+        """The required content of the folder's mark, or "" if the folder has not been claimed
+        yet.
+        """
         self._open_files: dict[str, int] = {}
         self._lock: WriterLock | None = None
         self._open_files_lock = Lock()
@@ -77,7 +81,7 @@ class Files:
                     raise TierRefused(f"{self.directory} is not a directory") from None
 
     def marked(self) -> str:
-        """Return the content of the ownership marker, or "" if there is none."""
+        """Return the content of the folder's mark, or "" if there is none."""
         with translate_os_errors(f"reading the ownership marker of {self.directory}"):
             try:
                 with open(self._path_of(MARK_NAME), "rb", buffering=0) as file:
@@ -86,9 +90,10 @@ class Files:
                 return ""
 
     def put_mark(self, mark: str) -> None:
-        """Write the ownership marker atomically and durably.
+        """Write the folder's mark atomically and durably.
 
-        Of two concurrent writers the later one wins, and `vouch` reports the result to both.
+        If two processes write different marks, the later one wins, and the other's next check of
+        the mark fails.
         """
         with translate_os_errors(f"writing the ownership marker of {self.directory}"):
             fd, temp_path = tempfile.mkstemp(prefix=f"{MARK_NAME}.", dir=self.directory)
@@ -100,11 +105,11 @@ class Files:
         self.sync_directory()
 
     def vouch(self) -> None:
-        """Verify that the folder has this owner's marker, and is still the folder that was locked.
+        """Verify that the folder has the expected mark, and is still the folder that was locked.
 
         Without this check, an unmounted disk would look like an empty one. Raises TierIo if the
-        marker is missing or the folder was replaced, or TierRefused if the marker names another
-        owner.
+        mark is missing or the folder was replaced, or TierRefused if the mark names another
+        cluster, node or store.
         """
         if not self.owner:
             return
@@ -135,7 +140,8 @@ class Files:
     def _translate_lookup_errors(self, action: str, *, definite: bool = True) -> Iterator[None]:
         """Translate OS errors into tier errors.
 
-        A missing file is reported as lost only if the folder's ownership marker is valid.
+        A missing file is reported as lost only if the folder's mark is valid, because the disk may
+        just be unmounted.
         """
         try:
             with translate_os_errors(action, definite=definite):
@@ -147,7 +153,7 @@ class Files:
     def names(self) -> list[str]:
         """Return all names in the folder, sorted.
 
-        Raises TierIo or TierRefused if the ownership marker is missing or wrong.
+        Raises TierIo or TierRefused if the folder's mark is missing or wrong.
         """
         names = sorted(self.walk())
         self.vouch()
@@ -163,7 +169,8 @@ class Files:
             for entry in entries:
                 has_mark |= entry.name == MARK_NAME
                 yield entry.name
-        # Look for the marker in this same listing, because a disk may be mounted right after it.
+        # Require the mark in this same listing. A separate check could pass because a disk was
+        # mounted just after the empty mount point was listed.
         if self.owner and not has_mark:
             raise self._make_unmarked_error()
 

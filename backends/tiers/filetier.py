@@ -58,8 +58,8 @@ _NAME: Final = re.compile(r"c(\d{1,19})\.(\d{1,19})\.(\d{1,19})\.(blocks\d*|part
 def published_file_name(copy: CopyId) -> str:
     """Return the file name of a published copy: `c<shard>.<revision>.<ordinal>.blocks`.
 
-    From format version 3 on, the version is appended. Files of another version then count as
-    foreign and are kept, whereas the directory would free them as unknown copies.
+    From format version 3 on, the version is appended. Scans then ignore and keep the files of other
+    versions. Otherwise the directory would free them as unknown copies.
     """
     return f"{copy}.blocks{VERSION if VERSION > 2 else ''}"
 
@@ -70,14 +70,16 @@ def partial_file_name(copy: CopyId) -> str:
 
 
 def parse_file_name(name: str) -> tuple[CopyId, bool] | None:
-    """Parse a file name into `(copy ID, is published)`, or return None for a foreign name."""
+    """Parse a file name into `(copy ID, is published)`, or return None if it is not a copy's
+    file.
+    """
     match = _NAME.fullmatch(name)
     if match is None:
         return None
     copy = CopyId(int(match[1]), int(match[2]), int(match[3]))
     published = match[4] != "part"
     exact = published_file_name(copy) if published else partial_file_name(copy)
-    # A name with leading zeros or another format version is foreign.
+    # Treat a name with leading zeros or another format version as not belonging to this tier.
     return (copy, published) if exact == name else None
 
 

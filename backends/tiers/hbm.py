@@ -152,7 +152,8 @@ class HbmTier(VolatileTier):
                 torch.frombuffer(make_dot63_weights(), dtype=torch.int64), non_blocking=True
             )
             if on_device:
-                # Wait for the zeroing here, because other streams would not.
+                # Wait until the slab is zeroed, because the upload and download streams do not wait
+                # for this stream.
                 _cuda.current_stream(self.device).synchronize()
             make_engine = engine or (
                 (lambda: CudaCopyEngine(self.device)) if on_device else CpuCopyEngine
@@ -214,8 +215,8 @@ class HbmTier(VolatileTier):
         """Verify an instance on the device and copy it to `targets`.
 
         `targets` holds the tensors of each block, or of all blocks together. Return False if the
-        caller must read through the node instead. No guard is taken: slots that were reused
-        meanwhile fail verification.
+        caller must read through the node instead. No guard is needed: if the slots are reused
+        during the read, the checksum verification fails.
         """
         sizes, slab = stored.spec.sizes, self._slab
         expected = self._device_checksums.get((stored.instance.copy, stored.instance.slots))
@@ -235,9 +236,9 @@ class HbmTier(VolatileTier):
         return True
 
     def _compute_slot_sums(self, slots: Any) -> Any:
-        """Compute the per-slot sums of the dot63 checksum on the device.
+        """Compute the per-slot sums of the GPU checksum (`dot63`) on the device.
 
-        The slots are processed in chunks to bound temporary memory.
+        The slots are processed in batches to bound temporary memory.
         """
         words = slots.view(torch.int32).view(-1, SLOT_BYTES // 4)
         return torch.cat(
@@ -295,9 +296,9 @@ class HbmTier(VolatileTier):
             del self._newest[spec.group]
 
     def _compute_checksums(self, stored: StoredInstance) -> tuple[int, ...]:
-        """Compute an instance's checksums, and record its device checksums for `read_into`.
+        """Compute an instance's checksums, and record its GPU checksums for `read_into`.
 
-        Algorithms other than dot63 need a copy of the data on the host.
+        Only the `dot63` algorithm runs on the GPU. Any other needs a copy of the data on the host.
         """
         instance, spec = stored.instance, stored.spec
         if not spec.slots:
@@ -364,7 +365,7 @@ class HbmTier(VolatileTier):
     def _copy_pieces(
         self, direction: _Direction, pieces: Sequence[Piece], *, to_device: bool
     ) -> None:
-        """Copy `pieces` between the staging buffer and the slab, and wait for the device."""
+        """Copy byte ranges between the slab and the staging buffer, and wait for the device."""
         offset = 0
         with self._run_on_stream(direction):
             for start, end in pieces:
@@ -454,7 +455,7 @@ def _hash_block_sums(slot_sums: Any, sizes: Sequence[int]) -> tuple[int, ...]:
 
 
 def _split_for_staging(pieces: Sequence[Piece]) -> Iterator[list[Piece]]:
-    """Split `pieces` into batches that fit in the staging buffer."""
+    """Split the byte ranges `pieces` into batches that fit in the staging buffer."""
     part: list[Piece] = []
     free_bytes = STAGING_BYTES
     for first, end in pieces:

@@ -172,7 +172,8 @@ class BucketFiles(Files):
             return file.read(length)
         data = bytearray(length)
 
-        # Download in small pieces, because each thread's allocator retains its peak memory use.
+        # Stream each response in small pieces, because a thread's allocator never returns its peak
+        # memory.
         def download_range(position: int) -> None:
             end = min(position + RANGE_BYTES, length)
             for piece in self._s3.get(

@@ -1,9 +1,10 @@
-"""Run files, which pack the block files of one batch for sequential writes and a single sync.
+"""Run files: files that each contain all block files of one batch of SSD writes.
 
-A run file is a concatenation of block files, each at a multiple of 4096 bytes. Publishing a block
-file creates a hard link to the run file, named `COPY@OFFSET+LENGTH.blocks`. Removing it deletes the
-link and punches a hole. The folder listing is therefore the index, and no compaction is needed. The
-tier above still sees each block file as a separate file.
+This makes the writes sequential and needs only one sync. Each block file starts at a multiple of
+4096 bytes. Publishing a block file creates a hard link to the run file, named
+`COPY@OFFSET+LENGTH.blocks`. Removing it deletes the link and punches a hole. The folder listing is
+therefore the index, and no compaction is needed. The SSD tier still sees each block file as a
+separate file.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int6
 
 @define(frozen=True)
 class Extent:
-    """The location of a block file within a run file."""
+    """The location of a block file within the combined file of its batch (a run file)."""
 
     file: str
     offset: int
@@ -49,7 +50,7 @@ def parse_link_name(name: str) -> tuple[str, Extent] | None:
 
 @define
 class _OpenRun:
-    """The state of a run file that still has unpublished block files.
+    """The state of a batch's combined file (run file) while some block files in it are unpublished.
 
     `has_failed` records a failed sync, because a later sync could succeed although the data is not
     on disk.
@@ -67,7 +68,7 @@ class _Batch(threading.local):
 
 
 class RunFiles(Files):
-    """A `Files` implementation that packs the block files of each batch into one run file.
+    """A `Files` implementation that packs the block files of each batch into one file on disk.
 
     On a file system without hard links or hole punching, each block file remains a separate file.
     """
@@ -81,7 +82,7 @@ class RunFiles(Files):
 
     @contextmanager
     def batch_writes(self, renames: dict[str, str]) -> Iterator[None]:
-        """Put the files that this thread creates in the `with` block into one run file.
+        """Pack the files that this thread creates in the `with` block into one file on disk.
 
         Publishing is deferred to the end of the block, and `renames` collects the files to publish.
         If that final step raises, the caller must remove those files.
@@ -237,7 +238,8 @@ class RunFiles(Files):
             run.users -= 1
             if not run.users:
                 del self._runs[file]
-                with suppress(TierError):  # on failure, the next startup removes the run file
+                # Errors are harmless, because the next startup removes this temporary file.
+                with suppress(TierError):
                     super().remove(file)
 
 

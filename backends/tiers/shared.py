@@ -31,7 +31,10 @@ from pinfold.core.ids import CopyId, Tier
 
 NAMES_PER_PAGE: Final = 2_000
 SCRUB_S: Final = 2.0
-"""The time limit for starting scrub reads before each page of a listing."""
+"""How long background verification of objects may delay each page of a store listing.
+
+No further object is read after this time.
+"""
 
 
 class Misconfigured(TierIo):
@@ -64,7 +67,7 @@ class SharedStore(FileTier):
         self._scrub_queue: dict[CopyId, None] = {}
 
     def check(self, timeout_s: float = 0, *, write: bool = False) -> str:
-        """Test access and return the ownership marker.
+        """Test access to the store, and return the content of its mark.
 
         Raises Misconfigured, or TierIo if the store is unreachable.
         """
@@ -173,7 +176,8 @@ class SharedStore(FileTier):
             for index, block in enumerate(blocks)
             if not index or layout.offsets[block] != ends[index - 1]
         ]
-        # Blocks are stored in arrival order, so read each physically contiguous run separately.
+        # Blocks are stored in arrival order, so use one read for each sequence of blocks that are
+        # adjacent in the file.
         for start, stop in zip(starts, [*starts[1:], None], strict=False):
             run = blocks[start:stop]
             for block, view in zip(

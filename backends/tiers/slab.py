@@ -39,13 +39,13 @@ _MAGIC: Final = b"pinslab2"
 _HEADER: Final = struct.Struct("<8s2Q64p")
 """The slab header: magic, number of slots, index size and node name."""
 _INSTANCE_FIELDS: Final = struct.Struct("<4Q2I16s16s")
-"""The instance fields in its first row.
+"""The fields that describe an instance, stored in its first row of the shared table.
 
-In order: stamp; shard, revision and ordinal of the copy ID; number of pieces; checksum algorithm;
-group ID; manifest hash.
+In order: stamp; shard, revision and ordinal of the copy ID; number of byte ranges; checksum
+algorithm; group ID; manifest hash.
 """
 _PIECE_FIELDS: Final = struct.Struct("<4Q")
-"""The fields of a piece in each row.
+"""The fields that describe one contiguous byte range of a block, stored in each table row.
 
 In order: offset in the data area; size; the block's checksum if the block ends here, and otherwise
 `_BLOCK_CONTINUES`; the next row.
@@ -85,7 +85,7 @@ class Slab:
     """The node's or a reader's mapping of a slab. `data` holds the bytes of all slots."""
 
     def __init__(self, memory: mmap.mmap) -> None:
-        """Raises ValueError if `memory` is not a slab of this pinfold version."""
+        """Parse the header. Raises ValueError unless `memory` is a slab of this version."""
         self.memory = memory  # keeps the mapping alive
         view = memoryview(memory)
         magic, self.slots, size, name = _HEADER.unpack_from(view)
@@ -209,7 +209,8 @@ class Slab:
                 blocks.append(tuple(pieces))
                 pieces = []
         if not blocks:
-            return None  # the rows changed during this read: a larger block starts here now
+            # The node reused the rows during this read, so they describe no complete block.
+            return None
         copy = CopyId(shard, revision, ordinal)
         return SlabEntry(
             first,

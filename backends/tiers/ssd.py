@@ -107,7 +107,8 @@ class SsdTier(FileTier):
             if parsed is None:
                 continue
             copy, published = parsed
-            # One bad file must not block the others. A scan reports it later.
+            # Skip an unreadable file, so that the others are still recovered. A later scan reports
+            # it.
             with suppress(TierIo, TierRefused):
                 size = self._files.size(name)
                 if published:
@@ -151,8 +152,8 @@ class SsdTier(FileTier):
 
 
 def open_node_disk(directory: Path) -> SsdTier:
-    """Open a node's SSD tier unclaimed.
+    """Open a node's SSD tier without checking the folder's mark yet.
 
-    A node scans its disk before it learns which cluster it joins, and claims the disk afterwards.
+    A node scans its disk before it learns which cluster it joins, and calls `claim` afterwards.
     """
     return SsdTier(directory, claimed=False)

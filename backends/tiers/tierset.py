@@ -183,8 +183,8 @@ class TierSet:
                 try:
                     target.write(transfer.target, spec, run, run_checksums, data)
                 except TierError as error:
-                    # If the first piece is refused, the target may already be sealed, and this
-                    # clone must not release it.
+                    # If the target refuses the first write, it may already hold a complete
+                    # instance, which must not be released.
                     has_started = has_started or not isinstance(error, TierRefused)
                     raise _as_target_error(error) from error
                 has_started = True

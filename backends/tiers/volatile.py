@@ -43,7 +43,7 @@ class StoredInstance:
     spec: Spec
     checksums: list[int | None]
     sealed_manifest: bytes = b""
-    """The manifest hash, or b"" while unsealed."""
+    """The manifest hash, or b"" until the instance has been verified."""
 
 
 class VolatileTier:
