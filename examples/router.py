@@ -28,9 +28,9 @@ import pinfold
 from pinfold.core.ids import GroupId, Tier
 
 PIECE = 256
-"""The number of prompt characters that are hashed into one link of a chain."""
+"""The number of prompt characters per piece. The router hashes each piece to match prefixes."""
 REMEMBERED = 20_000
-"""The number of pieces tracked per engine, which is about what fits in its cache."""
+"""The number of prompt pieces remembered per engine, which is about what fits in its cache."""
 AWAY_S = 5.0
 """How long an engine is ranked last after it has failed."""
 ANSWER_S = 600.0
@@ -48,7 +48,9 @@ class Engine:
         self.away_until = 0.0
 
     def note(self, pieces: list[GroupId]) -> None:
-        """Mark the pieces as recently used, and forget the oldest ones beyond `REMEMBERED`."""
+        """Mark these prompt pieces as recently used, and forget the oldest beyond the per-engine
+        limit.
+        """
         for piece in pieces:
             self.seen[piece] = None
             self.seen.move_to_end(piece)
@@ -57,7 +59,9 @@ class Engine:
 
 
 def pieces_of(request: dict[str, Any]) -> list[GroupId]:
-    """Hash a request's prompt into a chain, in which each ID covers a piece and all before it."""
+    """Split a request's prompt into pieces, and return a hash of the prefix that ends at each
+    piece.
+    """
     text = json.dumps(request.get("messages") or request.get("prompt") or "", ensure_ascii=False)
     chain, digest = [], request.get("model", "").encode()
     for start in range(0, len(text) - PIECE + 1, PIECE):
@@ -137,8 +141,8 @@ class Handler(BaseHTTPRequestHandler):
     def _prefilled(self, request: dict[str, Any], pieces: list[GroupId]) -> bytes | None:
         """Run the prefill, and return the request body for the decode engine.
 
-        Its parameters make the decode engine wait for the chunks. Return None if every prefill
-        engine fails.
+        The body's `kv_transfer_params` make the decode engine wait until the prompt's KV is in
+        pinfold. Return None if every prefill engine fails.
         """
         dropped = "stream", "stream_options", "max_completion_tokens", "min_tokens", "n"
         prefill_request = {name: value for name, value in request.items() if name not in dropped}

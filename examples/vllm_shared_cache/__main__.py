@@ -35,7 +35,9 @@ ROOM_ON_A_CPU = {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_CPU_OMP_THREADS_BIND": "no
 """On a CPU, each engine gets 1 GiB of KV cache and is not bound to cores."""
 LOCAL_ONLY = {"VLLM_NO_USAGE_STATS": "1", "VLLM_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
 ON_A_CPU = ["--enforce-eager", "--dtype", "float32"]
-"""On a CPU, compilation takes longer than the whole demo, and many CPUs lack bfloat16."""
+"""vLLM flags for a CPU: skip compilation, which would take longer than the whole demo, and use
+float32, because many CPUs lack bfloat16.
+"""
 SMALL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
 
