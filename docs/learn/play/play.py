@@ -26,7 +26,9 @@ WORLDS = {
     "pipelined_commits": ["speaks_before_the_commit"],
     "move": ["two_owners", "moves_ignore_pins"],
 }
-"""The worlds that the page offers, each with mutants that cause a violation within a few steps."""
+"""The model checker worlds that the page offers, each with injectable bugs (mutants) that violate
+an invariant within a few steps.
+"""
 
 
 def worlds() -> str:
@@ -70,8 +72,11 @@ def _load_world_file(name: str) -> Any:
 
 @lru_cache(maxsize=4)
 def _build_world(name: str, fault: str) -> World:
-    """Build one world per fault, because a world caches the steps of its state machines."""
-    # A state is valid only in the World object that produced it, which may have been evicted.
+    """Build a separate world for each injected bug, because a world caches its state
+    transitions.
+    """
+    # Clear the cached states. Each is valid only in the `World` object that produced it, and the
+    # LRU cache may have dropped that object.
     _state_after.cache_clear()
     return World(_load_world_file(name))
 
