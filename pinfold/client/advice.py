@@ -19,7 +19,10 @@ from pinfold.core.prng import splitmix64
 
 Place = tuple[str, Tier]
 Stored = Mapping[GroupId, Place | frozenset[Place]]
-"""The node (`NODE` or `CELL/NODE`) and tier of each cached group, or a set of them."""
+"""Maps each cached group to its location, a (node, tier) pair, or to a set of locations.
+
+A node is written as `NODE` or `CELL/NODE`.
+"""
 
 
 @define(frozen=True)
@@ -100,7 +103,11 @@ POLICIES: Final[dict[str, Order]] = {
     "power_of_two": lambda found: found.wait_ms,
     "round_robin": lambda found: 0.0,
 }
-"""Sort keys by policy name. The smallest wins, and ties rotate."""
+"""The sort key of each routing policy, by name.
+
+The inference worker with the smallest key is chosen. Workers with equal keys are chosen in
+rotation.
+"""
 
 
 def group_locations(located: Located) -> Stored:

@@ -70,7 +70,8 @@ async def _await_shielded(
 ) -> T:
     """Await `future`, and delay the task's cancellation until `future` has finished.
 
-    The caller's buffers are in use until then. `on_cancel` is called if the task is canceled.
+    The delay is needed because the operation behind `future` uses the caller's buffers until it
+    finishes. `on_cancel` is called if the task is canceled.
     """
     try:
         return await asyncio.shield(future)
@@ -85,9 +86,11 @@ async def _await_shielded(
 
 
 async def _run_in_thread(function: Callable[[], T]) -> T:
-    """Run a function that reads or writes the caller's buffers in a worker thread.
+    """Run `function`, which reads or writes the caller's buffers, in a thread of the default
+    executor.
 
-    The copied context carries the caller's CUDA streams.
+    The context variables are copied to that thread, so that `function` uses the caller's CUDA
+    streams.
     """
     function = partial(copy_context().run, function)
     return await _await_shielded(asyncio.get_running_loop().run_in_executor(None, function))

@@ -33,10 +33,11 @@ def _import_tensors() -> Any:
 
 
 class Block:
-    """One of the caller's blocks.
+    """A block in the caller's memory.
 
-    Its bytes are those of its `parts` in order, each in C order. `view` is the caller's own memory
-    if that is already contiguous host memory, and otherwise None.
+    `parts` are the buffers, arrays or tensors that make up the block, such as K and V. The block's
+    bytes are their bytes concatenated, each in C order. `view` is a zero-copy view if the block is
+    contiguous host memory, and otherwise None.
     """
 
     def __init__(self, given: Any, index: int) -> None:
@@ -77,7 +78,8 @@ class Block:
     ) -> None:
         """Raise ValueError if this block's dtype or shape contradicts `layout`.
 
-        `block_count` is the number of blocks if this one buffer holds them all, and otherwise 0.
+        If this one buffer is meant for all blocks of a group, `block_count` is their number.
+        Otherwise it is 0.
         """
         shape, expected = self.shape, layout.shape
         if self.dtype == RAW_DTYPE and not (
@@ -160,8 +162,8 @@ def to_host_buffers(blocks: Sequence[Any], layout: Layout) -> tuple[Buffer, ...]
 class ReadTarget:
     """The destination of a read: one buffer for all blocks, or a list with one per block.
 
-    Strided and device memory is filled from staging memory, after verification. A `ReadTarget` must
-    be created in the caller's thread.
+    For a strided or GPU destination, the data is first verified in a temporary host buffer (staging
+    memory), and then copied. A `ReadTarget` must be created in the caller's thread.
     """
 
     def __init__(self, given: Any, layout: Layout | None, blocks: int = 1) -> None:
@@ -183,8 +185,10 @@ class ReadTarget:
         staged_parts = [part for block in self._staged_tensors for part in block.parts]
         self.streams: Any = _import_tensors().Streams(staged_parts) if staged_parts else None
         self.is_staged = bool(staged_parts)
-        """Whether results omit `data`, because views of the staging memory would prevent its
-        reuse.
+        """Whether the read fills tensors through staging memory.
+
+        The read's result then has no `data` views, because they would prevent the reuse of the
+        staging memory.
         """
         self.is_on_device = not all(part.is_cpu for part in staged_parts)
         self._staged: dict[Block, Any] = {}
@@ -212,9 +216,10 @@ class ReadTarget:
         return f"the group has {total} bytes, but the buffer has {whole.size}"
 
     def copy_blocks(self, blocks: Sequence[Sequence[Buffer]]) -> tuple[memoryview, ...]:
-        """Copy blocks, each given in pieces, to the target or its staging memory.
+        """Copy `blocks` to the caller's buffers or to their staging memory, and return views of the
+        written bytes.
 
-        Return views of the copies.
+        Each block is given as a list of consecutive byte ranges.
         """
         sizes = [sum(map(len, pieces)) for pieces in blocks]
         if self._staged_tensors:

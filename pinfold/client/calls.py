@@ -51,9 +51,12 @@ T = TypeVar("T")
 Group = Key | GroupId | bytes
 """A group's key, or its 16-byte ID."""
 CLIENT_PLACEHOLDER = Peer("")
-"""A placeholder that the client state machine replaces with its own address."""
+"""A placeholder for the client address in a query. The client state machine fills in its own."""
 KEY_LISTENERS: list[Callable[[GroupId, Key], None]] = []
-"""Callbacks of the open connections that choose a cell by fields of the cache key."""
+"""Callbacks that receive every cache key that is converted to a group ID.
+
+A connection registers one if it needs the key's model or layers to choose a cell.
+"""
 
 
 class AskEveryCell(Ask):
@@ -167,7 +170,8 @@ def make_get_request(
 ) -> Request[GotGroup]:
     """Build a read request.
 
-    Raises TypeError unless `near` is a string, because the state machine groups lookups by it.
+    Raises TypeError unless `near` is a string, because the client state machine batches lookups
+    that have the same `near`.
     """
     if not isinstance(near, str):
         raise TypeError(f"`near` must be the name of one node, got {near!r}")
@@ -229,7 +233,10 @@ def make_get_into_request(group: Group, buffer: Any, near: str) -> Request[GotGr
 
 
 def make_read_request(route: answers.Route, blocks: Sequence[int]) -> Request[GotGroup]:
-    """Build a request to read by a pinned route. Raises TypeError unless `route` is a `Route`."""
+    """Build a request that reads a pinned copy through its `route`.
+
+    Raises TypeError unless `route` is a `Route`.
+    """
     if not isinstance(route, answers.Route):
         raise TypeError(f"expected the `route` of a pin result, got {route!r}")
     return Request(ReadRoute(route, tuple(map(index, blocks))), verify_checksums, reads_data=True)
@@ -250,7 +257,8 @@ def verify_checksums(value: Any) -> GotGroup:
     algorithm that is not available here.
     """
     got = _expect_type(GotGroup)(value)
-    sums = compute_checksums(got.checksum, got.data) if got.data else ()  # payloads may be omitted
+    # A read may return no block data.
+    sums = compute_checksums(got.checksum, got.data) if got.data else ()
     for block, actual, expected in zip(got.blocks, sums, got.checksums, strict=False):
         if actual != expected:
             detail = f"checksum mismatch in block {block} of {got.route.copy} from {got.route.node}"

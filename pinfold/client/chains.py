@@ -105,7 +105,11 @@ def make_put_requests(
     parents: Sequence[Group | None] | None,
     **options: Any,
 ) -> list[Request[PutDone]]:
-    """Build one put request per group. A group without a parent is placed with the previous one."""
+    """Build one put request per group.
+
+    A group without a parent is placed on the same node as the previous group in `groups`, if
+    possible.
+    """
     groups = list(groups)
     if parents is not None and len(parents) != len(groups):
         raise ValueError(f"{len(groups)} groups need as many parents, got {len(parents)}")

@@ -51,12 +51,17 @@ from pinfold.transport.keys import KeyPair, make_client_identity, public_key_of
 
 T = TypeVar("T")
 CLOSE_MS: Final = 2_000
-"""Time allowed for releasing holds on close. Session lease expiry releases the rest."""
+"""How long `close` waits for the release of the session's holds.
+
+Any holds that remain are released when the session's lease expires.
+"""
 GENERATED_FIELDS: Final = ("client", "directories", "boot")
 CONNECTION_SETTINGS: Final = [
     name for name in attrs.fields_dict(ClientSettings) if name != "endpoints"
 ]
-"""The settings that configure the connection itself instead of its state machine."""
+"""The settings that are handled by the connection object, and not passed to the client state
+machine.
+"""
 SETTING_KEYS: Final = {
     key.field: key for key in SCHEMA["client"].values() if key.name != "degradation"
 }
@@ -217,9 +222,10 @@ class ConnectionBase:
         self._local_reader = (
             CellLocalReader(loop.router) if isinstance(loop, CellLoop) else LocalReader(loop)
         )
-        # Starts no thread until first use.
+        # The executor starts its threads only when it is first used.
         self._copy_workers = ThreadPoolExecutor(2, "pinfold-fill")
-        # A named session outlives this connection. A private one ends with it.
+        # A session with a name stays open after this connection closes. A session without a name is
+        # closed with the connection.
         self._ends_session = not loop.config.session_name
         self._finalizer = weakref.finalize(
             self, loop.close, end_session=self._ends_session, timeout_ms=CLOSE_MS
@@ -232,7 +238,7 @@ class ConnectionBase:
 
     @property
     def found_holds(self) -> tuple[answers.HoldLine, ...]:
-        """Holds that the named session already had when it was opened.
+        """Holds that already existed under this client's `session_name` when it opened its session.
 
         They may come from a previous process, and this client should release them. The first
         command opens the session; `release_request("")` opens it without other effects.
@@ -241,8 +247,9 @@ class ConnectionBase:
 
     @property
     def lost_holds(self) -> tuple[HoldId, ...]:
-        """Holds that the directory has ended because their data or session was lost, oldest
-        first.
+        """Holds that the directory has ended, oldest first.
+
+        The directory ends a hold if the held data or the session was lost.
         """
         return self._loop.collect_state(lambda state: state.lost_holds)
 
@@ -261,9 +268,9 @@ class ConnectionBase:
 
     @property
     def cells(self) -> dict[str, bool]:
-        """Each cell's name, and whether it responded to the latest probe.
+        """Each cell's name, and whether the cell responded to the latest probe.
 
-        Empty without a cell list.
+        Empty if the connection was created without a cell list.
         """
         cells = self._loop.router.cells if isinstance(self._loop, CellLoop) else {}
         return {name: not cell.unresponsive for name, cell in cells.items()}
@@ -355,8 +362,8 @@ class Connection(ConnectionBase):
     def close(self, *, timeout_ms: int = CLOSE_MS) -> None:
         """End the session, release its holds and stop the I/O thread.
 
-        A named session stays open, and only its pending releases are sent. Calls in flight fail.
-        Idempotent.
+        If the connection has a `session_name`, the session stays open, and only releases that were
+        already requested are sent. Calls in flight fail. Idempotent.
         """
         self._close(timeout_ms)
 
@@ -406,7 +413,7 @@ class Connection(ConnectionBase):
                 try:
                     results.append(self._loop.wait(answer, timeout_ms))
                 except CallFailed as failed:
-                    # The traceback would keep the caller's buffers alive.
+                    # Drop the traceback, because its frames would keep the caller's buffers alive.
                     results.append(failed.with_traceback(None))
         except BaseException:
             for answer in pending[len(results) :]:
@@ -444,7 +451,7 @@ class Connection(ConnectionBase):
         chain. `priority`, `recompute_cost` and `ttl_ms` are inputs to the eviction policy
         (`directory.eviction`). `sequence` and `block_ids` are labels. `checksum` names the
         algorithm; the default is the fastest one installed. With `copies`, the call returns when
-        that many nodes hold the group.
+        that many nodes store the group.
 
         Do not modify the buffers until the call returns. Raises ValueError if they do not match the
         key.
@@ -589,9 +596,9 @@ class Connection(ConnectionBase):
     def find_prefix(self, chain: Sequence[Group], *, request: str = "", timeout_ms: int = 0) -> int:
         """Return how many chunks from the start of a prompt's chain are cached.
 
-        The lookup refreshes the whole chain. Call it once per request, and include the chunks that
-        the engine has in its own cache. With `request`, the cached chunks stay pinned until
-        `release_request`.
+        The lookup counts as an access to the whole chain, which delays its eviction. Call it once
+        per request, and include the chunks that the engine has in its own cache. With `request`,
+        the cached chunks stay pinned until `release_request`.
         """
         return chains.prefix_length(
             self.locate_chain(chain, request=request, timeout_ms=timeout_ms)
@@ -803,9 +810,9 @@ class Connection(ConnectionBase):
         return self._loop.fileno()
 
     def ended(self) -> list[Future[Any]]:
-        """Return the futures that completed since the previous call.
+        """Return the futures of `submit_*` calls that completed since `ended` was last called.
 
-        Tracking starts with the first call of `fileno`.
+        Completions are tracked only after the first call of `fileno`.
         """
         return self._loop.take_completed()
 
@@ -1016,7 +1023,7 @@ class Connection(ConnectionBase):
         return self._run_request(calls.make_await_request("gone", group=group), timeout_ms)
 
     def await_drained(self, node: str, *, timeout_ms: int = 0) -> answers.Awaited:
-        """Wait until a draining node holds no copies."""
+        """Wait until a draining node has no copies left."""
         return self._run_request(calls.make_await_request("drained", node=node), timeout_ms)
 
     def await_purged(self, purge: str, *, timeout_ms: int = 0) -> answers.Awaited:
@@ -1078,6 +1085,7 @@ class Connection(ConnectionBase):
     def explain(self, body: commands.Body, *, timeout_ms: int = 0) -> answers.Explained:
         """Dry-run a command: report whether it would be refused.
 
-        A refusal names the failed check, the transition and the holder.
+        A refusal names the state transition, its failed precondition, and the session whose hold
+        blocks it, if any.
         """
         return self._run_request(calls.make_explain_request(body), timeout_ms)

@@ -31,7 +31,8 @@ class LocalDevice:
 def choose_checksum(device: LocalDevice | None, group: GroupId, tier: Tier) -> str:
     """Choose the checksum algorithm of a put.
 
-    A stored group keeps its algorithm, so that putting the same bytes again succeeds in any tier.
+    If the in-process HBM tier already stores the group, its algorithm is reused. Otherwise a second
+    put of the same bytes to another tier would have different checksums and fail.
     """
     if device is None:
         return fastest_checksum_name()
@@ -43,9 +44,10 @@ def choose_checksum(device: LocalDevice | None, group: GroupId, tier: Tier) -> s
 def prepare_payload(
     device: LocalDevice | None, blocks: Sequence[Any], layout: Layout, checksum: str
 ) -> tuple[tuple[Any, ...], tuple[int, ...]]:
-    """Return the data and checksums of a write.
+    """Return the block data and the checksums for a put.
 
-    Tensors stay on the tier's device if the device can compute `checksum`.
+    Tensors are not copied to the host if they are on the HBM tier's GPU and that GPU can compute
+    `checksum`.
     """
     if device is not None and checksum == DEVICE_CHECKSUM:
         blocks = list(blocks)

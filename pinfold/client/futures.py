@@ -10,18 +10,22 @@ from pinfold.loops.future import CallFuture
 
 
 class BufferFuture(CallFuture):
-    """A future that fills the caller's buffer in a worker thread.
+    """A future that fills the caller's buffer in a background thread.
 
-    A busy device therefore blocks neither the caller nor the connection's thread.
+    A copy that waits for a busy GPU therefore blocks neither the caller nor the connection's I/O
+    thread.
     """
 
     def __init__(self, workers: Executor) -> None:
         self._pending: list[CallFuture] = []
-        pending = self._pending  # capturing `self` would keep the caller's buffer alive in a cycle
+        # The callback below captures this list and not `self`, to avoid a reference cycle that
+        # would keep the caller's buffer alive.
+        pending = self._pending
 
         def cancel_pending() -> None:
             for answer in pending:
-                # On a finished call, `cancel` would block until the copy ends.
+                # Skip a finished call, because its `cancel` would block until the data has been
+                # copied to the caller's buffer.
                 if not answer.done():
                     answer.cancel()
 
@@ -29,16 +33,20 @@ class BufferFuture(CallFuture):
         self._workers = workers
 
     def chain_to(self, answer: CallFuture) -> None:
-        """Complete with the result of `answer`. Retrieving that result fills the buffer."""
+        """Complete this future with the result of the remote read `answer`.
+
+        `answer.result` copies the data to the caller's buffer, so it runs in a background thread.
+        """
         self._pending.append(answer)
         if self._cancel_requested:
             answer.cancel()
         answer.add_done_callback(lambda done: self.submit_read(done.result))
 
     def submit_read(self, read: Callable[[], Any]) -> None:
-        """Run `read` in a worker thread, and complete with its result.
+        """Run `read` in a background thread, and complete this future with its result.
 
-        A result of None means that `read` has called `chain_to` instead.
+        If `read` returns None, it has started a remote read with `chain_to`, which completes this
+        future later.
         """
         try:
             self._workers.submit(self._run_read, read)

@@ -45,8 +45,9 @@ class Loop(ClientLoop):
 
     def __init__(self, config: ClientConfig, make_wire: Callable[[], LoopWire]) -> None:
         self._init_state(config)
-        # Not passed as a thread argument: a thread keeps its arguments alive, and this one may
-        # refer to the connection that owns the loop.
+        # Store `make_wire` here instead of passing it to the thread. A thread keeps its arguments
+        # alive, and `make_wire` may refer to the connection, which could then never be
+        # garbage-collected.
         self._make_wire: Callable[[], LoopWire] | None = make_wire
         started = threading.Event()
         self._thread = threading.Thread(
@@ -81,8 +82,8 @@ class Loop(ClientLoop):
         *,
         closing: bool = False,
     ) -> list[CallFuture]:
-        # Check before taking any lock: in a forked child, a thread that no longer exists may hold
-        # it.
+        # Detect a fork before taking any lock. In a forked child, a lock may still be held by a
+        # thread that exists only in the parent.
         if os.getpid() != self._process:
             raise ConnectionEnded(
                 "a connection cannot be used after a fork: create a new one in the child"
@@ -100,15 +101,18 @@ class Loop(ClientLoop):
         return getattr(self._wire, "device", None)
 
     def track_completion(self, answer: CallFuture) -> CallFuture:
-        """Report `answer` through `take_completed` when it is done, if `fileno` has been called."""
+        """Make `take_completed` return `answer` once it is done.
+
+        Does nothing unless `fileno` has been called.
+        """
         if self._completion_fd >= 0:
             answer.add_done_callback(self._signal_completion)
         return answer
 
     def fileno(self) -> int:
-        """Return a descriptor that is readable when `take_completed` has results.
+        """Return a file descriptor that is readable when `take_completed` has results.
 
-        Tracking starts with the first call.
+        Completed calls are tracked only after the first call of this method.
         """
         if self._completion_fd < 0:
             self._completion_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
@@ -139,12 +143,12 @@ class Loop(ClientLoop):
         try:
             with suppress(TimeoutError):
                 return answer.result(((timeout_ms or self.config.timeout_ms) + GRACE_MS) / 1000)
-            # The clock also advances while the process is suspended (SIGSTOP, a debugger), so give
-            # the I/O thread time to run afterward.
+            # The timeout may have passed while the whole process was suspended (SIGSTOP, a
+            # debugger). Wait once more, so that the I/O thread has time to run.
             return answer.result(GRACE_MS / 1000)
         except BaseException as error:
             is_overdue = not answer.done() and isinstance(error, TimeoutError)
-            self.abandon_call(answer)  # even if the response has just arrived
+            self.abandon_call(answer)  # also releases the holds of a response that has just arrived
             if is_overdue:
                 raise WorldError(
                     "the connection's thread is not responding", definite=False
@@ -205,7 +209,8 @@ _loops: Final[weakref.WeakSet[Loop]] = weakref.WeakSet()
 def _after_fork_in_child() -> None:
     """Drop inherited shared memory and devices in a forked child.
 
-    The child would never learn that a node has exited, and would keep its memory mapped.
+    The child has no I/O thread, so it would not notice a node's exit, and would keep that node's
+    memory mapped forever.
     """
     for loop in _loops:
         wire: Any = loop._wire

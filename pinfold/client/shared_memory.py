@@ -1,9 +1,9 @@
 """Reads from the shared memory of a node on this host, in the caller's thread, without messages.
 
 Such a read has the same guarantee as any read by a cached route (specs/failure_model.md): it
-returns nothing older than this connection has seen. A copy is therefore used only if it is no older
-than the last one that the connection knows of, and than the connection's last move or eviction of
-the group. Reads are reported to the node later, or it would treat the hottest groups as cold.
+returns nothing older than this connection has seen. A copy is therefore skipped if the connection
+knows of a newer copy, or has moved or evicted the group since the copy was made. The client reports
+these reads to the node later, because the node would otherwise treat the hottest groups as cold.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from pinfold.transport.buffers import BUFFER_POOL, POOLED_BYTES_MIN, copy_blocks
 
 T = TypeVar("T")
 BlockPieces = list[list[memoryview]]
-"""The pieces of each block, as views of the node's memory."""
+"""For each block, the views of the contiguous ranges of shared memory that store it."""
 BlockReader = Callable[[BlockPieces], tuple[Buffer, ...] | None]
 
 
@@ -124,7 +124,7 @@ def _open_slabs(shared: Mapping[str, mmap]) -> tuple[tuple[Peer, Slab], ...]:
     for address, memory in shared.items():
         try:
             slabs.append((Peer(address), Slab(memory)))
-        except ValueError:  # another version's layout: read through the transport
+        except ValueError:  # the node's memory format is of another version, so use the transport
             continue
     return tuple(slabs)
 
@@ -156,10 +156,10 @@ def _view_blocks(blocks: BlockPieces) -> tuple[Buffer, ...]:
 def _read_entry(
     slab: Slab, address: Peer, entry: SlabEntry, op: GetGroup, read_blocks: BlockReader
 ) -> GotGroup | None:
-    """Read and verify the requested blocks of a slab entry.
+    """Read and verify the requested blocks of one copy in a node's shared memory.
 
-    Return None if the memory was reclaimed during the read or a checksum does not match. The read
-    then goes to the node, which checks the copy.
+    Return None if the memory was reclaimed during the read or a checksum does not match. The caller
+    then sends a normal read to the node, which checks the copy for corruption.
     """
     count = len(entry.blocks)
     blocks = op.blocks or tuple(range(count))

@@ -1,7 +1,7 @@
-"""Binds an asyncio call to the CUDA streams that are current when it is made.
+"""Binds an asyncio call to the CUDA streams that are current when the call is made.
 
-A coroutine's body starts later, possibly after `with torch.cuda.stream(...)` has ended, and it
-copies in worker threads.
+The streams must be captured at once, because a coroutine's body starts later, possibly after
+`with torch.cuda.stream(...)` has ended, and because the tensors are copied in other threads.
 """
 
 from __future__ import annotations
@@ -46,8 +46,8 @@ def bind_caller_streams(method: F) -> F:
     if sys.version_info >= (3, 12):
         inspect.markcoroutinefunction(capture_streams)
     else:
-        # Python 3.11 has no marker. `inspect` reads this flag, which does not change how the
-        # function runs.
+        # Python 3.11 lacks `markcoroutinefunction`. Set the code flag that `inspect` uses to
+        # recognize a coroutine function. The flag does not change how the function runs.
         capture_streams.__code__ = capture_streams.__code__.replace(
             co_flags=capture_streams.__code__.co_flags | inspect.CO_COROUTINE
         )

@@ -113,7 +113,8 @@ class Writer:
         for answer in self._in_flight:
             answer.cancel()
         futures.wait(self._in_flight, CANCEL_S)
-        with suppress(CallFailed, ConnectionEnded):  # the write then ends at its deadline
+        # If the abort fails, the write expires at its deadline.
+        with suppress(CallFailed, ConnectionEnded):
             for hold in granted_holds(self._begun):
                 self._submit(Do(Unpin(hold)))
             if isinstance(self._begun, answers.Created):

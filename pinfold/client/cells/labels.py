@@ -1,4 +1,5 @@
-"""Adds cell labels to results, and strips them from operations.
+"""Adds the cell's name (a label) to the IDs and node names in results, and strips it from
+operations.
 
 Labels are needed because different cells issue equal IDs and node names.
 """
@@ -16,7 +17,9 @@ from pinfold.core.ids import NO_COPY, CopyId, HoldId, in_cell
 
 NODE_FIELDS: Final = frozenset({"node", "nodes", "target", "near"})
 SKIPPED_FIELDS: Final = frozenset({"data", "spec", "checksums", "blocks", "counters", "missing"})
-"""Large fields that contain no ID or node name."""
+"""Fields that are skipped when adding or removing cell names, because they are large and contain no
+ID or node name.
+"""
 
 
 @cache
@@ -46,7 +49,10 @@ def _rewrite_fields(value: Any, change: Callable[[str, Any], Any], field: str = 
 
 
 def add_cell_labels(value: Any, cell: str, addresses: set[str]) -> Any:
-    """Label the IDs and node names in a result, and add its node addresses to `addresses`."""
+    """Return the result `value` with the name of `cell` added to its IDs and node names.
+
+    Node addresses found in `value` are added to `addresses`.
+    """
 
     def label_value(field: str, part: Any) -> Any:
         if not isinstance(part, str):
@@ -74,9 +80,10 @@ def near_node_in_cell(cell: str, near: str, home: str) -> str:
 
 
 def strip_cell_labels(op: Any, cell: str = "", home: str = "") -> tuple[Any, set[str]]:
-    """Return the operation as `cell` receives it, and the cells that its labels name.
+    """Return `op` without cell names in its IDs and node names, and the set of the removed cell
+    names.
 
-    An ID without a label contributes "".
+    The set contains "" if some ID had no cell name.
     """
     named_cells = set[str]()
 

@@ -36,7 +36,8 @@ MAINTENANCE_MS: Final = 250
 class CellLoop(Loop):
     """A loop that forwards each operation to the loops of the cells involved.
 
-    `open_loop` connects to one cell. The inherited state machine is never stepped.
+    `open_loop` connects to one cell. Each cell's loop has its own client state machine, so the one
+    inherited from `Loop` is unused.
     """
 
     def __init__(
@@ -52,7 +53,11 @@ class CellLoop(Loop):
         self._ready = SimpleQueue[CellCall | None]()
         self._cells_lock = threading.RLock()
         self._removed: dict[Cell, int] = {}
-        """Removed cells, each with the time until which it stays open for calls in flight."""
+        """Cells that were removed from the cell list, each with the time at which its connection is
+        closed.
+
+        The delay lets calls in flight finish.
+        """
         self._probes: dict[Cell, CallFuture] = {}
         self._last_error = ""
         self.set_cells(entries)
@@ -125,7 +130,8 @@ class CellLoop(Loop):
             or not isinstance(cast(Any, timeout_ms), int)
             or timeout_ms < 0
         ):
-            # Any cell's loop reports the misuse with the usual error.
+            # The call has an invalid timeout or comes from a forked child. Pass it to any cell's
+            # loop, which reports the usual error.
             return next(iter(self.router.cells.values())).loop.submit_all(ops, timeout_ms)
         self._check_open(closing)
         deadline_ms = clock_ms() + (timeout_ms or self.config.timeout_ms)

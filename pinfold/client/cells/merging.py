@@ -15,7 +15,10 @@ from pinfold.core.ids import HoldId
 
 @define
 class SpanningPins(answers.PrefixPinned):
-    """Pins in several cells, whose IDs are not consecutive."""
+    """The result of pinning a prefix that spans several cells.
+
+    The hold IDs are listed explicitly, because they are not consecutive as in a single cell.
+    """
 
     listed: tuple[HoldId, ...] = ()
 
@@ -68,10 +71,10 @@ def merge_status(cells: Mapping[str, answers.StatusReport | None]) -> FleetStatu
 
 
 def merge_pages(pages: Sequence[answers.Listed], limit: int) -> answers.Listed:
-    """Merge one listing page from each cell.
+    """Merge one page of `list_groups` from each cell into a single page.
 
-    The merged page ends at the earliest point after which any cell has more groups. It exceeds
-    `limit` only to keep the lines of one group together.
+    If a cell has more pages, the merged page ends no later than that cell's last group, so that
+    paging skips no group. The page exceeds `limit` only to include all entries of its last group.
     """
     lines = sorted((line for each in pages for line in each.groups), key=lambda line: line.group)
     ends = [each.last for each in pages if each.more] + (
@@ -82,9 +85,10 @@ def merge_pages(pages: Sequence[answers.Listed], limit: int) -> answers.Listed:
 
 
 def merge_evictions(responses: Sequence[Any]) -> Any:
-    """Return the most significant of the cells' responses to an `Evict`.
+    """Choose which of the cells' responses to an `Evict` is returned to the caller.
 
-    A cell that keeps the group outweighs one that evicts it, which outweighs one that lacks it.
+    Prefer a cell that still keeps the group, then a cell that evicts it, and last a cell that does
+    not have it.
     """
 
     def answer_priority(answer: Any) -> int:

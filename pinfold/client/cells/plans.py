@@ -1,7 +1,7 @@
 """Plans that run each operation across cells.
 
-A plan is a generator that does no I/O: it yields one step per cell, and receives each step's
-outcome.
+A plan is a generator that does no I/O. It yields a dict with the request (step) to send to each
+cell, and receives a dict with each cell's outcome.
 """
 
 from __future__ import annotations
@@ -42,7 +42,9 @@ T = TypeVar("T")
 Plan = Generator[dict[Cell, Any], dict[Cell, Any], T]
 CellOutcome = Done | CallFailed
 TRY_OTHER_CELL_REASONS: Final = UNREACHABLE_REASONS | UNREADABLE_REASONS | {"Degraded"}
-"""Refusals after which another cell may have the group."""
+"""Refusal reasons after which the operation is retried in another cell, which may have the
+group.
+"""
 
 
 def make_failure(reason: str, detail: str) -> CallFailed:
@@ -118,9 +120,10 @@ def _plan_single_cell(
 
 
 def _find_cell_with_group(cells: Iterable[Cell], group: GroupId) -> Plan[Cell | None]:
-    """Probe `cells` and return the first that can read the group.
+    """Probe `cells` and return the first in which the group is readable.
 
-    Failing that, return one that is writing the group or has an unreachable copy, or else None.
+    If there is none, return a cell in which the group is being written or has an unreachable copy,
+    or else None.
     """
     probed = yield dict.fromkeys(cells, Probe([group]))
     results = {cell: found[group] for cell, found in probed.items() if isinstance(found, dict)}
@@ -143,8 +146,8 @@ def _plan_group_op(router: Router, op: Any, body: Any, group: GroupId) -> Plan[C
         cell = found or cell or min(router.cells.values(), key=lambda each: each.unresponsive)
     outcome: CellOutcome = (yield {cell: op})[cell]
     if isinstance(outcome, CallFailed) and outcome.refusal.reason in TRY_OTHER_CELL_REASONS:
-        # These are safe to retry after an unknown outcome: an abandoned hold is released in the
-        # background.
+        # A get, pin or ref may be retried in another cell even if its first attempt may have taken
+        # effect. Any hold from the first attempt is released in the background.
         if outcome.definite or isinstance(body, GetGroup | commands.Pin | commands.Ref):
             if other := (
                 yield from _find_cell_with_group(router.fallback_cells(group, cell), group)
@@ -165,9 +168,11 @@ def _group_by_cell(pairs: Iterable[tuple[Cell | None, GroupId]]) -> dict[Cell, t
 def _plan_lookup(
     router: Router, op: Any, body: commands.Locate | commands.PinPrefix
 ) -> Plan[CellOutcome]:
-    """Plan a lookup: ask each group's owner cell, then probe the other cells for the misses.
+    """Plan a lookup: ask the cell to which each group is assigned, then probe the other cells for
+    the groups that were not found.
 
-    In those other cells, a group is pinned or refreshed only where the probe found it.
+    A probe changes nothing. In the other cells, a group is pinned or counted as accessed only after
+    a probe has found it there.
     """
     routes: dict[GroupId, answers.Route] = {}
     holds: dict[GroupId, HoldId] = {}
@@ -208,7 +213,7 @@ def _plan_lookup(
         isinstance(op, AskEveryCell),
     )
     skipped = {cell for cell in owners.values() if cell and cell.unresponsive}
-    # Wait for an unresponsive owner only if the lookup has no other owner.
+    # Skip unresponsive cells, unless all groups of this lookup are assigned to such cells.
     if skipped == set(owners.values()):
         skipped.clear()
     yield from query_cells((cell, group) for group, cell in owners.items() if cell not in skipped)
@@ -273,8 +278,9 @@ def _plan_lookup(
 
 
 def _find_responsive_cells(router: Router, needed: Iterable[Cell | None] = ()) -> Plan[list[Cell]]:
-    """Return the cells that respond promptly plus the `needed` ones, or all cells if that is
-    none.
+    """Return the cells that respond to a probe in time, plus the `needed` cells.
+
+    If that list would be empty, return all cells.
     """
     cells, required = list(router.cells.values()), set(needed)
     probed = yield {
@@ -288,8 +294,8 @@ def _find_responsive_cells(router: Router, needed: Iterable[Cell | None] = ()) -
 def _plan_evict(router: Router, op: Any, items: Sequence[Any]) -> Plan[CellOutcome]:
     """Plan an eviction in all responsive cells.
 
-    An epoch is meaningful in one cell only, so a conditional eviction runs only in the group's
-    cell.
+    An eviction with `expected_epoch` runs only in the cell that has the group, because epochs of
+    different cells are unrelated.
     """
     if any(item.expected_epoch for item in items):
         is_single = isinstance(op.body, commands.Evict)

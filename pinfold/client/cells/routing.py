@@ -1,6 +1,7 @@
-"""Chooses the cell that owns a group.
+"""Assigns each group to the cell that receives its writes.
 
-All clients must agree, so the hashes are part of the compatibility contract.
+All clients must compute the same assignment, so the hash functions must not change between
+releases.
 """
 
 from __future__ import annotations
@@ -33,9 +34,10 @@ def _hash64(data: bytes) -> int:
 
 @lru_cache(maxsize=4_096)
 def owner_of(token: bytes, names: Sequence[str], routing: str) -> str:
-    """Return the name of the cell that owns a routing token.
+    """Return the name of the cell to which `token` is assigned.
 
-    `token` has at least two bytes. `names` is a sorted tuple.
+    `token` is two or more bytes derived from a group's ID or cache key. `names` is the sorted tuple
+    of cell names.
     """
     if routing == "consistent":
         return max(names, key=lambda name: _hash64(token + name.encode()))
@@ -51,7 +53,8 @@ class Cell:
     unresponsive: bool = False
     """Whether a lookup in this cell has timed out.
 
-    Until a background probe succeeds, only calls that need this cell use it.
+    Such a cell is skipped until a background probe succeeds, except by calls that cannot use
+    another cell.
     """
     addresses: set[str] = field(factory=set)
     _next_warning_at: float = 0.0
@@ -65,7 +68,8 @@ class Cell:
 
 
 class Router:
-    """The current cells, with each group's owner and the cell where it was last found.
+    """Chooses the cell for each group, from the current cell list and from where the group was last
+    found.
 
     Thread-safe.
     """
@@ -99,9 +103,11 @@ class Router:
         return self.options.route_by in ("model", "layer")
 
     def remember_key(self, group: GroupId, key: Key) -> None:
-        """Remember a group's routing token, derived from the model or layers in its key.
+        """Remember the hash of the model or layers in a group's cache key, which determines the
+        group's cell.
 
-        Operations carry only group IDs, which reveal neither.
+        This is needed because most operations carry only the group ID, from which the model and
+        layers cannot be recovered.
         """
         fields = (key.tenant, key.model) if self.options.route_by == "model" else key.layers
         self._insert_lru(self._tokens, group, _hash64(ascii(fields).encode()).to_bytes(8, "big"))
@@ -113,7 +119,8 @@ class Router:
     def owner_cell(self, group: GroupId) -> Cell | None:
         """Return the cell that receives the group's writes.
 
-        Return None if that depends on a key that the caller has not supplied.
+        Return None if routing is by model or layer and this client has not seen the group's cache
+        key.
         """
         cells, route_by = self.cells, self.options.route_by
         if self.home:
@@ -128,12 +135,17 @@ class Router:
         return None if token is None else cells[owner_of(token, tuple(cells), self.options.routing)]
 
     def first_cell_to_try(self, group: GroupId) -> Cell | None:
-        """Return the cell to read from first: where the group was last found, or else its owner."""
+        """Return the cell to read from first: where the group was last found, or else the cell that
+        receives its writes.
+        """
         found = self.cells.get(self._last_found.get(group, ""))
         return found if found and not found.unresponsive else self.owner_cell(group)
 
     def fallback_cells(self, group: GroupId, asked: Cell | None) -> list[Cell]:
-        """Return the cells to search after a miss in `asked`, the owner first."""
+        """Return the cells to search after a miss in the cell `asked`.
+
+        The cell that receives the group's writes comes first.
+        """
         owner = self.owner_cell(group)
         cells = self.cells.values() if self.options.ask_others or owner is None else [owner]
         return sorted(

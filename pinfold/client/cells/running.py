@@ -26,10 +26,10 @@ Listener = Callable[[Any], None]
 
 
 class CellCall:
-    """One plan in progress.
+    """A client call that is running as a plan of steps in one or more cells.
 
-    `proceed` schedules the plan's next `steps`, and `release` submits an operation in the
-    background.
+    The callback `proceed` schedules the plan's next `steps`. The callback `release` releases a hold
+    in the background.
     """
 
     def __init__(
@@ -81,7 +81,9 @@ class CellCall:
             self._proceed(self)
 
     def _finish_call(self, outcome: Done | BaseException) -> None:
-        """Complete the call's future, and release the holds that the caller does not receive."""
+        """Complete the call's future, and release every hold that a step took but that is not
+        returned to the caller.
+        """
         self.steps = {}
         self.sent.clear()
         self._plan.close()
