@@ -1,6 +1,7 @@
-"""Real faults for a metadata store in local files: failing syncs and a killed writer.
+"""Fault injection for a metadata store in local files: failing fsync calls, and SIGKILL during a
+commit.
 
-They work only on Linux, and do not need root.
+The faults are real, not simulated. They work only on Linux, and do not need root.
 """
 
 from __future__ import annotations

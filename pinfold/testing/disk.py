@@ -21,7 +21,8 @@ from pinfold.backends.tiers.files import Files
 class FileOperation:
     """One logged file operation.
 
-    `kind` is create, write, sync, rename, sync_directory, remove, or mark (a note by the test).
+    `kind` is create, write, sync, rename, sync_directory, remove, or mark (a label that the test
+    added to the log).
     """
 
     kind: str
@@ -40,9 +41,9 @@ class RecordingFiles(Files):
         self.log: list[FileOperation] = []
 
     def mark(self, text: str) -> None:
-        """Record an externally visible event.
+        """Add the label `text` to the log, for example to note that a write was acknowledged.
 
-        `crash_images` reports the marks that precede each crash.
+        Each crash image lists the labels that were logged before its crash.
         """
         self.log.append(FileOperation("mark", text))
 
@@ -90,8 +91,8 @@ class FailingFiles(RecordingFiles):
 class CrashImage:
     """A possible disk state after a power failure.
 
-    `files` has the contents by name, `marks` the marks set before the failure, and `story`
-    describes the point and kind of failure.
+    `files` has the contents by file name, `marks` the labels that the test logged before the
+    failure, and `story` describes the point and kind of failure.
     """
 
     files: dict[str, bytes]
@@ -160,9 +161,10 @@ class _SimulatedDisk:
 
 
 def crash_images(log: Sequence[FileOperation]) -> Iterator[CrashImage]:
-    """Yield the distinct crash images that are possible after each prefix of `log`.
+    """Yield each distinct disk state that a power loss could leave after any operation in `log`.
 
-    They combine synced or current names with synced, current or torn data.
+    File names are either as of the last folder sync, or up to date. File contents are as of the
+    last file sync, up to date, or half written.
     """
     disk = _SimulatedDisk()
     seen: set[tuple[object, ...]] = set()

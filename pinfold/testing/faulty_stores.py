@@ -21,16 +21,19 @@ from pinfold.testing.stores import StoreConformance
 
 
 class BadStore(MemoryStore):
-    """A deliberately faulty store.
+    """A deliberately faulty metadata store.
 
-    `seen_by` lists exactly the tests that it fails, the targeted one first.
+    `seen_by` lists all conformance tests that this store must fail. The first is the test that the
+    store was written to validate.
     """
 
     seen_by: ClassVar[tuple[str, ...]] = ()
 
 
 class MemoryStoreKit(StoreConformance):
-    """The store suite applied to `kind`: `MemoryStore` or a subclass."""
+    """The metadata store conformance suite, run on the class `kind` (`MemoryStore` or a
+    subclass).
+    """
 
     kind: type[MemoryStore] = MemoryStore
 
@@ -74,7 +77,7 @@ class TurnsTuplesIntoLists(BadStore):
 
 
 class LosesNone(BadStore):
-    """Stores None as an empty value, so that a missing parent and an empty one become equal."""
+    """Stores None as an empty value, so that a record's `parent=None` is read back as `b""`."""
 
     seen_by = ("test_records_come_back_exactly",)
 
@@ -410,7 +413,10 @@ class AppliesUntilItFails(BadStore):
 
 
 class _Unsynced(BadStore):
-    """Base of the stores that return DONE before a commit is durable, so that a crash loses it."""
+    """Base class of the faulty stores that return DONE before a commit is durable.
+
+    A crash can then lose an acknowledged commit.
+    """
 
     def __init__(self, schema: Mapping[str, Any]) -> None:
         super().__init__(schema, sync=False)
@@ -548,7 +554,7 @@ class GoesOnAfterUnknown(BadStore):
 
 
 class IgnoresTheTerm(BadStore):
-    """Commits without checking the term, relying on its lock alone."""
+    """Commits without checking whether a newer term has fenced this handle."""
 
     seen_by = (
         "test_a_deposed_writer_cannot_commit",

@@ -42,7 +42,7 @@ LoadResult = tuple[tuple[int, ...], Payload]
 
 
 class MemoryTierKit(TierConformance):
-    """The tier suite applied to `MemoryTier`, used as a slab."""
+    """The tier conformance suite, run on a `MemoryTier` whose instances occupy slots."""
 
     slots = 64
     make: Callable[..., ByteTier] = MemoryTier
@@ -59,7 +59,7 @@ class MemoryTierKit(TierConformance):
 
 
 class SealsEarly(MemoryTier):
-    """Seals an instance before all its blocks have arrived."""
+    """Makes an instance readable (seals it) before all its blocks have been written."""
 
     def verify(self, instance: Instance, spec: Spec, manifest: bytes) -> bytes:
         stored = self._instances.get((instance.copy, instance.slots))
@@ -89,7 +89,9 @@ class TrustsTheWriter(MemoryTier):
 
 
 class ReadsUnsealed(MemoryTier):
-    """Lets unsealed blocks be read, which exposes torn writes."""
+    """Lets blocks be read before the instance is verified and published, which exposes partial
+    writes.
+    """
 
     def _find_sealed(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> StoredInstance:
         stored = self._find_instance(instance, spec)
@@ -101,7 +103,7 @@ class ReadsUnsealed(MemoryTier):
 
 
 class OverwritesSealed(MemoryTier):
-    """Accepts writes to a sealed instance."""
+    """Accepts writes to an instance that is already verified and published."""
 
     def _get_or_create_instance(self, instance: Instance, spec: Spec) -> StoredInstance:
         stored = self._instances.get((instance.copy, instance.slots))
@@ -109,7 +111,9 @@ class OverwritesSealed(MemoryTier):
 
 
 class IgnoresChecksums(MemoryTier):
-    """Computes the checksums of loaded blocks, but does not compare them with the sealed ones."""
+    """Computes the checksums of loaded blocks, but does not compare them with the stored
+    checksums.
+    """
 
     def _verify_blocks(
         self, stored: StoredInstance, blocks: Sequence[int], data: Payload
@@ -165,7 +169,9 @@ class BoundToItsThread(MemoryTier):
 
 
 class ReadsAnotherCopy(MemoryTier):
-    """Looks up data by block sizes, and so reads the older of two copies with equal sizes."""
+    """Looks up data by block sizes instead of copy ID, so a read can return an older copy's
+    data.
+    """
 
     def load(self, instance: Instance, spec: Spec, blocks: Sequence[int]) -> LoadResult:
         same_size = [
@@ -190,7 +196,7 @@ class KeepsGivenBuffers(MemoryTier):
 
 
 class ReturnsViews(MemoryTier):
-    """Returns views into its slab, which the next copy in the same slots overwrites."""
+    """Returns views of its internal memory, which a later copy in the same slots overwrites."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -254,7 +260,9 @@ class ReleasesOnce(MemoryTier):
 
 
 class ReleasesByCopy(MemoryTier):
-    """Releases a copy's current instance, even if the call names its former slots."""
+    """Releases by copy ID alone, so a delayed release of an old instance also frees the copy's new
+    instance.
+    """
 
     def release(self, instance: Instance) -> None:
         for held in [
@@ -267,7 +275,7 @@ class ReleasesByCopy(MemoryTier):
 
 
 class ReleasesNeighbours(MemoryTier):
-    """Also releases all unsealed instances on every release."""
+    """On every release, also releases all other instances that are still being written."""
 
     def release(self, instance: Instance) -> None:
         super().release(instance)
@@ -346,7 +354,9 @@ class SsdTierKit(FileTierConformance):
 
 
 class PublishesInOrder(SsdTier):
-    """Base of the tiers that reorder or omit steps of publishing a file."""
+    """Base class of the faulty tiers that reorder or omit the write, sync and rename of a copy's
+    file.
+    """
 
     steps: tuple[str, ...] = ("write", "sync", "rename", "sync_directory")
 
@@ -380,13 +390,17 @@ class SyncsBeforeHeader(PublishesInOrder):
 
 
 class ForgetsTheDirectory(PublishesInOrder):
-    """Reports a copy as sealed without syncing the folder, so that its name is not durable."""
+    """Reports a copy as durable without syncing its folder, so that a power loss can undo the
+    file's rename.
+    """
 
     steps = ("write", "sync", "rename")
 
 
 class WritesInPlace(SsdTier):
-    """Creates the published name before writing the data, which exposes torn writes."""
+    """Creates a copy's file under its final name before writing the data, so that a crash can leave
+    a partial file.
+    """
 
     def _publish_file(self, copy: CopyId, pending: PendingFile, header: BlockFileHeader) -> None:
         part, final = partial_file_name(copy), published_file_name(copy)
@@ -411,7 +425,9 @@ class LetsEverybodyRead(SsdTier):
 
 
 class TakesAbsenceForLoss(SsdTier):
-    """Checks the ownership marker only in `claim`, so that an unmounted disk looks empty."""
+    """Checks the folder's mark file only in `claim`, so that a disk that is unmounted later looks
+    empty.
+    """
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         super().claim(mark, marked=marked, used=used)
@@ -419,7 +435,7 @@ class TakesAbsenceForLoss(SsdTier):
 
 
 class TakesAnyFolder(SsdTier):
-    """Overwrites the ownership marker of another owner."""
+    """Overwrites a folder's mark even if it identifies another cluster or node."""
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         if self._files.marked():
@@ -428,7 +444,9 @@ class TakesAnyFolder(SsdTier):
 
 
 class MarksMountPoints(SsdTier):
-    """Marks the empty mount point of an unmounted disk as a new folder."""
+    """Writes a mark into the empty mount point of an unmounted disk, as if it were a new data
+    folder.
+    """
 
     def claim(self, mark: str, *, marked: bool, used: bool) -> None:
         super().claim(mark, marked=False, used=used)
@@ -489,7 +507,7 @@ class TakesFailuresForDamage(SsdTier):
 
 
 class TakesNamesForFiles(SsdTier):
-    """Deletes anything with the name of an unpublished copy, even a folder."""
+    """At startup, deletes anything that is named like a partially written file, even a folder."""
 
     def _recover_files(self) -> None:
         for path in self._files.directory.glob("*.part/"):
@@ -519,7 +537,7 @@ class EmptiesOnClose(SsdTier):
 
 
 class DeletesStrangers(SsdTier):
-    """Deletes foreign files during a scan."""
+    """During a scan, deletes files that pinfold did not create."""
 
     def scan(self, *, verify_bytes: bool = True) -> ScanReport:
         report = super().scan(verify_bytes=verify_bytes)

@@ -44,9 +44,9 @@ def make_sample(
     checksum: str = "crc32",
     tier: Tier = Tier.SSD,
 ) -> Sample:
-    """Build test copy `number`.
+    """Build a test copy whose ID and data are derived from `number`.
 
-    The data depends on `number`. So do the default block sizes, which include one empty block.
+    The default block sizes also depend on `number`, and include one empty block.
     """
     sizes = sizes or (90 + number % 7, 0, 100, 41 + number % 11)
     key = Key("tenant", "model", "r1", Layout(), f"prefix-{number}", len(sizes))

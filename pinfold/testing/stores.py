@@ -131,7 +131,10 @@ class StoreKit(ABC):
         """Simulate a power failure of `store` and reopen it."""
 
     def usurp(self, store: MetadataStore, term: int) -> None:
-        """Claim `term` from a second writer, bypassing any lock, while `store` stays open."""
+        """Simulate a new leader: fence the store with `term` through a second handle.
+
+        `store` stays open, and any lock that it has is bypassed.
+        """
         raise SkipTest("the `usurp` hook is not implemented")
 
     def inject(self, store: MetadataStore, fault: Fault) -> None:
@@ -159,7 +162,9 @@ class StoreKit(ABC):
         return store.load().get(table, {})
 
     def holds(self, store: MetadataStore, table: str, wanted: Mapping[Any, Any], what: str) -> None:
-        """Assert that `table` contains exactly the records `wanted`. `what` labels a failure."""
+        """Assert that `table` contains exactly the records `wanted`. `what` prefixes the error
+        message.
+        """
         assert_identical(self.rows(store, table), dict(wanted), what)
 
 
@@ -285,6 +290,7 @@ class StoreContents(StoreKit):
             self.holds(store, "small", {1: Small(5), 2: Small(1)}, "several writes to one key")
 
     def test_deletes_and_puts_of_one_commit_keep_their_order(self) -> None:
+        """If one commit deletes a key and then puts it, the put takes effect."""
         with self.new() as store:
             self.put(store, ("small", 1, Small(1)), ("small", 2, Small(2)))
             self.put(store, ("small", 1, None), ("small", 1, Small(3)))
@@ -294,6 +300,7 @@ class StoreContents(StoreKit):
             )
 
     def test_deleted_records_are_gone(self) -> None:
+        """A deleted record is no longer returned by `load`."""
         with self.new() as store:
             self.put(store, ("others", 1, Small(1)), ("others", 2, Small(2)))
             self.put(store, ("others", 1, None))
@@ -425,7 +432,9 @@ class StoreContents(StoreKit):
 __all__ = ["StoreConformance", "run_store_kit"]
 
 BATCH = [("small", n, Small(n)) for n in range(4)]
-"""A commit of several writes, so that a partial application is detectable."""
+"""The writes of one test commit. There are several, so that a partly applied commit can be
+detected.
+"""
 KILLS: Final = 16
 KILLED_WRITES: Final = 50
 
@@ -437,6 +446,7 @@ class StoreConformance(StoreContents):
     """
 
     def test_earlier_commits_survive_a_crash(self) -> None:
+        """A crash does not lose the commits that preceded the most recent one."""
         store = self.new()
         for n in range(5):
             self.put(store, ("small", n, Small(n)))
@@ -461,7 +471,7 @@ class StoreConformance(StoreContents):
             self._assert_batch_atomic(store, "after a crash")
 
     def _make_local_store(self) -> tuple[MetadataStore, bool]:
-        """Create a store, and return it with whether all its files are open with O_DSYNC.
+        """Create a store, and return it together with whether all its files are open with O_DSYNC.
 
         Skips the test if the store writes no local file.
         """
@@ -625,12 +635,16 @@ class StoreConformance(StoreContents):
             store.fence(6)
 
     def test_a_term_survives_a_crash(self) -> None:
+        """The term that was set with `fence` is still stored after a crash."""
         store = self.new()
         store.fence(7)
         with self.crash(store) as store:
             assert_true(store.term == 7, f"term {store.term} instead of 7 after a crash")
 
     def test_a_deposed_writer_cannot_commit(self) -> None:
+        """After another handle has fenced the store with a higher term, a commit raises
+        StoreFenced.
+        """
         with self.new() as store:
             store.fence(1)
             self.put(store, ("others", 1, Small(1)))
@@ -646,6 +660,9 @@ class StoreConformance(StoreContents):
             )
 
     def test_a_handle_without_a_term_cannot_commit_to_a_claimed_store(self) -> None:
+        """Once a store has a term, a commit from a handle that has not called `fence` raises
+        StoreFenced.
+        """
         store = self.new()
         store.fence(1)
         with self.reopen(store) as store:

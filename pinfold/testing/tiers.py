@@ -82,9 +82,10 @@ class TierConformance:
         raise AssertionError(f"{type(self).__name__} must implement `turn_a_bit`")
 
     def open_small_tier(self) -> ByteTier | None:
-        """Return a tier with capacity for one sample but not two.
+        """Return a tier with capacity for one test copy but not two.
 
-        Return None if the node manages the tier's capacity, as for slabs.
+        Return None if the tier does not enforce a capacity itself, because the node allocates its
+        slots.
         """
         return None
 
@@ -109,9 +110,10 @@ class TierConformance:
         return tier
 
     def sample(self, number: int, sizes: tuple[int, ...] = (), slots: Runs | None = None) -> Sample:
-        """Build test copy `number`.
+        """Build a test copy whose ID and data are derived from `number`.
 
-        If the tier has slots, the copy gets `slots`, or unused slots if that is None.
+        In a tier that has slots, the copy is placed in `slots`, or in unused slots if `slots` is
+        None.
         """
         sample = make_sample(number, sizes, checksum=self.checksum, tier=self.tier)
         if not self.slots:
@@ -165,6 +167,7 @@ class TierConformance:
         assert tier.load(sample.instance, sample.spec, ()) == ((), ())
 
     def test_a_block_written_again_before_sealing_is_replaced(self) -> None:
+        """Rewriting a block before `verify` replaces the block's earlier data."""
         tier, sample = self.fresh(), self.sample(1)
         zeros = tuple(bytes(len(block)) for block in sample.data)
         tier.write(
@@ -210,6 +213,7 @@ class TierConformance:
         assert [bytes(buffer) for buffer in data] == list(sample.data)
 
     def test_different_copies_may_be_used_from_different_threads(self) -> None:
+        """Several threads can write, read and release different copies at the same time."""
         tier = self.fresh()
         samples = [self.sample(number) for number in range(1, 5)]
         failures: list[Exception] = []
@@ -220,7 +224,7 @@ class TierConformance:
                     self.put(tier, sample)
                     self.assert_readable(tier, sample)
                     tier.release(sample.instance)
-            # The main thread asserts that no thread failed.
+            # Collect the error, so that the main thread can fail the test.
             except Exception as error:  # noqa: BLE001
                 failures.append(error)
 
@@ -232,12 +236,14 @@ class TierConformance:
         assert failures == []
 
     def test_an_unsealed_copy_cannot_be_read(self) -> None:
+        """`load` raises TierLost until `verify` has published the copy."""
         tier, sample = self.fresh(), self.sample(1)
         expect_error(TierLost, tier.load, sample.instance, sample.spec, (0,))
         self.write(tier, sample)
         expect_error(TierLost, tier.load, sample.instance, sample.spec, (0,))
 
     def test_a_copy_with_a_missing_block_is_not_sealed(self) -> None:
+        """`verify` raises TierLost until every block of the copy has been written."""
         tier, sample = self.fresh(), self.sample(1)
         expect_error(TierLost, tier.verify, sample.instance, sample.spec, sample.manifest)
         self.write(tier, sample, (0, 1, 2))
@@ -250,7 +256,7 @@ class TierConformance:
         tier, sample, other = self.fresh(), self.sample(1), self.sample(2)
         self.write(tier, sample)
         expect_error(TierCorrupt, tier.verify, sample.instance, sample.spec, other.manifest)
-        self.put(tier, sample)  # still unsealed, so it accepts writes
+        self.put(tier, sample)  # succeeds because the failed `verify` left the instance writable
 
     def test_verification_reads_what_is_there(self) -> None:
         """`verify` rereads the stored data, and detects a flipped bit before and after sealing."""
@@ -271,6 +277,7 @@ class TierConformance:
         expect_error(TierCorrupt, tier.load, sample.instance, sample.spec, sample.blocks)
 
     def test_a_sealed_copy_is_never_written_again(self) -> None:
+        """After `verify` has published a copy, a write to it fails and leaves its data intact."""
         tier, sample = self.fresh(), self.sample(1)
         self.put(tier, sample)
         zeros = tuple(bytes(len(block)) for block in sample.data)
@@ -286,6 +293,9 @@ class TierConformance:
         self.assert_readable(tier, sample)
 
     def test_a_malformed_request_is_refused_and_changes_nothing(self) -> None:
+        """An invalid block index, size, buffer or checksum algorithm raises TierRefused and changes
+        nothing.
+        """
         tier, sample = self.fresh(), self.sample(1)
         instance, spec, sums, data = sample.instance, sample.spec, sample.checksums, sample.data
         expect_error(TierRefused, tier.write, instance, spec, (0,), sums[:1], (data[0] + b"x",))
@@ -304,6 +314,7 @@ class TierConformance:
         self.assert_readable(tier, sample)
 
     def test_a_released_copy_is_gone(self) -> None:
+        """After `release`, a copy can no longer be loaded, verified, found or listed."""
         tier, first, second = self.fresh(), self.sample(1), self.sample(2)
         self.put(tier, first)
         assert tier.find(first.copy, verify_bytes=False) == Found(
@@ -325,6 +336,9 @@ class TierConformance:
         tier.release(sample.instance)
 
     def test_release_leaves_other_copies_alone(self) -> None:
+        """Releasing one copy does not affect other copies, whether published or still being
+        written.
+        """
         tier, first, second, third = self.fresh(), self.sample(1), self.sample(2), self.sample(3)
         self.put(tier, first)
         self.put(tier, second)
@@ -335,12 +349,16 @@ class TierConformance:
         self.assert_readable(tier, third)
 
     def test_a_late_release_leaves_a_newer_instance_alone(self) -> None:
+        """A delayed `release` of an old instance does not free a newer instance of the same
+        copy.
+        """
         tier, sample = self.fresh(), self.sample(1)
         self.put(tier, sample)
         tier.release(sample.instance)
         newer = self.sample(1)
         self.put(tier, newer)
-        # Without slots the two instances are indistinguishable, and the node orders the calls.
+        # Repeat the release only if the tier has slots. Otherwise the tier cannot distinguish the
+        # old instance from the new one, and relies on the node to order the calls.
         if self.slots:
             tier.release(sample.instance)
         self.assert_readable(tier, newer)
@@ -474,6 +492,7 @@ class FolderTierConformance(TierConformance):
         (self.folder / "away").rename(self.folder / "tier")
 
     def test_sealed_copies_survive_reopening(self) -> None:
+        """Published copies are still listed and readable after the tier is closed and reopened."""
         tier, samples = self.fresh(), [self.sample(1), self.sample(2)]
         for sample in samples:
             self.put(tier, sample)
@@ -485,7 +504,7 @@ class FolderTierConformance(TierConformance):
             self.assert_readable(tier, sample)
 
     def test_no_other_user_may_read_the_bytes(self) -> None:
-        """The folder and its files are accessible only to their owner."""
+        """The folder and its files are accessible only to the Unix user that created them."""
         tier, first, second = self.fresh(), self.sample(1), self.sample(2)
         self.put(tier, first)
         self.write(tier, second)
@@ -513,7 +532,7 @@ class FolderTierConformance(TierConformance):
         self.assert_readable(tier, first)
 
     def test_a_folder_of_somebody_else_is_refused_and_left_alone(self) -> None:
-        """A folder with another owner's marker is refused and left unchanged."""
+        """A folder whose mark identifies another cluster is refused and left unchanged."""
         tier = self.fresh()
         tier.claim("c1 pool", marked=False, used=False)
         tier.close()
@@ -524,7 +543,9 @@ class FolderTierConformance(TierConformance):
         assert tier.copies() == ()
 
     def test_only_a_folder_that_is_new_or_from_before_marks_is_marked(self) -> None:
-        """`claim` writes an ownership marker only if the folder is new or predates markers."""
+        """`claim` writes a mark only into a new folder, or one from a version of pinfold without
+        marks.
+        """
         tier, sample = self.fresh(), self.sample(1)
         expect_error(TierIo, lambda: tier.claim("c1 pool", marked=True, used=True))
         tier.close()
@@ -536,6 +557,7 @@ class FolderTierConformance(TierConformance):
         tier.claim("c1 pool", marked=True, used=True)
 
     def test_unsealed_copies_are_not_readable_after_reopening(self) -> None:
+        """Copies that were written but never verified cannot be read after the tier is reopened."""
         tier, first, second = self.fresh(), self.sample(1), self.sample(2)
         self.write(tier, first)
         self.write(tier, second, (0,))
@@ -550,7 +572,10 @@ class FolderTierConformance(TierConformance):
         assert tier.copies() == ()
 
     def test_a_directory_of_ones_own_is_not_shared(self) -> None:
-        """An `exclusive` tier refuses a second open of its folder. Other tiers share the data."""
+        """If the tier is `exclusive`, opening its folder twice is refused.
+
+        Otherwise, two tiers on the same folder see the same copies.
+        """
         tier = self.fresh()
         if self.exclusive:
             expect_error(TierRefused, self.open_in, self.folder / "tier")
@@ -602,7 +627,9 @@ class FileTierConformance(FolderTierConformance):
                 recovered.close()
 
     def test_scan_reports_damage_by_name_and_leaves_strangers_alone(self) -> None:
-        """`scan` reports corrupt copies by ID, and lists foreign files without deleting them."""
+        """`scan` reports corrupt copies by ID, and lists files that pinfold did not create without
+        deleting them.
+        """
         directory = self.folder / "tier"
         tier = self.fresh()
         samples = [self.sample(number) for number in (1, 2, 3)]

@@ -20,9 +20,9 @@ from pinfold.testing.chaos.storage import StorageFaults
 from pinfold.transport.resolver import Resolver
 
 ACTOR: Final[ContextVar[str | None]] = ContextVar("actor", default=None)
-"""The name under which one thread's connections are subject to faults.
+"""The name by which fault rules match the connections that the current thread opens.
 
-None uses the process's name, and "" exempts the connections from all faults.
+None means the process's name, and "" exempts the connections from all faults.
 """
 
 SITECUSTOMIZE: Final = """\
@@ -46,7 +46,8 @@ class Agent(Resolver):
     def __init__(self, rules: Rules, name: str) -> None:
         self._rules = rules
         self._name = name
-        self._relays: dict[int, Relay] = {}  # by process ID: a fork does not inherit the thread
+        # By process ID, because a forked child needs its own relay thread.
+        self._relays: dict[int, Relay] = {}
         self._lock = Lock()
         self._closed = False
         self._previous, Resolver.current = Resolver.current, self
@@ -87,7 +88,10 @@ class Agent(Resolver):
         return "", port and str(self.relay_port(*route[:2], int(port)))
 
     def _find_route(self, address: str) -> tuple[str, str, int] | None:
-        """Return an address's (source, target, port); None if exempt or outside the cluster."""
+        """Return the (source name, target name, target port) of a connection to `address`.
+
+        Return None if this thread is exempt from faults, or the address is outside the cluster.
+        """
         actor = ACTOR.get()
         for target, port in self._rules.ports.items():
             if actor != "" and address in (f"tcp://{HOST}:{port}", f"tcp://localhost:{port}"):
@@ -96,7 +100,10 @@ class Agent(Resolver):
 
 
 def install(folder: str) -> None:
-    """Install the fault hooks at interpreter startup. `folder` is named after the process."""
+    """Install the fault hooks at interpreter startup.
+
+    The last component of the path `folder` is the process's name in fault rules.
+    """
     agent_folder = Path(folder)
     rules = Rules(agent_folder.parents[1])
     Agent(rules, agent_folder.name)

@@ -331,8 +331,8 @@ class ChaosCluster(LocalCluster):
         self, kind: str, a: Names, b: Names, value: float, one_way: bool
     ) -> InjectedFault:
         sources, targets = self._parse_names(a), self._parse_names(b)
-        # Expand "*" to the unlisted processes only, so that those on one side stay connected to
-        # each other.
+        # If one side lists several processes, expand "*" on the other side to the unlisted
+        # processes only. Otherwise the fault would also apply between the listed processes.
         if ANY in sources + targets and len(sources + targets) > 2:
             others = sorted(self._clients - {*sources, *targets})
             sources, targets = (others if ANY in side else side for side in (sources, targets))

@@ -20,12 +20,15 @@ CHUNK_BYTES: Final = 128 << 10
 CHUNKS_MAX: Final = 64
 """Chunks in flight in one direction of a connection. Beyond that, the sender feels backpressure."""
 REFUSAL_S: Final = 0.1
-"""The delay before closing a connection to a dead server.
+"""How long the relay waits before closing a connection whose server is down.
 
-The relay has already accepted the connection, so the peer would otherwise retry without backoff.
+The client's connect to the relay has already succeeded, so after an immediate close it would
+reconnect without any backoff.
 """
 SLICE_S: Final = 0.05
-"""The time slice of a bandwidth limit: this many seconds' worth of bytes is sent at once."""
+"""The granularity of a bandwidth limit: the bytes allowed in this many seconds are sent in one
+burst.
+"""
 
 
 class Relay:
@@ -66,7 +69,8 @@ class Relay:
     async def _cancel_all(self) -> None:
         for listener in self._listeners.values():
             self._loop.remove_reader(listener)
-        await asyncio.sleep(POLL_S)  # lets each accepted socket reach the task that closes it
+        # Let the tasks of just-accepted sockets start, so that they close them.
+        await asyncio.sleep(POLL_S)
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         for task in tasks:
             task.cancel()
@@ -139,7 +143,8 @@ class Relay:
             # Poll, because another process changes the rules.
             while self._is_partitioned(connection, path):  # noqa: ASYNC110
                 await asyncio.sleep(POLL_S)
-            # Ignore a send error: this socket's reading task also sees and propagates it.
+            # A send error can be ignored here, because the task that reads from this socket also
+            # sees the failure and passes it on.
             with suppress(OSError):
                 await self._send_throttled(sock, memoryview(data), path)
                 if not data:
@@ -150,7 +155,9 @@ class Relay:
     def _is_partitioned(self, connection: tuple[str, str], path: tuple[str, str]) -> bool:
         """Return whether a partition blocks this direction of a connection.
 
-        Clients never accept connections, so a partition toward a client blocks its responses.
+        A one-way partition normally blocks new and existing connections to its target. A client
+        accepts no connections, so a partition toward a client blocks the responses sent to it
+        instead.
         """
         rules = self._rules
         return bool(

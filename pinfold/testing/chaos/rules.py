@@ -30,8 +30,8 @@ class Rule(NamedTuple):
 class Rules:
     """The active fault rules, shared by all processes of a cluster.
 
-    A change takes effect everywhere before `publish` returns, because readers check a stamp in
-    shared memory on each use.
+    `publish` writes the rules file and then changes a random version value in shared memory. Every
+    process checks that value on each use, so a change takes effect before `publish` returns.
     """
 
     def __init__(self, folder: Path) -> None:
