@@ -98,7 +98,10 @@ def scan_shared_store(folder: Path | str) -> tuple[list[InventoryEntry], list[Fi
 
 
 def list_unsettled(state: DirectoryState, stores: Mapping[str, Path]) -> list[str]:
-    """List the sessions, holds, transitions and orphaned objects that prevent quiescence."""
+    """Describe everything that keeps the cluster from being idle.
+
+    That is open sessions, holds, unfinished state transitions and orphaned objects.
+    """
     unsettled = [
         f"session {session.name or session.id} is open" for session in state.sessions.values()
     ]

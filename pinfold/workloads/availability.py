@@ -34,11 +34,16 @@ TIMEOUT_MS: Final = 2_000
 SUCCESS_MIN: Final = 0.99
 SLOWDOWN_MAX: Final = 2.0
 HELD_GROUPS, RENEWED_GROUPS = 96, 8
-"""Pinned groups per node (more than fit in its DRAM), and how many are replaced per fault."""
+"""The number of groups that stay pinned on each node (more than fit in its DRAM), and how many of
+them are replaced by new groups after each fault.
+"""
 
 
 class ScoredCall(NamedTuple):
-    """A call that counts toward availability. `needs` names the one process that it depends on."""
+    """A call that counts toward the availability score.
+
+    `needs` is the name of the node or directory that must work for the call to succeed.
+    """
 
     operation: str
     needs: str
@@ -66,7 +71,11 @@ class ServiceScore:
         )
 
     def list_problems(self, faulty: str = "") -> list[str]:
-        """List the missed service targets. `status` must name `faulty`, unless it is ""."""
+        """Describe each availability or latency target that was missed.
+
+        It is also a problem if `pinfold status` did not report the component `faulty` as unhealthy.
+        Pass "" to skip that check.
+        """
         found = [
             f"median {name} latency rose {ratio} times"
             for name, ratio in self.slowdown.items()

@@ -30,7 +30,10 @@ CLOSE_TIMEOUT_MS: Final = 5_000
 SHORT_TIMEOUTS: Final = {"lease_ms": 3_000, "node_attempt_ms": 500}
 """Client settings that override the defaults, so that recovery from a fault takes seconds."""
 HISTORY_FILE_MINUTES: Final = 10
-"""The time span of one history file. It bounds the checker's memory, about 1 KB per operation."""
+"""The minutes of calls that one history file covers.
+
+This bounds the memory of the history checker, which needs about 1 KB per operation.
+"""
 MINUTE_NS: Final = 60 * 10**9
 
 
@@ -96,7 +99,8 @@ class Caller:
     def flush_history(self) -> None:
         """Append the calls that finished since the last flush to the history file.
 
-        A single write keeps the lines of different clients from interleaving.
+        All lines are appended with one system call, so that the lines of different clients do not
+        interleave.
         """
         # Skip the header line, which the file already has.
         lines = islice(History(self._recorder.take_completed()).format_lines(), 1, None)

@@ -4,8 +4,9 @@
              {"serve": 17}    {"serve": 18, "hold": true}     for each request
     stdout   {"ready": ...}    {"done": 17, "tally": {...}}    {"holding": 18, "groups": [...]}
 
-With `hold`, the client waits while it holds its pins, so that the runner can kill it at that point.
-`{"go": true}` resumes it. At the end of stdin, the client closes its session and exits.
+With `"hold": true`, the client pauses before releasing its pins, so that the parent process can
+kill it at that point. `{"go": true}` resumes it. At the end of stdin, the client closes its session
+and exits.
 
 Each request runs the operations of `find_prefix` (with pins), `load_prefix`, `store_chain` and
 `release_request`. After a refusal, the request continues without the cache and counts as
@@ -66,10 +67,11 @@ EXPECTED_REFUSALS: Final = frozenset(
 
 @define(frozen=True)
 class WorkerOptions:
-    """The settings that a worker process receives at startup.
+    """The settings that a workload's child process receives at startup.
 
-    If `trace` is "", requests are generated from `seed`. `soak` selects the default timeouts and
-    tolerates full disks. `history` is passed to `Caller`.
+    If `trace` is "", requests are generated from `seed`. If `soak` is set, the client uses the
+    default timeouts instead of short ones, and accepts refusals caused by full disks. `history` is
+    the folder in which calls are recorded.
     """
 
     endpoint: str
@@ -115,10 +117,10 @@ class ReplayingClient:
         self._degraded = False
 
     def serve_request(self, index: int) -> Iterator[list[str]]:
-        """Serve request `index`, yielding its pinned group IDs (hex) before the release.
+        """Serve request `index`. Before releasing its pins, yield the pinned groups' IDs in hex.
 
-        After the last request, the trace repeats under a new model revision, so that all of its
-        groups are new.
+        An index past the end of the trace repeats the trace under a new model revision, so that its
+        groups are not yet cached.
         """
         repetition, position = divmod(index, len(self.requests))
         request, name, tally = self.requests[position], f"r{index}", self.tally
@@ -159,7 +161,7 @@ class ReplayingClient:
             load.op for load in chains.make_load_requests([route.group for route in prefix], None)
         ]
         for route, outcome in zip(prefix, self._call_all("get", loads, READ_MS), strict=True):
-            if not route.address:  # restored from the shared store
+            if not route.address:  # a route without a node address refers to the shared store
                 self.tally.record_latency("bring", outcome.ns)
             self._degraded |= not self._verify_read(route.group, route.blocks, outcome)
 
@@ -187,9 +189,10 @@ class ReplayingClient:
         return True
 
     def _put_groups(self, missing: Sequence[generator.PromptGroup], name: str) -> list[GroupId]:
-        """Put groups in order, and return the stored ones, which are pinned.
+        """Put and pin groups in order, and return the IDs of those that were stored.
 
-        Stop after a batch with a failure, because the later groups would be unusable.
+        Stop after a batch with a failure, because groups after a gap in the chain would be
+        unusable.
         """
         written: list[GroupId] = []
         for batch in split_batches(missing):
@@ -204,7 +207,9 @@ class ReplayingClient:
         return written
 
     def take_report(self) -> dict[str, Any]:
-        """Flush the history, and return and reset the statistics and problems for the runner."""
+        """Flush the call history, then return the statistics and problems for the parent process
+        and reset them.
+        """
         self.caller.flush_history()
         report = {"tally": self.tally.to_plain(), "problems": self.problems}
         self.tally, self.problems = Tally(), []

@@ -130,7 +130,9 @@ class WorkloadRun:
 
     cluster_type: type[LocalCluster] = LocalCluster
     quiesce_timeout_s = QUIESCE_TIMEOUT_S
-    """The time limit for the clients to exit, and then again for the cluster to quiesce."""
+    """The time limit for the clients to exit. The same limit then applies to the cluster becoming
+    idle.
+    """
 
     def __init__(self, options: WorkloadOptions, log: Callable[[str], None]) -> None:
         self.options = options
@@ -301,7 +303,11 @@ class WorkloadRun:
                 self._on_worker_message(worker, message)
 
     def _assign_requests(self, pool: WorkerPool, injector: FaultInjector) -> None:
-        """Assign a request to each idle client, up to the fault schedule's current limit."""
+        """Assign a request to each idle client.
+
+        Requests after the scheduled start of the next fault wait until the cluster has recovered
+        from the current fault.
+        """
         limit = injector.schedule.request_limit(injector.completed) if self.options.faults else None
         for worker in pool.workers:
             if worker.task or not worker.ready or worker.serving is not None or not self._todo:
@@ -339,7 +345,9 @@ class WorkloadRun:
     def _sample_progress(
         self, cluster: LocalCluster, pool: WorkerPool, poller: StatusPoller
     ) -> None:
-        """Take a sample if one is due, and log the progress at every tenth of the run."""
+        """Add a progress sample to the report if one is due, and log a line after every 10% of the
+        run.
+        """
         fraction, samples, tally = self._fraction_done(), self.report.samples, self.report.tally
         if int(fraction * SAMPLES) <= len(samples):
             return
@@ -354,7 +362,9 @@ class WorkloadRun:
             self._log(f"{fraction:.0%}: {self._done} requests, hit rate {tally.hit_rate:.3f}")
 
     def _on_worker_message(self, worker: Worker, message: dict[str, Any] | None) -> None:
-        """Merge a worker's message into the report. None means that the worker exited."""
+        """Merge a child process's statistics into the report. A `message` of None means that the
+        process exited.
+        """
         if message is None:
             code = worker.process.wait(QUIESCE_TIMEOUT_S)
             if code != 0:
@@ -393,9 +403,9 @@ class WorkloadRun:
     def _on_client_holding(
         self, pool: WorkerPool, worker: Worker, groups: list[str], cluster: LocalCluster
     ) -> None:
-        """Kill and replace a client that is waiting with pins.
+        """Kill and replace a client that has paused before releasing its pins.
 
-        A client without pins is resumed instead, and another one is asked to wait.
+        If the client pinned nothing, resume it instead, so that a later request can be paused.
         """
         self._holder_wanted = False
         if not groups:

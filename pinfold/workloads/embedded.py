@@ -30,7 +30,10 @@ from pinfold.workloads.trace import TraceRequest
 
 CLIENT = Peer("client/replay")
 PUT_TIMEOUT_MS = 60
-"""The virtual time that a put may wait for free space: a few retries, each after an eviction."""
+"""How long, in virtual time, a put may wait for free space.
+
+This allows a few rounds of eviction and retry.
+"""
 
 
 @define(frozen=True)
@@ -76,8 +79,9 @@ class EmbeddedRun:
             check_all_every=options.check_every,
             housekeeping_items=slots,
         )
-        # Evict in a single batch. A request between two batches would cause slightly more evictions
-        # than in the reference model.
+        # `housekeeping_items` is so large that each eviction runs as a single batch. If a request
+        # arrived between two batches, slightly more groups would be evicted than in the reference
+        # cache model.
         self.cluster = EmbeddedCluster(
             EmbeddedConfig(
                 tiers=((Tier.DRAM, slots * block_slots),),

@@ -1,7 +1,8 @@
 """`soak --faults`: checks availability while `ChaosCluster` injects one fault at a time.
 
-The cache is full and uses access keys. Each round measures a fault-free baseline, injects a fault,
-waits two leases, measures again, runs `pinfold status`, heals the fault and audits the holds.
+The cache is full, and authentication is on. Each round measures a fault-free baseline, injects a
+fault, waits two node lease periods, measures again, runs `pinfold status`, heals the fault and
+checks that the pinned groups survived.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ LOSS_LEASE_EXPIRED: Final = "held by a session that was cut off for longer than 
 
 
 class FaultScenario(NamedTuple):
-    """A fault to inject, and the service that is expected during it.
+    """A fault to inject, and the expected behavior of the cluster during it.
 
     `location` and `faulty` may contain `{a}` and `{b}`, which stand for two random nodes.
     """
@@ -53,7 +54,7 @@ class FaultScenario(NamedTuple):
     excused: bool = True
     """Whether calls that depend on the faulty component may fail."""
     detectable: bool = True
-    """Whether `status` must name the faulty component."""
+    """Whether `pinfold status` must report the faulty component as unhealthy."""
 
 
 def _kill_with_slow_dns(cluster: ChaosCluster, node: str, _other: str) -> None:

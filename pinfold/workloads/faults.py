@@ -61,7 +61,11 @@ class FaultSchedule:
 
     @classmethod
     def from_seed(cls, seed: int, requests: int, nodes: tuple[str, ...]) -> FaultSchedule:
-        """Choose two distinct victims and four jittered starts, a fifth of the run apart."""
+        """Choose two different nodes to fail, and the request count at which each of the four
+        faults starts.
+
+        The faults are about a fifth of the run apart, with random jitter.
+        """
         rng = RandomStream(seed ^ 0xFA017)
         spacing = requests / (len(FAULT_NAMES) + 1)
         start_counts = tuple(
@@ -73,7 +77,10 @@ class FaultSchedule:
         return cls(start_counts, (nodes[first], nodes[second]))
 
     def request_limit(self, completed: int) -> int | None:
-        """Return how many requests may be assigned after `completed` faults; None: all of them."""
+        """Return how many requests may be started once `completed` faults are over.
+
+        None means that there is no limit.
+        """
         following = completed + 1
         return self.start_counts[following] if following < len(self.start_counts) else None
 
@@ -107,7 +114,7 @@ class Progress:
 class FaultInjector:
     """A background thread that injects the scheduled faults.
 
-    `kill_holder` asks the runner to kill one of its client processes that holds pins.
+    `kill_holder` is a callback that kills one of the workload's client processes while it has pins.
     """
 
     def __init__(
@@ -129,7 +136,10 @@ class FaultInjector:
         self.pauses = 0
         self.injected: list[FaultRecord] = []
         self.down = ""
-        """The server that was stopped on purpose, whose exit does not fail the run; "": none."""
+        """The name of the server that is down on purpose, so that its exit does not fail the run.
+
+        "" if there is none.
+        """
         self._kill_holder = kill_holder
         self._log = log
         self._executor = ThreadPoolExecutor(1, "faults")
@@ -177,7 +187,9 @@ class FaultInjector:
             self._log(f"{name}: recovered after {fault.recovery_s:.2f} s")
 
     def _crash_node(self, name: str, down_requests: int) -> float:
-        """Kill a node, which loses its memory, and restart it from disk after `down_requests`."""
+        """Kill a node, and restart it from its disk after `down_requests` more requests have
+        finished.
+        """
         self._log(f"killing node {name} after {self.progress.done} requests")
         before = self._last_incarnation(name)
         started = time.monotonic()
@@ -189,7 +201,10 @@ class FaultInjector:
         return time.monotonic() - started
 
     def _crash_directory(self) -> float:
-        """Kill and restart the directory. Its counters are not durable, so read them first."""
+        """Kill and restart the directory.
+
+        Its counters are read first, because a restart resets them.
+        """
         self._log(f"killing the directory after {self.progress.done} requests")
         self.poller.poll_status()
         started = time.monotonic()
@@ -199,7 +214,9 @@ class FaultInjector:
         return time.monotonic() - started
 
     def _crash_client(self) -> float:
-        """Kill a client that holds pins, and wait until its lease expiry releases them."""
+        """Kill a client that has pins, and wait until the directory releases them after the
+        session's lease expires.
+        """
         holder = self._kill_holder()
         if holder is None:
             raise WorldError("the run ended before a client with pins could be killed")

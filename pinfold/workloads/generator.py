@@ -72,7 +72,9 @@ class WorkloadShape:
 
 @define
 class _Session:
-    """An open conversation. `ids` identifies the full blocks of its `tokens` tokens of context."""
+    """An open conversation. `tokens` is its context length, and `ids` has one ID per full block of
+    that context.
+    """
 
     ids: list[int]
     tokens: int
@@ -147,7 +149,10 @@ class Chunk:
 
     @property
     def prefix(self) -> tuple[int, int]:
-        """The chunk's identity: (last hash ID, block count). That ID covers the whole prefix."""
+        """The chunk's identity: (last hash ID, block count).
+
+        The last hash ID suffices, because it depends on all earlier blocks of the prompt.
+        """
         return (self.hash_ids[-1], len(self.hash_ids))
 
 
@@ -227,7 +232,8 @@ def make_puts(
 ) -> list[PutGroup]:
     """Build the put operations that `store_chain` would issue for these groups.
 
-    If `with_bytes` is False, the hash IDs stand in for checksums.
+    If `with_bytes` is False, the puts carry no data, and use the blocks' hash IDs as fake
+    checksums.
     """
     groups = [
         (
@@ -281,9 +287,9 @@ _BODY_BYTES = _PIECE_BYTES - _COUNTER_BYTES
 def make_payload(group: GroupId, block: int, block_bytes: int) -> bytes:
     """Return the `block_bytes` bytes of one block, derived from its group ID and block index.
 
-    Each 1 KiB piece has the same pseudorandom body, followed by a counter. A wrong group, a wrong
-    block, swapped pieces and shifted data are all detected, at a fraction of the cost of a full
-    keystream.
+    The payload repeats one pseudorandom string, and ends each 1 KiB with a counter. This is much
+    cheaper than fully random data, and still detects a wrong group, a wrong block, and reordered or
+    shifted data.
     """
     if block < 0 or block_bytes < 0:
         raise ValueError(f"invalid block index {block} or size {block_bytes}")
@@ -297,13 +303,16 @@ def make_payload(group: GroupId, block: int, block_bytes: int) -> bytes:
 
 @lru_cache(maxsize=16)
 def _make_separators(pieces: int) -> list[bytes]:
-    """Return the separators for joining the bodies: an empty one, then one counter per piece."""
+    """Return the counters that end each 1 KiB of a payload, preceded by an empty item for
+    `bytes.join`.
+    """
     return [b"", *(number.to_bytes(_COUNTER_BYTES, "little") for number in range(pieces))]
 
 
 def is_valid_payload(group: GroupId, block: int, block_bytes: int, data: Any) -> bool:
     """Return whether `data`, any contiguous buffer, exactly equals the block's expected payload."""
     if not isinstance(data, bytes):
-        # A memoryview is compared item by item, which costs several times as much as this copy.
+        # Copy to `bytes` first, because comparing a memoryview is several times slower than copying
+        # it.
         data = bytes(memoryview(data))
     return bool(data == make_payload(group, block, block_bytes))

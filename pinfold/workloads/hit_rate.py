@@ -1,4 +1,5 @@
-"""Measurement of usable hits with the real client, directory and node state machines.
+"""Measures usable hits (cached chunks before a prompt's first miss) with the real client, directory
+and node state machines.
 
 The cluster runs on virtual time. Requests are built by the code behind `find_prefix` and
 `store_chain`. A chunk takes one slot, and no data is stored.
@@ -54,9 +55,9 @@ class EngineCluster(EmbeddedCluster):
     def serve_request(
         self, chain: Chain, *, tenant: str = "tenant", step: int = 256, **options: Any
     ) -> int:
-        """Find a request's prefix and store the remaining chunks, `step` at a time.
+        """Look up a request's cached prefix and store the remaining chunks, `step` at a time.
 
-        Return the number of usable hits.
+        Return the length of the cached prefix, in chunks.
         """
         self.advance(1)
         keys = make_keys(chain, tenant)

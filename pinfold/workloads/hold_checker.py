@@ -28,13 +28,22 @@ from pinfold.workloads.trace import TraceRequest
 from pinfold.workloads.workers import read_parent_messages, send_to_parent
 
 PUTS_PER_REQUEST: Final = 16
-"""Groups to put and read per finished client request, which fills the default caches in minutes."""
+"""How many groups the checker puts and reads for each request that the workload's clients finish.
+
+At this rate, the caches fill within minutes.
+"""
 CALLS_IN_FLIGHT_MAX: Final = 256
-"""The most calls in flight, so that many share a commit. Also the most puts per round."""
+"""The limit on concurrent calls, and on the puts in one `put_and_hold`.
+
+It is high so that the directory can apply many calls in one commit.
+"""
 HELD_GROUPS_MAX: Final = 3_000
-"""The most groups held at a time. The oldest is released for each new one."""
+"""The most groups that have a ref at one time. At the limit, each new ref replaces the oldest."""
 UNREADABLE_LIMIT_S: Final = 60.0
-"""How long an existing group may stay unreadable, which exceeds every soak fault's duration."""
+"""How long an existing group may stay unreadable before that is reported as a problem.
+
+It is longer than any fault of the soak test.
+"""
 NEW_GROUPS_REQUEST: Final = "new"
 """The request ID of the pins that protect new groups until they have a ref."""
 
@@ -126,7 +135,9 @@ class HoldChecker(ReplayingClient):
         return group
 
     def _ref_new_groups(self) -> None:
-        """Take a ref on each new group, then release the pins, which allows the groups to move."""
+        """Take a ref on each new group, then release the pins from its put, so that the group can
+        be moved.
+        """
         new = [group for group, hold in self.refs.items() if hold is None]
         for outcome in self._call_all("ref", [Do(Ref(group)) for group in new], CALL_MS):
             if isinstance(outcome.value, Referred):

@@ -1,11 +1,11 @@
-"""A worker process that moves groups while clients read them, and aborts some of the moves.
+"""A child process that moves groups while clients read them, and aborts some of the moves.
 
     stdin    {"job": {...}, "nodes": ["n1", "n2"], "stores": ["shared"]}
              once, with a `WorkerOptions`; then {"moves": 2}
     stdout   {"ready": "mover"}    {"moved": 2, "tally": {...}}
 
-The seed selects each group, among those listed, and its target: a node or the shared store. The
-workload's progress determines when moves occur.
+A seeded random generator chooses each group and its target: a node or the shared store. The parent
+process requests one move per finished client request.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from pinfold.workloads.trace import TraceRequest
 
 DEFAULT_ROWS: Final = 8
 PARALLEL_CHUNKS: Final = 50_000
-"""The trace length in chunks from which capacities are modeled in parallel processes."""
+"""If a trace has at least this many chunks, the capacities are simulated in parallel processes."""
 
 
 @frozen
@@ -98,9 +98,10 @@ class CapacityPlan:
 
 
 def make_chunk_chain(request: TraceRequest, chunk_tokens: int) -> list[GroupId]:
-    """Return the group IDs of the prompt's whole chunks, which are all that an engine stores.
+    """Return the group IDs of the prompt's complete chunks. An engine does not store a partial
+    chunk.
 
-    A chunk is identified by its last block.
+    A chunk's ID is derived from the hash of its last block.
     """
     step = chunk_tokens // request.block_tokens
     whole = request.input_length // request.block_tokens if request.input_length else None

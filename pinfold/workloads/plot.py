@@ -31,7 +31,7 @@ class Series:
 
 @define
 class Mark:
-    """A labeled vertical line that marks an event at `x`."""
+    """A labeled vertical line that shows an event, such as a fault, at `x`."""
 
     x: float
     label: str
@@ -156,8 +156,9 @@ def render_line_chart(
 ) -> str:
     """Render series as lines over a common x axis.
 
-    With `percent`, y values are fractions shown as percentages. Labels of marks appear in up to
-    three rows above the plot. With `log_x`, all x values must be positive.
+    With `percent`, y values are fractions shown as percentages. `marks` are drawn as vertical
+    lines, with labels in up to three rows above the plot. With `log_x`, all x values must be
+    positive.
     """
     points = [point for each in series for point in each.points]
     if not points:

@@ -137,12 +137,15 @@ class Tally:
     def record(self, operation: str, ns: int) -> None:
         """Count one call of `operation` that took `ns`."""
         self.record_latency(operation, ns)
-        if operation == "pin":  # one call both locates and pins a prefix
+        if operation == "pin":  # a pin also locates the prefix, so report it under both names
             self.record_latency("locate", ns)
         self.operations += 1
 
     def record_latency(self, operation: str, ns: int) -> None:
-        """Add a latency sample without counting a call, to report a call under a second name."""
+        """Add a latency sample without incrementing `operations`.
+
+        Use it to list the latency of an already counted call under a second operation name.
+        """
         histogram = self.latency.get(operation)
         if histogram is None:
             histogram = self.latency[operation] = LatencyHistogram()
@@ -244,12 +247,12 @@ class Report:
     leaked_holds: int = 0
     orphan_copies: int = 0
     losses: dict[str, int] = field(factory=dict)
-    """The number of acknowledged puts that were lost, by the allowed cause."""
+    """The number of acknowledged puts whose data was lost, for each permitted cause of loss."""
     problems: list[str] = field(factory=list)
     faults: list[FaultRecord] = field(factory=list)
     samples: list[Sample] = field(factory=list)
     service: list[dict[str, Any]] = field(factory=list, kw_only=True)
-    """The service check of each fault of `soak --faults`."""
+    """The success count and slowdown that `soak --faults` measured during each fault."""
 
     @property
     def ok(self) -> bool:
@@ -417,7 +420,9 @@ class Report:
         )
 
     def _recent_hit_rates(self) -> list[plot.Point]:
-        """Return the hit rate in a sliding window of 5% of the run, to show faults' impact."""
+        """Return the hit rate in a sliding window of 5% of the run, which shows the effect of each
+        fault.
+        """
         span = max(1, len(self.samples) // 20)
         return [
             (

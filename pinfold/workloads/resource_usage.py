@@ -17,7 +17,10 @@ PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 GROWTH_FACTOR_MAX: Final = 1.1
 MEMORY_SLACK: Final = 16 << 20
 FILES_SLACK: Final = 16
-"""Growth allowed beyond 10%, for caches that warm up and connections of restarted peers."""
+"""The absolute growth that is tolerated in addition to `GROWTH_FACTOR_MAX`.
+
+It allows for caches that are still warming up, and for new connections from restarted peers.
+"""
 
 
 @define(frozen=True)
@@ -40,7 +43,10 @@ def read_usage(pids: Mapping[str, int]) -> dict[str, Usage]:
 
 @define(frozen=True)
 class Growth:
-    """A process's median usage in the second and the last quarter of a run, across restarts."""
+    """A process's median memory and open files in the second and in the last quarter of a run.
+
+    A restarted process counts as the same process.
+    """
 
     before: Usage
     after: Usage

@@ -64,17 +64,21 @@ SETTINGS: Final = {"node.dram": "64MiB", "node.ssd": "64MiB"}
 The caches fill within minutes, and eviction continues until the run ends.
 """
 FILE_LIMIT_BYTES: Final = 16 << 10
-"""The file size limit that simulates a node's full disk. It cuts a group's file short."""
+"""The file size limit that simulates a node's full disk. It is smaller than a group's file, so
+writes fail midway.
+"""
 FULL_DISK_FRACTION: Final = 0.95
-"""The fraction of its disk that a stopping node must have filled before it may lose DRAM data.
+"""How full a node's disk must be to excuse DRAM data that the node failed to save when it was
+stopped.
 
-The remainder may have been freed in the meantime.
+It is below 1, because some disk space may have been freed after the save failed.
 """
 FULL_DISK_S: Final = (3, 8)
 PAUSE_S: Final = (1, 6)
-"""The range of a directory pause's duration, which the directory's clock does not count.
+"""The minimum and maximum seconds for which the directory is paused.
 
-Nodes and clients are instead paused past their lease.
+The directory's clock does not advance during the pause. Nodes and clients are instead paused until
+their leases expire.
 """
 FAULT_GAP_REQUESTS: Final = (5, 40)
 """The range of the number of requests between two faults."""
@@ -85,14 +89,18 @@ In a shorter run, caches are still filling during the second quarter.
 """
 HISTORY_HEADER: Final = f"{next(History().format_lines())}\n"
 EXTRA_HISTORY_FILES: Final = 3
-"""Extra history files, for the partial first period and for the end of the run."""
+"""The number of history files to create beyond the run's duration.
+
+They cover the partial time span at the start, and the shutdown at the end.
+"""
 
 
 def scan_disk_copies(folder: Path) -> dict[CopyId, int]:
-    """Return the complete copies on a node's disk, with each file's slots excluding the header.
+    """Return the complete copies on a node's disk, each with its size in slots, excluding the file
+    header.
 
-    The directory's records would not suffice, because a group evicted while the node is down no
-    longer has one.
+    The disk is read directly, because the directory has no record of a group that was evicted while
+    the node was down.
     """
     files = [(parse_file_name(path.name), path.stat().st_size) for path in folder.rglob("*")]
     files += [
@@ -113,8 +121,10 @@ def find_groups_at_risk(
     """Return the groups whose only copy was in the memory of a stopped node.
 
     Call this after the node's lease has expired, because until then the directory may rely on the
-    node's copies. `disk_slots` is the disk's capacity if the node had time to flush, or else 0. A
-    node that had time puts no group at risk unless its disk is full.
+    node's copies.
+
+    If the node had time to save its memory to disk, `disk_slots` is the disk's capacity, and the
+    result is empty unless the disk is full. Otherwise `disk_slots` is 0.
     """
 
     def is_surviving_copy(group: Group, copy: Copy) -> bool:
@@ -135,11 +145,13 @@ def find_groups_at_risk(
 
 
 class SoakFaultInjector(FaultInjector):
-    """A fault injector that runs shuffled rounds of all faults until `until`, and at least one.
+    """A fault injector that repeats all faults in random order until the time `until`.
+
+    It injects at least one fault.
 
     - `risks`: the groups that may have been lost, with the allowed cause.
     - `_loss_cause`: why the node that just stopped may have lost its memory.
-    - `_disk_slots`: the argument of the same name for `find_groups_at_risk`.
+    - `_disk_slots`: that node's disk capacity if it had time to save its memory, or else 0.
     """
 
     def __init__(

@@ -2,8 +2,9 @@
 
     {"timestamp": 27482, "input_length": 6955, "output_length": 52, "hash_ids": [46, 47, 48, ...]}
 
-Only `hash_ids` is required: one hash per block of the prompt, chained or not. The reader streams,
-and stops at the first invalid line with an error that names it.
+Only `hash_ids` is required: one hash per block of the prompt. A hash may cover only its block, or
+all earlier blocks too. The reader streams, and stops at the first invalid line with an error that
+names it.
 """
 
 from __future__ import annotations
@@ -85,7 +86,9 @@ class TraceRequest:
     output_length: int
     hash_ids: tuple[int, ...]
     block_tokens: int = BLOCK_TOKENS
-    """Tokens per hash; 0 if the trace does not determine it."""
+    """The number of tokens that one hash ID covers, or 0 if it cannot be inferred from the
+    trace.
+    """
 
 
 def read_trace(
@@ -161,10 +164,10 @@ def _infer_block_tokens(file: str, sample: Sequence[tuple[int, TraceRequest]]) -
 
 
 def _chain_ids(ids: tuple[int, ...], parents: dict[int, int]) -> tuple[int, ...]:
-    """Make hash IDs unique to their prefix.
+    """Return `ids`, rewritten so that equal IDs imply equal prefixes.
 
-    An ID is kept under the prefix where it first appeared. Under any other prefix, a new ID is
-    derived.
+    `parents` has the predecessor with which each ID first appeared. An ID that appears after a
+    different predecessor is replaced by a hash of both.
     """
     chained, parent = list[int](), -1
     for hash_id in ids:
@@ -182,7 +185,10 @@ def _hash_to_id(value: object) -> int:
 
 
 def _open_trace(file: str, stack: ExitStack) -> TextIOWrapper:
-    """Open a trace, detecting compression and encoding, and reject other formats by name."""
+    """Open a trace, and detect its compression and encoding.
+
+    An unsupported format raises a `TraceError` that names the format.
+    """
     stream = stack.enter_context(open(file, "rb"))  # noqa: SIM115
     for magic, decompress in _DECOMPRESSORS.items():
         if stream.peek().startswith(magic):
@@ -248,7 +254,7 @@ def parse_request(line: bytes, file: str, number: int) -> TraceRequest:
         raise make_error(f"not JSON at column {error.colno}: {error.msg}") from None
     except RecursionError:
         raise make_error("not a request: nested too deeply") from None
-    except ValueError as error:  # a number of thousands of digits
+    except ValueError as error:  # Python refuses integers with thousands of digits
         raise make_error(f"unsupported JSON: {str(error).splitlines()[0]}") from None
     if not isinstance(record, dict):
         raise make_error(f"expected a JSON object, got {_format_value(record)}")
@@ -271,7 +277,9 @@ def parse_request(line: bytes, file: str, number: int) -> TraceRequest:
 
 
 def _normalize_number(value: Any) -> Any:
-    """Normalize a number as exporters write it: null for 0, in quotes, or 7.0 for 7."""
+    """Convert the forms in which trace exporters write numbers: null becomes 0, and "7" and 7.0
+    become 7.
+    """
     if isinstance(value, str):
         with suppress(ValueError):
             value = float(value)

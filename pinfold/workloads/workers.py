@@ -24,12 +24,12 @@ from pinfold.workloads import generator
 from pinfold.workloads.trace import TraceRequest, in_time_order, read_trace
 
 KILL_TIMEOUT_S: Final = 20.0
-"""How long a killed worker may take to exit."""
+"""How long a killed child process may take to exit."""
 
 
 @define(eq=False)
 class Worker:
-    """One worker process: a client, or a helper such as the mover.
+    """One child process of a workload: a client, or a helper (the group mover or the hold checker).
 
     - `serving`: the request (for a helper, the amount of work) in progress; None when idle.
     - `task`: the JSON key of a helper's work messages; "" for a client.
@@ -71,9 +71,9 @@ class Worker:
         return os.environ | {"PYTHONPATH": path}
 
     def send_message(self, message: dict[str, Any]) -> None:
-        """Send a message to the worker.
+        """Send a message to the child process.
 
-        If the worker has exited, the message is dropped, and `WorkerPool.poll` reports the exit.
+        If the process has exited, the message is dropped, and `WorkerPool.poll` reports the exit.
         """
         assert self.process.stdin is not None
         with suppress(BrokenPipeError):
@@ -81,9 +81,10 @@ class Worker:
             self.process.stdin.flush()
 
     def add_work(self) -> None:
-        """Add one unit of work to a helper's backlog, and send the backlog if the helper is idle.
+        """Queue one unit of work, such as one move, for a helper process, and send the queued work
+        if the helper is idle.
 
-        Writing to a busy helper could fill its pipe and block the runner.
+        Writing to a busy helper could fill its pipe and block the parent process.
         """
         self.backlog += 1
         if self.serving is None:
@@ -91,7 +92,7 @@ class Worker:
             self.serving, self.backlog = self.backlog, 0
 
     def read_messages(self) -> Iterator[dict[str, Any] | None]:
-        """Yield the worker's new messages, and None once its stdout closes."""
+        """Yield the child process's new messages, and None once its stdout closes."""
         assert self.process.stdout is not None
         data = os.read(self.process.stdout.fileno(), 1 << 16)
         self._buffer += data
@@ -125,7 +126,10 @@ class WorkerPool:
         return worker
 
     def poll(self, timeout_s: float) -> list[tuple[Worker, dict[str, Any] | None]]:
-        """Return the workers' new messages. An exited worker yields None and leaves the pool."""
+        """Return the new messages of all child processes.
+
+        A process that has exited is returned with the message None, and is removed from the pool.
+        """
         messages: list[tuple[Worker, dict[str, Any] | None]] = []
         for key, _ in self._selector.select(timeout_s):
             worker: Worker = key.data
@@ -169,7 +173,8 @@ class WorkerPool:
         self._selector.unregister(worker.process.stdout)
         self.workers.remove(worker)
         worker.process.stdout.close()
-        with suppress(BrokenPipeError):  # the last message may be unread
+        # The process may have exited without reading the last message.
+        with suppress(BrokenPipeError):
             worker.process.stdin.close()
 
 
@@ -199,5 +204,5 @@ def load_requests(trace: str, seed: int, requests: int | None) -> list[TraceRequ
 
 
 def count_distinct_blocks(requests: Sequence[TraceRequest]) -> int:
-    """Count the distinct blocks, all of which an unbounded cache of one-block groups would hold."""
+    """Count the distinct blocks in `requests`, which is the cache size needed to store them all."""
     return len(set().union(*(request.hash_ids for request in requests)))
