@@ -36,7 +36,10 @@ from pinfold.transport.zmq import ClientWire
 
 KIB, MIB = 1 << 10, 1 << 20
 SHAPES = ((32, 2 * MIB, 0.7, 1.5), (64, 64 * KIB, 0.5, 0.0))
-"""Blocks per group, block size, and the target ratios over TCP and over shared memory."""
+"""The group shapes to measure: (blocks per group, block size, TCP target, shared memory target).
+
+A target is the minimum ratio of pinfold's rate to that of raw TCP.
+"""
 SETTINGS = {"node.dram": "3GiB", "node.ssd": "0B", "node.group": "64MiB"}
 MOONCAKE_BYTES = 4 << 30
 PREFAULT_S = 4
@@ -108,7 +111,8 @@ def time_repeated_calls(call: Callable[[], object], groups: int) -> Slice:
 class GroupBenchmark:
     """The reads, puts and moves of groups with one block count and block size.
 
-    Reads use one existing group. Each slice of puts writes new groups and then evicts them.
+    Reads use one existing group. Each timed series of puts writes new groups, and evicts them
+    afterward.
     """
 
     def __init__(self, cluster: LocalCluster, stack: ExitStack, blocks: int, size: int) -> None:

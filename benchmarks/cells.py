@@ -18,7 +18,9 @@ CONVERSATION_REQUESTS, NEW_CHUNKS, CONVERSATIONS = 3, 16, 20
 CHUNK = [bytes(4_096)]
 REQUESTS_PER_GPU_S = 2_800 / 256 / NEW_CHUNKS
 CPU_BUDGET_US, CLIENT_CELLS_MAX = 600_000, 8
-"""The CPU budget of a directory per second, and the most cells in one client's list."""
+"""The CPU time in microseconds that a directory may use per second, and the most cells that one
+client connects to.
+"""
 PREFIXES = map(str, count())
 
 
@@ -30,7 +32,10 @@ def make_chain() -> list[pinfold.Key]:
 
 
 def serve_conversations(engines: list[pinfold.Connection]) -> None:
-    """Serve one round of conversations. Every fifth sends its last request to the other engine."""
+    """Serve one round of conversations, alternating between the two engines.
+
+    Every fifth conversation switches to the other engine for its last request.
+    """
     for number in range(CONVERSATIONS):
         full_chain = make_chain()
         for request in range(CONVERSATION_REQUESTS):

@@ -173,7 +173,7 @@ class MooncakeClient:
 def _run_engine(
     system: str, address: Any, size: int, chains: list[list[int]], cursor: Any, pipe: Connection
 ) -> None:
-    keep_frames_on_heap()  # otherwise redis-py pays for fresh pages with every value
+    keep_frames_on_heap()  # reuse heap memory, or redis-py would page-fault on every value
     total, content = size * max(map(len, chains)), bytes(range(256)) * (size // 256)
     memory = pinfold.shared_buffer(total) if system == SHARED else memoryview(bytearray(total))
     buffers = [memory[index : index + size] for index in range(0, total, size)]
@@ -300,10 +300,11 @@ class Phase:
 def replay_chains(
     system: str, size: int, capacity: int, chains: list[list[int]], engines: int, limit_s: float
 ) -> tuple[Phase, Phase]:
-    """Replay `chains` with `engines` processes, and return the phases "empty" and "full".
+    """Replay `chains` with `engines` processes. Return the measurements on the filling cache and on
+    the full cache.
 
-    "empty" lasts until 80% of `capacity` chunks are stored. "full" starts at 100% and lasts at most
-    `limit_s`.
+    The first covers the requests until 80% of `capacity` chunks are stored. The second starts at
+    100% and lasts at most `limit_s`.
     """
     seen = set[int]()
     fill_levels = [len(seen := seen.union(chain)) / capacity for chain in chains]

@@ -317,7 +317,8 @@ def measure_etcd_faults(cluster, load, outage_s):
     for member in members:
         cluster.kill(member)
     started = time.monotonic()
-    yield from measure_churn(0.6 * outage_s)  # uses other clusters while this one waits
+    # Use the etcd outage to run another measurement on separate clusters.
+    yield from measure_churn(0.6 * outage_s)
     time.sleep(max(0, started + outage_s - time.monotonic()))
     restarted = time.monotonic()
     for member in members:

@@ -43,7 +43,7 @@ THROUGHPUT, CPU = attrgetter("throughput"), attrgetter("cpu_per_gb")
 class Workload:
     """A workload for a cache of `capacity` chunks of `size` bytes.
 
-    It replays one in `sample` conversations of the trace.
+    It replays a fraction 1 / `sample` of the trace's conversations.
     """
 
     name: str
@@ -86,7 +86,8 @@ Runs = dict[tuple[Workload, str], list[Phase]]
 
 
 def measure_long_call(chunks: int) -> float:
-    """Return the CPU time per chunk in a call of `chunks`, relative to a call a tenth as long.
+    """Return the CPU time per chunk of a `store_chain` of `chunks` chunks, divided by that of one
+    with a tenth as many.
 
     The time includes the client and all servers.
     """
@@ -236,7 +237,8 @@ def run(size: RunSize) -> SectionResult:
     for workload in WORKLOADS:
         for system in workload.systems * runs:
             log_progress(f"  {workload.name}: {system}")
-            # These runs get time for all requests, because the 99th percentile needs the samples.
+            # Raise the time limit for the runs that report p99 latency, so that all requests finish
+            # and there are enough samples.
             needs_all = runs > 1 and workload is MEDIUM and system in (REDIS, HOST)
             try:
                 phases = replay_chains(

@@ -48,7 +48,10 @@ from pinfold.core.reports import (
 FEW_GROUPS = 1_000
 BATCH = 32
 SLICE, SLICES = 512, 10
-"""Groups per slice, and slices. The fastest slice counts, because shared hosts add noise."""
+"""The groups per timed repetition, and the number of repetitions.
+
+The fastest repetition is reported, because shared hosts add noise.
+"""
 PART_SIZE = 4_096
 
 
@@ -139,7 +142,8 @@ class GrowthHarness(DirectoryHarness):
     def churn_full_cache(self, policy: str) -> None:
         """Shrink the node until it is nearly full, then put groups that force evictions."""
         state = self.directory.state
-        # Leave headroom above the high watermark, because these puts do not wait for space.
+        # Set the high watermark low enough to leave space for two batches, because these puts are
+        # not retried if the node is full.
         high = min(self.directory.config.high, 1000 - 2000 * BATCH // len(state.groups))
         self.directory.config = evolve(
             self.directory.config, eviction=policy, high=high, low=high - 5
@@ -275,7 +279,8 @@ def run(size: RunSize) -> SectionResult:
     measured = []
     for groups in (FEW_GROUPS, size.groups):
         log_progress(f"  {groups:,} groups")
-        # Use a new process, so that one size leaves nothing in the memory of the next.
+        # Measure each directory size in a new process, so that memory left by one measurement does
+        # not affect the next.
         with (
             TemporaryDirectory(prefix="pinfold-bench-") as folder,
             get_context("spawn").Pool(1) as pool,

@@ -1,7 +1,7 @@
-"""Interleaved measurement of pinfold and a peer system, shared by all benchmark sections.
+"""Interleaved measurement of pinfold and a baseline system, shared by all benchmarks.
 
-The two sides alternate in short slices of one run, so that both see the same noise. On a shared
-host, only the ratio of adjacent slices is meaningful. Absolute rates depend on the host and its
+The two systems alternate in short timed intervals, so that both see the same noise. On a shared
+host, only the ratio of adjacent intervals is meaningful. Absolute rates depend on the host and its
 load.
 """
 
@@ -27,9 +27,9 @@ class RunSize:
     rounds: int
     slice_s: float
     cycles: int
-    """Put or get cycles per slice, for an in-process directory."""
+    """The number of puts or gets per timed interval, in benchmarks of an in-process directory."""
     transfers: int
-    """Groups of 16 MiB transferred per slice."""
+    """The number of 16 MiB groups that are transferred per timed interval."""
     groups: int
     """Groups in the large directory of the `growth` section."""
     churn: int
@@ -53,7 +53,7 @@ class Slice:
 class Side:
     """One of the two systems in a comparison.
 
-    `promise` describes what is guaranteed when a call returns. `work` runs one slice.
+    `promise` describes what is guaranteed when a call returns. `work` runs one timed interval.
     """
 
     name: str
@@ -86,10 +86,11 @@ class Side:
 
 @define
 class Comparison:
-    """One operation measured on pinfold and on a peer. `peer` is None if there is no baseline.
+    """One operation measured on pinfold and on the baseline system `peer`, which is None if there
+    is none.
 
-    `bar` is the target for the minimum ratio of the rates. `tail_bar` is the target for the maximum
-    ratio of pinfold's p99 / p50 to the peer's. 0 means no target.
+    There are two targets, and 0 disables each. pinfold's rate should be at least `bar` times the
+    baseline's. Its p99 / p50 latency ratio should be at most `tail_bar` times the baseline's.
     """
 
     name: str
@@ -109,12 +110,18 @@ class Comparison:
 
     @property
     def meets_bar(self) -> bool | None:
-        """Whether the median ratio reaches `bar`. None without a target or a peer."""
+        """Whether pinfold's median rate relative to the baseline reaches the target `bar`.
+
+        None without a target or a baseline.
+        """
         return median(self.ratios) >= self.bar if self.bar and self.peer else None
 
     @property
     def meets_tail_bar(self) -> bool | None:
-        """Whether the tail latency is within `tail_bar`. None without a target or a peer."""
+        """Whether pinfold's p99 / p50 latency is at most `tail_bar` times the baseline's.
+
+        None without a target or a baseline.
+        """
         return (
             self.ours.tail_ratio <= self.tail_bar * self.peer.tail_ratio
             if self.tail_bar and self.peer
@@ -152,7 +159,9 @@ class Table:
 
 @define
 class SectionResult:
-    """The results of one section. `missing` says how to install each missing dependency."""
+    """The results of one benchmark. `missing` has installation hints for its missing
+    dependencies.
+    """
 
     about: str
     lines: list[Comparison] = field(factory=list)
@@ -191,9 +200,10 @@ def log_progress(message: str) -> None:
 def compare_sides(
     name: str, ours: Side, peer: Side | None, rounds: int, bar: float = 0.0
 ) -> Comparison:
-    """Run both sides for `rounds` interleaved slices, alternating which goes first.
+    """Time both systems in `rounds` interleaved intervals each, alternating which goes first.
 
-    Each side first runs an uncounted slice, which opens connections and faults in memory.
+    Each system first runs an uncounted warm-up interval, which opens connections and faults in
+    memory.
     """
     log_progress(f"  {name}")
     sides = [side for side in (ours, peer) if side]
@@ -208,7 +218,7 @@ def compare_sides(
 def make_slice_runner(
     call: Callable[[], object], seconds: float, operations_per_call: int = 1
 ) -> Callable[[], Slice]:
-    """Return a function that runs one slice by repeating `call` for `seconds`."""
+    """Return a function that repeats `call` for `seconds`, and returns the count and latencies."""
 
     def run_slice() -> Slice:
         started, latencies_ns = perf_counter(), list[int]()

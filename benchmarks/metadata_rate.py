@@ -34,13 +34,18 @@ CASES = (
     ("256, pinfold in batches of 32", (8, 32), (256, 1), 3.0),
     ("256, both in batches of 32", (8, 32), (8, 32), 0.0),
 )
-"""Name, (messages in flight, commands per message) for pinfold and for etcd, and target ratio."""
+"""The cases to measure: (name, pinfold's load, etcd's load, target ratio of their rates).
+
+A load is (messages in flight, commands per message).
+"""
 
 PROMISES = {1: "synced to its log", 32: "synced to its log, one transaction per batch"}
 
 
 class PinSession:
-    """A directory session that pins groups and releases each pin in the next possible message."""
+    """A directory session that pins groups in rotation, and unpins each as soon as its pin is
+    granted.
+    """
 
     def __init__(self, wire: ClientWire, directory: str) -> None:
         self.wire, self.directory, self.sequence = wire, Peer(directory), 0

@@ -19,7 +19,9 @@ from benchmarks.measure import Slice
 
 SLOT, REFS = 0, 1
 WRITING = -1
-"""The reference count of an unsealed group, which can be neither read nor evicted."""
+"""A special reference count for a group that is still being written, and can be neither read nor
+evicted.
+"""
 
 
 class ReferenceManager:
@@ -72,7 +74,7 @@ class ReferenceManager:
     def evict(self) -> int:
         """Evict the least recently used unreferenced group and return its slot.
 
-        Skipped groups are in use, so they become the most recently used.
+        Older groups that are still in use are moved to the most recently used end.
         """
         groups = self.groups
         for _ in range(len(groups)):
@@ -112,7 +114,11 @@ ManagerFactory = Callable[[int], ReferenceManager | VllmManager]
 
 
 def choose_manager() -> tuple[ManagerFactory, str, list[str]]:
-    """Return vLLM's manager if installed, else the minimal one, with its name and install hints."""
+    """Return the baseline block manager's class, its display name, and hints for installing vLLM if
+    it is missing.
+
+    The baseline is vLLM's manager if installed, or else `ReferenceManager`.
+    """
     try:
         VllmManager(1)
     except ImportError:
@@ -129,7 +135,7 @@ def time_cycles(
 ) -> Slice:
     """Time puts of new keys into free slots, or gets that all hit, with `batch` keys per call.
 
-    Each pass uses all slots of a new manager. Passes repeat for `seconds`.
+    The measurement repeats for `seconds`, each time with `slots` keys and a new manager.
     """
     names = count()
     done, elapsed_s = 0, 0.0

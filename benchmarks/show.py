@@ -19,7 +19,10 @@ ROW_HEIGHT, BAR_HEIGHT = 26, 14
 
 
 def format_markdown(name: str, result: SectionResult) -> Iterator[str]:
-    """Yield a section's Markdown. Each comparison table is followed by both sides' guarantees."""
+    """Yield one benchmark's results as Markdown.
+
+    A note under each comparison table states what each system guarantees when a call returns.
+    """
     yield f"\n`{name}`: {result.about}"
     yield from (f"\nSkipped: {hint}." for hint in result.missing)
     for promises, comparisons in groupby(result.lines, _format_guarantees):

@@ -24,7 +24,10 @@ from pinfold.core.reports import Inventory, Register, Report, Sealed
 
 BATCHES = (1, 32, 256)
 TARGET_RATIOS = {"put": 0.05, "get": 0.02, "get_run": 0.05}
-"""Target ratios against the minimal manager. Each key names a method of the harness."""
+"""For each operation, the minimum ratio of the directory's rate to that of `ReferenceManager`.
+
+Each key is the name of a method of `DirectoryHarness`.
+"""
 CLIENT = Peer("client/bench")
 NODE = NodeName("n1")
 LAYOUT = Layout()
@@ -82,7 +85,7 @@ class DirectoryHarness:
 
 
 def time_cycles(kind: str, batch: int, groups: int) -> Slice:
-    """Time `groups` cycles of the operation `kind` on a new directory."""
+    """Time the operation `kind` (put, get or get_run) for `groups` groups on a new directory."""
     bench = DirectoryHarness(groups)
     if kind != "put":
         bench.put(256, bench.specs)
@@ -97,9 +100,10 @@ def time_cycles(kind: str, batch: int, groups: int) -> Slice:
 
 
 def warm_heap(megabytes: int) -> list[list[int]]:
-    """Grow the heap as in a long-running server, because a page fault costs more than a step.
+    """Grow the heap in advance, as in a long-running server.
 
-    The returned objects keep the allocator from releasing its arenas.
+    Otherwise page faults, which cost more than a directory step, would distort the timing. The
+    caller must keep the returned objects, so that the allocator does not release the memory.
     """
     junk = [[number] for number in range(megabytes * 8_000)]
     return junk[::4_000]

@@ -27,7 +27,7 @@ def make_key(tenant: str, name: str) -> pinfold.Key:
 
 
 def run_bulk_writer(endpoint: str, running: Any, written: Any) -> None:
-    os.nice(19)  # simulates another host, so that only the load on the servers counts
+    os.nice(19)  # as if on another host: the writer must not take CPU from the reader
     blocks = [os.urandom(MIB)] * BLOCKS
     with pinfold.connect(endpoint, timeout_ms=60_000) as cache:
         for number in count():

@@ -51,7 +51,11 @@ class Timer:
 
 
 def store_or_measure(folder: str, is_first: bool) -> bool:
-    """Store the prompt if `is_first`, otherwise time its hits. Return whether the checks pass."""
+    """Store the prompt's KV if `is_first`, otherwise time the first token with and without the
+    cache.
+
+    Return False if the cached run gives other tokens or does not use the whole cached prefix.
+    """
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 

@@ -37,9 +37,10 @@ def measure_hit_rate(
 
 
 def measure_fault_survival(chains: workloads.Chains) -> tuple[float, float]:
-    """Return the fractions of blocks that stay usable after a node loss and after a drain.
+    """Return the fractions of cached blocks that stay usable after a node loss and after a drain.
 
-    The first is the mean over losing each of four nodes. The second counts only hot blocks.
+    The node loss result is the mean over losing each of four nodes. The drain result counts only
+    frequently read blocks.
     """
     cluster = build_cluster(5_000, (1, 1, 1, 1))
     for chain in chains:

@@ -1,8 +1,9 @@
 """The ZeroMQ transport between two processes: 16 MiB groups against raw TCP, and small messages.
 
-Both sides send the same 16 blocks of 1 MiB into the same buffer, with two groups in flight and one
-response per group. The receiver keeps freed frames on its heap (`keep_frames_on_heap`). Neither
-side computes checksums, which is the tiers' job.
+The transport and raw TCP both send the same 16 blocks of 1 MiB into the same buffer, with two
+groups in flight and one response per group. The receiver reuses freed heap memory to avoid page
+faults (`keep_frames_on_heap`). No checksums are computed, because storage tiers do that, not the
+transport.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ GROUPS_IN_FLIGHT = 2
 MESSAGES_IN_FLIGHT = 64
 RESPONSE_TIMEOUT_MS = 10_000
 MESSAGES_PER_TRANSFER = 100
-"""Small messages per slice, for each group that a slice of group transfers sends."""
+"""The number of small messages per timed interval, as a multiple of `RunSize.transfers`."""
 COPY = CopyId(0, 1, 0)
 
 
@@ -59,7 +60,7 @@ def run_server(
 ) -> None:
     """Run the transport's server, and the raw TCP server on request, until `pipe` delivers "end".
 
-    `keys` holds the server's key pair and the public key of the allowed client.
+    `keys` is the server's key pair and the public key of the allowed client.
     """
     keep_frames_on_heap()
     target = allocate_prefaulted(BLOCKS * MIB)

@@ -1,4 +1,6 @@
-"""Request streams for hit-rate measurements. A request is the chain of its whole blocks."""
+"""Request streams for hit-rate measurements. Each request is the list of IDs of its prompt's full
+blocks.
+"""
 
 from __future__ import annotations
 
