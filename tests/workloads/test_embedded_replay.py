@@ -1,5 +1,5 @@
-"""`pinfold replay --embedded` is deterministic, and matches an independent cache block for
-block.
+"""`pinfold replay --embedded` is deterministic, and has the same hits and evictions as an
+independent cache model.
 """
 
 import os
@@ -46,7 +46,7 @@ def replay_counts(report: Report) -> tuple[object, ...]:
 
 
 class ChainCache(ReferenceCache):
-    """A reference cache that also refuses the rest of a prompt that fills the cache on its own."""
+    """A reference cache that stops storing a prompt once that prompt alone has filled the cache."""
 
     def _put(self, key, parent):
         size, position = key[1], len(self.pinned)
@@ -70,11 +70,12 @@ def reference_counts(
 @pytest.mark.parametrize(
     ("group_blocks", "capacity", "high", "low"),
     [
-        # Below one prompt: groups that do not fit beside pinned ones are skipped.
+        # The cache is smaller than one prompt, so its later groups are not stored: the earlier ones
+        # are pinned and cannot be evicted.
         (1, 20, 950, 900),
         (1, 60, 950, 900),
         (2, 25, 900, 500),
-        (3, 40, 300, 200),  # far above the high watermark until the pins are released
+        (3, 40, 300, 200),  # pinned groups keep usage far above the high watermark
         (4, 10, 950, 900),
         (4, 120, 950, 900),
         (4, 400, 1000, 1000),

@@ -1,4 +1,4 @@
-"""The service check of `soak --faults`."""
+"""The availability and latency checks of `soak --faults`."""
 
 import pytest
 

@@ -75,7 +75,8 @@ def partition_node(cluster):
     cluster.members["node/n1"] = member
 
 
-# Each event, with the fraction of the ideal hits required of the requests right after it.
+# Maps each cluster change to the function that applies it, and to the minimum hit count right
+# afterward as a fraction of an ideal LRU cache's.
 EVENTS = {
     "lost node": (lose_node, 0.8),
     "restarted node": (lambda cluster: cluster.restart_node("n1"), 0.8),

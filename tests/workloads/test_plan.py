@@ -9,9 +9,10 @@ from pinfold.cli.root import run
 
 @pytest.fixture
 def trace(tmp_path):
-    """Four prompts, requested round-robin five times each.
+    """The path of a trace in which four prompts are requested round-robin, five times each.
 
-    Each has two chunks of 256 tokens and a partial one, in 16-token blocks.
+    Each prompt has two full chunks of 256 tokens and a partial one. The trace has one hash per 16
+    tokens.
     """
     path = tmp_path / "trace.jsonl"
     prompts = [{"input_length": 760, "hash_ids": [100 + number, *range(47)]} for number in range(4)]

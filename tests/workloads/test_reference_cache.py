@@ -13,7 +13,10 @@ from tests.support.reference_cache import Prefix, ReferenceCache, replay
 
 
 class NaiveCache:
-    """The reference cache's rules, decided only from a table of key to `(parent, last access)`."""
+    """A slow, simple implementation of the reference cache's rules.
+
+    Its only cache state is a table from each key to `(parent, last access)`.
+    """
 
     def __init__(self, capacity: int, high: int, low: int) -> None:
         self.capacity, self.high, self.low = capacity, high, low
@@ -113,8 +116,8 @@ def test_reference_cache_matches_naive_on_conversations(
 def test_reference_cache_matches_naive_on_random_chains(
     seed: int, n: int, capacity: int, watermarks: tuple[int, int]
 ) -> None:
-    # A prompt that is a prefix of an earlier one accesses a parent after its children, which is
-    # rare in conversations.
+    # Random chains include prompts that are a prefix of an earlier prompt. These access a parent
+    # more recently than its children, which is rare in conversations.
     draw = RandomStream(seed)
     paths = [[draw.below(2) for _ in range(draw.below(8))] for _ in range(60)]
     names: dict[tuple[int, ...], int] = {}
@@ -128,7 +131,7 @@ def test_reference_cache_matches_naive_on_random_chains(
 def test_reference_cache_evicts_leaves_before_parents() -> None:
     cache = ReferenceCache(capacity=4, high=1000, low=1000)
     cache.request([1, 2, 3], 1)
-    cache.request([4, 5], 1)  # 5 evicts the leaf 3, although 1 is older
+    cache.request([4, 5], 1)  # block 5 evicts block 3, a leaf, although block 1 is older
     assert list(cache.present) == [(1, 1), (2, 1), (4, 1), (5, 1)]
     assert cache.request([1, 2, 3], 1) == 2
     assert (cache.evictions, cache.skipped) == (2, 0)

@@ -31,7 +31,7 @@ MB = 1 << 20
 
 @pytest.mark.processes
 def test_short_soak_passes_loss_and_history_checks() -> None:
-    # The first faults of this seed are short ones.
+    # With this seed, the first faults recover quickly, which keeps the test short.
     result = run_pinfold("soak", "--minutes", "0.15", "--seed", "10520", "--json")
     assert result.returncode == 0, result.stderr
     stats = json.loads(result.stdout)
@@ -65,10 +65,10 @@ def test_only_groups_solely_in_dead_nodes_dram_are_at_risk(tmp_path: Path) -> No
     state = make_directory_state(
         [make_copy(6, "n1")],  # on n1's SSD
         [make_copy(7, "n1")],  # still being flushed to SSD
-        # The retiring copy can be reinstated.
+        # Not at risk: the retiring copy on n2 can be restored to service.
         [make_copy(8, "n1"), make_copy(9, "n2", Role.RETIRING)],
         [make_copy(10, "n1"), make_copy(11, "n2", Role.FREEING)],
-        # n2 has other bytes: the group was recreated.
+        # At risk: the copy on n2 is from before the group was recreated, so its data differs.
         [make_copy(12, "n1"), make_copy(4, "n2", Role.RETIRING)],
         [make_copy(13, "n2")],
     )
