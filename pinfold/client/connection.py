@@ -1085,7 +1085,7 @@ class Connection(ConnectionBase):
     def explain(self, body: commands.Body, *, timeout_ms: int = 0) -> answers.Explained:
         """Dry-run a command: report whether it would be refused.
 
-        A refusal names the state transition, its failed precondition, and the session whose hold
-        blocks it, if any.
+        A refusal names the state transition, its failed precondition, and any hold, guard or move
+        that blocks it.
         """
         return self._run_request(calls.make_explain_request(body), timeout_ms)
