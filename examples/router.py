@@ -48,9 +48,7 @@ class Engine:
         self.away_until = 0.0
 
     def note(self, pieces: list[GroupId]) -> None:
-        """Mark these prompt pieces as recently used, and forget the oldest beyond the per-engine
-        limit.
-        """
+        """Record that the engine has used these prompt pieces, and forget the oldest ones."""
         for piece in pieces:
             self.seen[piece] = None
             self.seen.move_to_end(piece)
@@ -59,9 +57,7 @@ class Engine:
 
 
 def pieces_of(request: dict[str, Any]) -> list[GroupId]:
-    """Split a request's prompt into pieces, and return a hash of the prefix that ends at each
-    piece.
-    """
+    """Split a request's prompt into pieces, and hash the prefix that ends at each piece."""
     text = json.dumps(request.get("messages") or request.get("prompt") or "", ensure_ascii=False)
     chain, digest = [], request.get("model", "").encode()
     for start in range(0, len(text) - PIECE + 1, PIECE):

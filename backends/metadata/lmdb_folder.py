@@ -47,9 +47,7 @@ RESTORE_PREFIXES: Final = (".restoring", "before-")
 """Folders that `pinfold restore` creates inside the store's folder."""
 
 CLOSED_BYTES_MAX: Final = 2**31
-"""The largest data file whose hash is recorded on a clean close. Hashing a larger one takes
-seconds.
-"""
+"""The largest data file that is hashed on a clean close. Larger ones would take seconds."""
 
 NO_SPACE_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG))
 DENIED_ERRNOS: Final = frozenset((errno.EACCES, errno.EPERM, errno.EROFS))

@@ -45,9 +45,7 @@ class BucketStore(SharedStore):
         self._may_mark = self._was_used = False
 
     def check(self, timeout_s: float = STARTUP_TIMEOUT_S, *, write: bool = False) -> str:
-        """Test read access, and write access if `write`, and return the content of the bucket's
-        mark.
-        """
+        """Test read access, and write access if `write`, and return the bucket's mark."""
 
         def probe_bucket() -> str:
             self._read_fence_term(0)

@@ -142,9 +142,7 @@ class _Task:
     """The task's size toward the limit of an SSD batch, or 0 if it cannot be batched."""
     store: str
     blocked_count: int = 0
-    """The number of this task's copies that an earlier task is still using. The task can start at
-    0.
-    """
+    """How many of this task's copies earlier tasks still use. The task can start at 0."""
     submitted_ns: int = field(factory=monotonic_ns)
     due_ns: int = 0
     is_bulk: bool = False

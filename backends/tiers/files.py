@@ -23,9 +23,7 @@ from pinfold.backends.tier import TierCorrupt, TierError, TierFull, TierIo, Tier
 
 NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 MARK_NAME: Final = "mark"
-"""The name of the mark, a one-line file that identifies the folder's cluster, and its node or
-store.
-"""
+"""The name of the mark: a one-line file that names the folder's cluster, and its node or store."""
 
 IOV_MAX: Final = 512
 """The maximum number of buffers per system call. The kernel's limit is 1024."""
@@ -67,9 +65,7 @@ class Files:
     def __init__(self, directory: Path) -> None:
         self.directory = Path(directory)
         self.owner = ""
-        """The required content of the folder's mark, or "" if the folder has not been claimed
-        yet.
-        """
+        """The required content of the folder's mark, or "" until the folder is claimed."""
         self._open_files: dict[str, int] = {}
         self._lock: WriterLock | None = None
         self._open_files_lock = Lock()

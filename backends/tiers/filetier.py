@@ -70,9 +70,7 @@ def partial_file_name(copy: CopyId) -> str:
 
 
 def parse_file_name(name: str) -> tuple[CopyId, bool] | None:
-    """Parse a file name into `(copy ID, is published)`, or return None if it is not a copy's
-    file.
-    """
+    """Parse a file name into `(copy ID, is published)`, or return None for an unrelated file."""
     match = _NAME.fullmatch(name)
     if match is None:
         return None

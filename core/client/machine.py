@@ -199,9 +199,7 @@ def _admission_refusal(ctx: StepContext, event: Call) -> Refusal | None:
 
 
 def _breaker_refusal(ctx: StepContext, op: Any) -> Refusal | None:
-    """Return a refusal if a circuit breaker blocks the first server that the call needs, else
-    None.
-    """
+    """Return a refusal if a circuit breaker blocks the call's first request, else None."""
     if isinstance(op, GetGroup) and ctx.config.degradation is Degradation.LOCAL_ONLY:
         return None
     target = DIRECTORY

@@ -74,9 +74,7 @@ class BreakerLimits:
     together.
     """
     probe_ms: int = 1_000
-    """How long a half-open breaker waits for a response to its trial request before it allows
-    another.
-    """
+    """How long a half-open breaker waits for its trial request before it allows another."""
 
 
 @define

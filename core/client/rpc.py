@@ -80,13 +80,9 @@ class StepContext:
         self.now = now
         self.completions: deque[Completion] = deque()
         self.pending_lookups: dict[NodeName, list[tuple[CallId, GroupId]]] = {}
-        """The calls that need a route, by preferred node. Calls with the same node share a
-        `Locate`.
-        """
+        """The calls that need a route, by preferred node. Each list shares one `Locate`."""
         self.unblocked_nodes: dict[Peer, None] = {}
-        """Nodes whose bytes in flight have decreased in this step, and that have calls blocked by
-        flow control.
-        """
+        """Nodes whose flow control window has gained space in this step, while calls wait."""
         self.sends: list[Send] = []
         self.replies: list[Reply] = []
 

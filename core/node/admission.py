@@ -37,9 +37,7 @@ def on_reserve_or_fetch(ctx: StepContext, _order: Order, body: Reserve | Fetch) 
 
 
 def admit_queued_orders(ctx: StepContext) -> None:
-    """Start the queued orders that no longer need to wait, and run the writes that waited for
-    them.
-    """
+    """Start the queued orders that no longer need to wait, and run their queued writes."""
     state = ctx.state
     while state.admission_queue:
         queued = next(iter(state.admission_queue.values()))

@@ -129,9 +129,7 @@ def release_slots(pool: SlotPool, runs: Runs) -> SlotPool:
 
 
 def quarantine_slots(pool: SlotPool, runs: Runs) -> SlotPool:
-    """Count the allocated slot ranges `runs` as quarantined, because a delayed write may reach
-    them.
-    """
+    """Quarantine the allocated slot ranges `runs`, because a delayed write may reach them."""
     for _ in _iter_allocated_bits(pool, runs):
         pass
     return SlotPool(
@@ -168,9 +166,7 @@ def _iter_allocated_bits(pool: SlotPool, runs: Runs) -> Iterator[tuple[int, int]
 
 
 def split_into_pages(runs: Iterable[tuple[int, int]], size: int) -> Iterator[tuple[int, int]]:
-    """Yield the slot ranges `runs` as `(page, bit mask)` pairs, for bitmap pages of `size`
-    slots.
-    """
+    """Yield the slot ranges `runs` as `(page, bit mask)` pairs, with `size` slots per page."""
     for first, length in runs:
         position, end = first, first + length
         while position < end:

@@ -182,9 +182,7 @@ class StepContext:
         return copy
 
     def update_place(self, copy: Copy, place: Place) -> Copy:
-        """Replace the copy's instance in the tier of `place`, and update the LRU and spare
-        lists.
-        """
+        """Replace the copy's instance in `place`'s tier, and update the LRU and spare lists."""
         tier = place.instance.tier
         lru = self.state.lru.get(tier)
         if lru is not None:
@@ -244,9 +242,7 @@ class StepContext:
             queue[request.copy] = evolve(queued, writes=(*queued.writes, request))
 
     def cancel_queued_order(self, copy: CopyId, reason: str, check: str) -> None:
-        """Remove a copy from the admission queue, and refuse the writes that were waiting for
-        it.
-        """
+        """Remove a copy from the admission queue, and refuse the writes queued for it."""
         queued = self.state.admission_queue.pop(copy, None)
         for request in queued.writes if queued is not None else ():
             self.send_refusal(request.client, request.token, copy, reason, check=check)

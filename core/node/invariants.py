@@ -222,9 +222,7 @@ def check_verified_instances(state: NodeState, _config: NodeConfig) -> None:
 
 
 def check_freeing_is_final(state: NodeState, _config: NodeConfig) -> None:
-    """COPY-3: check that a FREEING copy has no transfer, pending verification or usable
-    instance.
-    """
+    """COPY-3: check that a FREEING copy has no transfer, pending write or usable instance."""
     for copy in state.copies.values():
         if copy.condition is Condition.FREEING:
             _require(
