@@ -33,7 +33,7 @@ from pinfold.core.reports import Symptom, TierFill
 
 @define
 class Replica:
-    """An alternative readable copy of the group that a `Route` refers to."""
+    """Another readable copy of the same group, listed in a `Route` as an alternative."""
 
     copy: CopyId
     node: NodeName
@@ -63,7 +63,9 @@ class Route:
 
     @property
     def cell(self) -> str:
-        """The cell of the copy, or "" if the connection has no cell list."""
+        """The cell that stores the copy, or "" if the client is not connected to a fleet of
+        cells.
+        """
         return self.copy.cell
 
 
@@ -117,11 +119,11 @@ class Pinned:
 
 @define
 class PrefixPinned:
-    """Several groups were pinned, `routes[i]` by `holds[i]`.
+    """The response to `PinPrefix`: `holds[i]` is the pin on the copy at `routes[i]`.
 
-    The hold IDs count up from `hold`, and `Unpin(hold, len(routes))` releases them all. A prefix
-    stops at the first group that cannot be pinned. Without `prefix`, `others` lists the groups that
-    could not be pinned, with the reasons.
+    The hold IDs count up from `hold`, and `Unpin(hold, len(routes))` releases them all. If the
+    request set `prefix`, pinning stopped at the first group that could not be pinned. Otherwise
+    `others` lists the groups that could not be pinned, with the reasons.
     """
 
     routes: tuple[Route, ...]
@@ -199,7 +201,7 @@ class ReplicaDropped:
 
 @define
 class EvictAccepted:
-    """An eviction was accepted. `waiting` is true if holds defer it."""
+    """An eviction was accepted. `waiting` is true if it is deferred until the group's holds end."""
 
     group: GroupId
     waiting: bool
@@ -286,9 +288,10 @@ class BatchAnswer:
 
 @define
 class Answered:
-    """The response to command `sequence`.
+    """The response to the command with the number `sequence` in `session`.
 
-    Admission refusals (`Early`, `WindowFull`, `Overloaded`) leave the number unused.
+    After an admission refusal (`Early`, `WindowFull`, `Overloaded`), the client can send the same
+    sequence number again.
     """
 
     shard: int
@@ -300,9 +303,10 @@ class Answered:
 
 @define
 class SessionOpened:
-    """A new session, with sequence numbers from 1.
+    """A session was opened. Its first command has sequence number 1.
 
-    `holds` lists the existing holds of the session's name, up to `directory.holds_told_max`.
+    `holds` lists up to `directory.holds_told_max` holds that earlier sessions with the same session
+    name have left.
     """
 
     session: SessionId
@@ -312,9 +316,9 @@ class SessionOpened:
 
 @define
 class SessionTaken:
-    """The requested session name is in use, most recently by `session`.
+    """The requested session name is in use, and `session` is the newest session with that name.
 
-    To replace the existing sessions, open again with that ID in `over`.
+    To replace the existing sessions, send `OpenSession` again with that ID in `over`.
     """
 
     session: SessionId
@@ -352,8 +356,8 @@ class Missing:
 class Located:
     """The result of a `Locate`: routes to readable groups, and the groups that are missing.
 
-    With `prefix`, these are the readable prefix and the group that ended it. Otherwise all
-    requested groups are covered.
+    If the request set `prefix`, the result ends at the first missing group. Otherwise it covers all
+    requested groups.
     """
 
     routes: tuple[Route, ...]
@@ -477,7 +481,10 @@ class NodeLine:
 
 @define
 class Holder:
-    """The owner of long-lived holds: a session name, or the client of an unnamed session."""
+    """A client with long-lived holds, as listed in a status report.
+
+    `owner` is the session name, or the client's address if the session has no name.
+    """
 
     owner: str
     holds: int
@@ -486,9 +493,9 @@ class Holder:
 
 @define
 class HotChain:
-    """A frequently read chain of `groups` groups.
+    """A frequently read chain, whose length is `groups`.
 
-    `reads_per_s` and `nodes` are those of its first group, `head`.
+    `reads_per_s` and `nodes` describe the chain's first group, `head`.
     """
 
     head: GroupId
@@ -520,7 +527,7 @@ class StatusReport:
     medium: str = ""
     """The metadata backend, or "" if unknown."""
     holders: tuple[Holder, ...] = ()
-    """The owners of the oldest holds, oldest first."""
+    """The clients that have the oldest holds, oldest first."""
     limits: tuple[TenantLimits, ...] = added_field(())
     """The tenant limits that were set at run time."""
     hottest: tuple[HotChain, ...] = added_field(())

@@ -33,8 +33,9 @@ from pinfold.core.reports import Condition, InventoryEntry
 class Finding:
     """An inconsistency found by an audit.
 
-    `kind` is `violation`, `orphan_copy`, `missing_copy`, `leaked_hold`, `unsettled` (a group in a
-    transient state) or `passing` (a copy in a transient state).
+    `kind` is `violation`, `orphan_copy`, `missing_copy`, `leaked_hold`, `unsettled` (a group that
+    is being written, moved or evicted) or `passing` (a copy that is absent, or is being created or
+    removed).
     """
 
     kind: str
@@ -58,9 +59,9 @@ def audit_recorded_copies(
     stored: Mapping[CopyId, StoredCopy],
     damaged: Collection[CopyId] = (),
 ) -> Iterator[Finding]:
-    """Yield the recorded copies that `location` lacks, has not verified or holds with wrong data.
+    """Yield a finding for each recorded copy that is missing, unverified or wrong at `location`.
 
-    A registered node must hold every copy that the directory relies on or may rely on again,
+    A registered node must store every copy that the directory relies on or may rely on again,
     verified against the recorded manifest. Copies in `damaged` were corrupted deliberately and are
     skipped.
     """
@@ -95,7 +96,11 @@ def audit_recorded_copies(
 
 
 def find_unsettled(state: DirectoryState) -> Iterator[Finding]:
-    """Yield the remaining holds, the unsettled groups, and the transient or absent copies."""
+    """Yield a finding for everything that should not remain once a cluster is quiescent.
+
+    This covers unreleased holds, groups that are being written, moved or evicted, and copies that
+    are absent or are being created or removed.
+    """
     for hold in iter_holds(state):
         yield Finding("leaked_hold", "HOLD-2", f"{hold.id} was not released")
     for group in state.groups.values():

@@ -123,14 +123,15 @@ class PinPrefix:
     near: NodeName = NodeName("")
     prefix: bool = True
     chain: bool = added_field(False)
-    """True if the groups are one request's prefix chain (see `Locate.chain`)."""
+    """True if the groups are the consecutive chunks of one prompt (see `Locate.chain`)."""
 
 
 @define
 class Unpin:
-    """Release a pin, or `parts` consecutive pins of a `PinPrefix` starting at `hold`.
+    """Release the pin `hold`. Returns `Released`.
 
-    Returns `Released`.
+    For pins that a `PinPrefix` took, `parts` is the number of consecutive pins to release, starting
+    at `hold`.
     """
 
     hold: HoldId
@@ -231,16 +232,17 @@ class Drain:
 
 @define
 class Purge:
-    """Evict all groups of `tenant`, or of its `model`. Returns `PurgeAccepted`.
+    """Evict all groups of `tenant`, or only those of `model`. Returns `PurgeAccepted`.
 
-    Groups that are held, being written or on an unreachable node are deleted once that is no longer
-    so. New groups are refused with `Leaving` until all are marked for eviction.
+    A group that is held, being written or on an unreachable node is deleted later, when that
+    condition ends. Creating a matching group is refused with `Leaving` until the eviction of every
+    existing one has been started or deferred.
     """
 
     tenant: str
     model: str = ""
     revision: str = added_field("")
-    """If set, purge only this `Key.model_revision`. NAME also matches `NAME#VARIANT`."""
+    """If set, purge only groups with this `Key.model_revision`, including its `#VARIANT` forms."""
 
 
 @define
@@ -261,9 +263,10 @@ class SetLimits:
 
 @define
 class Cancel:
-    """Cancel the command that has the same sequence number.
+    """Cancel an earlier command, by sending this body under that command's sequence number.
 
-    Returns that command's result if it was already applied, and otherwise ensures that it never is.
+    If the earlier command was already applied, its result is returned. Otherwise it is never
+    applied.
     """
 
 
@@ -317,9 +320,10 @@ class Command:
 class OpenSession:
     """Open a session with a lease of `lease_ms`.
 
-    Repeating a client's token returns the same session. Sessions with the same `name` share their
-    holds. Those with IDs up to `over` are closed, unless `join` is set. Returns `SessionOpened`, or
-    `SessionTaken` if a newer session has the name.
+    A repeated request with the same token returns the same session. Sessions with the same `name`
+    share their holds. Unless `join` is set, existing sessions with that name are closed if their
+    IDs are at most `over`. Returns `SessionOpened`, or `SessionTaken` if a newer session has the
+    name.
     """
 
     client: Peer
@@ -339,7 +343,10 @@ class KeepAlive:
 
 @define
 class CloseSession:
-    """Close a session and release its holds, or with `everything` all holds of its name."""
+    """Close a session and release its holds.
+
+    With `everything`, also release the holds of other sessions that have the same session name.
+    """
 
     client: Peer
     token: str
@@ -362,12 +369,12 @@ class Locate:
     touch: bool = True
     near: NodeName = NodeName("")
     chain: bool = added_field(False)
-    """True if the groups are one request's prefix chain. The eviction policy and the usable hit
-    rate then treat them as a chain.
+    """True if the groups are the consecutive chunks of one prompt. The eviction policy and the
+    prefix hit rate then treat them as a chain.
     """
     prefetch: bool = added_field(False)
-    """If true, start loading every group found into memory. A `chain` lookup always prefetches its
-    usable prefix.
+    """If true, start loading every group found into memory. With `chain`, the chunks before the
+    first miss are always prefetched.
     """
 
 
@@ -415,7 +422,7 @@ class ListGroups:
     request: str = ""
     block: str = ""
     revision: str = added_field("")
-    """If set, list only this `Key.model_revision`. NAME also matches `NAME#VARIANT`."""
+    """If set, list only groups with this `Key.model_revision`, including its `#VARIANT` forms."""
 
 
 @define
@@ -428,7 +435,7 @@ class Status:
 
 @define
 class Explain:
-    """Dry-run a command to find the check, transition and holder that would refuse it.
+    """Dry-run a command to find the transition, precondition and hold that would block it.
 
     Returns `Explained`.
     """

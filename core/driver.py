@@ -115,7 +115,10 @@ class Driver:
         return ready
 
     def hold(self, ready: Ready) -> None:
-        """Buffer a `Ready` that was produced outside `step`, such as at startup."""
+        """Buffer the outputs in `ready` until `flush`.
+
+        Use this for a `Ready` that did not come from `handle`, such as the one at startup.
+        """
         self.alarm = ready.alarm
         if ready.persist or ready.send or ready.transfer or ready.reply:
             self._buffered.append(ready)

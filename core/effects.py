@@ -134,7 +134,7 @@ class ReleaseInstance:
 class ListStore:
     """List the objects of a shared store.
 
-    Those in `sought` are also looked up by name, and their headers are read. Completes with
+    The objects in `sought` are also looked up by name, and their headers are read. Completes with
     `StoreListed` or `WorkFailed`.
     """
 
@@ -142,8 +142,8 @@ class ListStore:
     store: NodeName
     sought: tuple[CopyId, ...] = ()
     fence: tuple[int, int] | None = None
-    """The `(shard, term)` to fence the store with, or None. Before the listing starts, that shard's
-    deletions from earlier terms must have finished or been disabled.
+    """The `(shard, term)` to fence the store with, or None for no fencing. Before the listing
+    starts, deletions that this shard ordered in earlier terms must have finished or been disabled.
     """
     page: int = 0
     """The page to list, from 1, or 0 for the whole listing. A store may always return the whole
@@ -183,7 +183,9 @@ class Ready:
     """Messages to other state machines, in order. Safety does not depend on their delivery."""
 
     transfer: tuple[Transfer, ...] = ()
-    """Storage I/O. The state that it depends on is already durable (MOVE-2)."""
+    """Storage I/O operations to start. The metadata that they depend on is already durable
+    (MOVE-2).
+    """
 
     reply: tuple[Reply, ...] = ()
     """Responses, which report only durable state (LIN-1)."""

@@ -46,7 +46,8 @@ class ReasonInfo:
 _NEVER, _SAME_ID, _AFTER = Retry.NEVER, Retry.SAME_ID, Retry.AFTER
 
 REFUSALS: Final[dict[str, ReasonInfo]] = {
-    # Request admission and validation. Those in `DOOR` leave the sequence number unused.
+    # Request admission and validation. After a refusal that is listed in `DOOR`, the client can
+    # send the same sequence number again.
     "Early": ReasonInfo(
         True, _SAME_ID, 1, "an earlier sequence number of this session has not been applied yet"
     ),
@@ -136,8 +137,8 @@ REFUSALS: Final[dict[str, ReasonInfo]] = {
 }
 
 DOOR: Final = frozenset({"Early", "WindowFull", "Overloaded"})
-"""Admission refusals. They do not consume the sequence number, so an applied command must never get
-one.
+"""The reasons for refusing a command before it is admitted. The client resends such a command under
+the same sequence number, so a command that was applied must never get one of these.
 """
 
 FOREIGN: Final = ReasonInfo(False, _NEVER, 1, "a reason that this version does not know")
@@ -160,7 +161,10 @@ class Refusal:
 
     @property
     def info(self) -> ReasonInfo:
-        """The contract of this reason. An unknown reason from a newer peer guarantees nothing."""
+        """The properties of this refusal's reason, such as its retry rule and exit code.
+
+        A reason that this version does not know is treated as having an unknown outcome.
+        """
         return REFUSALS.get(self.reason, FOREIGN)
 
     def __str__(self) -> str:
@@ -231,10 +235,12 @@ class InvariantViolation(AssertionError):
 
 
 def exit_code(refusal: Refusal, definite: bool) -> int:
-    """Return a refusal's exit code.
+    """Return the command-line exit code for a refusal. `definite` means that the call had no
+    effect.
 
-    `DeadlineReached` is 4 if the call certainly had no effect, and otherwise 3. Other reasons have
-    their own code, except that an unknown outcome turns any code but 4 and 5 into 3.
+    `DeadlineReached` gives 4 if `definite` is true, and otherwise 3 (unknown outcome). Other
+    reasons give their code from `REFUSALS`. If `definite` is false, any code other than 4 and 5
+    becomes 3.
     """
     if refusal.reason == "DeadlineReached":
         return 4 if definite else 3

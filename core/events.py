@@ -60,8 +60,8 @@ class InstanceCloned:
     copy: CopyId
     manifest: bytes
     checksums: tuple[int, ...] = ()
-    """The checksum of each block, if the source is a shared store. If empty, reads load the whole
-    group until one has computed the checksums.
+    """The checksum of each block, if the source is a shared store. If empty, the node loads the
+    whole group for each read, until a read has computed the checksums.
     """
 
 
@@ -113,14 +113,18 @@ Completion = (
 
 @define
 class ProcessExited:
-    """A process has exited and its device operations have completed. Its guards are released."""
+    """A process has exited and its device operations have completed, so the node can release the
+    guards of that process.
+    """
 
     owner: str
 
 
 @define
 class RegistrationWithdrawn:
-    """A peer's memory registration was withdrawn. Its guards are released."""
+    """A peer can no longer access this node's memory directly, because its memory registration was
+    withdrawn. The node releases the guards of that peer.
+    """
 
     owner: str
 
@@ -144,10 +148,11 @@ class QuarantineLifted:
 
 @define
 class InstanceFound:
-    """A recovery scan found a published SSD instance.
+    """The node's scan of its SSD found the complete file of a copy.
 
-    This occurs before registration, or after an earlier `InstanceUnread`. If `compared` is false,
-    only the header was read, and the data is verified on first read.
+    This event occurs before the node registers, or later for a file that was reported as
+    `InstanceUnread`. If `compared` is false, only the header was read, and the data is verified on
+    first read.
     """
 
     copy: CopyId
@@ -156,8 +161,8 @@ class InstanceFound:
     tier: Tier
     compared: bool = True
     checksums: tuple[int, ...] = ()
-    """The checksum of each block. If empty, reads load the whole group until one has computed the
-    checksums.
+    """The checksum of each block. If empty, the node loads the whole group for each read, until a
+    read has computed the checksums.
     """
 
 

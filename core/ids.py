@@ -47,7 +47,7 @@ class CopyId(NamedTuple):
 
     @property
     def cell(self) -> str:
-        """The cell that issued the ID, or "" if the connection has no cell list."""
+        """The cell that issued the ID, or "" if the client is not connected to a fleet of cells."""
         return _decode_cell_name(self.shard)
 
     def __str__(self) -> str:
@@ -68,7 +68,7 @@ class HoldId(NamedTuple):
 
     @property
     def cell(self) -> str:
-        """The cell that issued the ID, or "" if the connection has no cell list."""
+        """The cell that issued the ID, or "" if the client is not connected to a fleet of cells."""
         return _decode_cell_name(self.session)
 
     def __str__(self) -> str:
@@ -82,10 +82,10 @@ CELL_SHIFT: Final = 64
 
 
 def in_cell(value: Id, cell: str) -> Id:
-    """Label an ID with a cell's name, or remove the label with "".
+    """Return a copy ID or hold ID labeled with a cell's name. A `cell` of "" removes the label.
 
-    The name occupies the high bits of the first number, so that IDs of different cells differ and
-    remain three integers. Labels exist only in clients.
+    The name is stored in the high bits of the ID's first integer, so that IDs of different cells
+    differ and remain three integers. Labels exist only in clients.
     """
     return type(value)(
         value[0] % (1 << CELL_SHIFT) | int.from_bytes(cell.encode(), "big") << CELL_SHIFT,
@@ -102,8 +102,8 @@ def _decode_cell_name(number: int) -> str:
 COPIES_MAX = 8
 """Maximum copies of one group that a put may request, or that load balancing creates."""
 NO_COPY = CopyId(-1, -1, -1)
-"""The null copy ID. It is a value rather than `None` so that transition functions keep a fixed
-shape.
+"""The null copy ID. It is used instead of `None`, so that the transition functions never have to
+handle an optional ID.
 """
 
 
@@ -179,7 +179,7 @@ class Reason(IntEnum):
 def why_unreadable(state: State, reason: Reason) -> str:
     """Describe why a group is unreadable.
 
-    If there is no `reason`, a copy exists but is unreachable.
+    `Reason.NONE` means that the group has a copy, but its node or store is unreachable.
     """
     return (
         f"{state.name}, reason {reason.name}"
@@ -273,7 +273,9 @@ class Layout:
     shape: tuple[int, ...] = field(default=(), converter=_normalize_shape)
     order: str = field(default="C", converter=_normalize_str)
     block_bytes: int = added_field(4096)
-    """Deprecated, as is `checksum`. A non-default value only changes the group ID."""
+    """Deprecated, like the field `checksum` below. A non-default value has no effect other than
+    changing the group ID.
+    """
     checksum: str = added_field("crc32")
 
 
@@ -379,8 +381,8 @@ def manifest_hash(
 
 
 REVISION_BITS: Final = 51
-"""Bits of a session ID that hold the revision. With 2**12 shards, the ID has 63 bits.
-`core/directory/recovery/restoration.py` explains how long revisions fit.
+"""The number of bits of a session ID that hold the revision. The shard takes up to 12 more, for a
+total of 63. Revisions fit until the year 2106 (see `core/directory/recovery/restoration.py`).
 """
 
 

@@ -11,7 +11,9 @@ OTHERS: Final = "*"
 """The wildcard tenant name, whose limits are the defaults for every tenant."""
 PRIORITIES: Final = ("high", "normal", "low")
 WHOLE: Final = 1_000_000
-"""A tenant's whole read limit, in millionths: the unit of nodes' demands and shares."""
+"""100% of a tenant's read limit. A node's demand for the limit and its share of it are expressed in
+millionths.
+"""
 THROTTLED: Final = "tenant_limit"
 """The `Refusal.check` of a request that a tenant's rate limit throttled. The server is healthy, and
 keeps the request's position in the queue.

@@ -62,10 +62,10 @@ class Spill:
 
 @define
 class Free:
-    """Delete a copy.
+    """Order a node to delete a copy.
 
-    Stop its copy job, refuse new guards, and report `Freed` once the last guard has ended. For an
-    unknown copy, report `Freed` immediately.
+    The node stops any transfer that is creating the copy, refuses new guards, and reports `Freed`
+    once the last guard has ended. For an unknown copy, it reports `Freed` immediately.
     """
 
     copy: CopyId
@@ -81,10 +81,11 @@ class FreeObject:
 
 @define
 class Scan:
-    """List the objects of a shared store. Sent to the store's steward.
+    """Order a shared store's steward to list the store's objects.
 
-    Report `StoreScanned` with this order's number. Also look up and describe each object in
-    `sought`, which the last listing lacked or the directory does not know.
+    The steward reports `StoreScanned` with this order's number. It also looks up each object in
+    `sought` by name and describes it. These are objects that the last listing lacked, or that the
+    directory has no record of.
     """
 
     store: NodeName
@@ -94,8 +95,8 @@ class Scan:
     `FreeObject` orders of earlier terms.
     """
     page: int = added_field(0)
-    """The page to list. 1 starts a paged listing, and later orders repeat a page or request the
-    next. 0 requests all objects.
+    """The page of the listing to return. 1 starts a paged listing, and later orders repeat a page
+    or request the next one. 0 requests all objects at once.
     """
 
 
@@ -137,12 +138,13 @@ class Registered:
 
 @define
 class NameTaken:
-    """Another process holds the name `node` as `incarnation`.
+    """A registration was refused, because another process is registered under the name `node`.
 
-    A recipient that was registered has been replaced and must stop. Otherwise it registers again
-    with this incarnation in `over`, which succeeds when the holder's lease expires. If the holder
-    sends a message after the end of the lease that it had at the first attempt, the recipient must
-    stop.
+    `incarnation` is that process's incarnation. If the recipient was registered before, it has been
+    replaced and must stop. Otherwise it retries with this incarnation in `Register.over`, which
+    succeeds once the other process's lease expires. The recipient must also stop if the other
+    process proves to be alive, by sending a message after the expiry time that applied at the first
+    attempt.
     """
 
     shard: int
@@ -151,24 +153,28 @@ class NameTaken:
     boot: str
     incarnation: int
     holder: Peer = Peer("")
-    """The address of the process that holds the name, or "" if its lease has expired."""
+    """The address of the process that is registered under the node name, or "" if its lease has
+    expired.
+    """
     heard_ms: int = 0
-    """Directory time of the holder's last message."""
+    """Directory time of the last message from the process that is registered under the node
+    name.
+    """
     lease_ms: int = 0
     left_ms: int = 0
-    """Time until the holder's lease expires unless it is renewed."""
+    """Time until the registered process's lease expires, unless it is renewed."""
 
 
 @define
 class OtherCluster:
-    """The node's `Register` lacked a cluster ID, or had one other than `cluster`.
+    """A registration was refused, because its cluster ID was missing or differed from `cluster`.
 
-    The I/O layer must check the ownership markers of the node's folders before delivering this. The
-    node then registers again with this cluster ID.
+    The node's I/O layer must check the marks in its data folders before it delivers this message.
+    The node then registers again with this cluster ID.
 
-    `marked` lists the locations (the node's name for its disk, and its stores) that had a marker,
-    so a missing one means an unmounted disk. `used` lists those that were in use before, with or
-    without a marker.
+    `marked` lists the locations that are known to have a mark: the node's name for its own disk,
+    and the names of its shared stores. If such a mark is missing, the disk is not mounted. `used`
+    lists the locations that were in use before, with or without a mark.
     """
 
     shard: int
@@ -195,8 +201,8 @@ class HeartbeatSeen:
     heard: tuple[Lasting, ...] = ()
     limits: tuple[TenantLimits, ...] = added_field(())
     shares: tuple[tuple[str, int], ...] = added_field(())
-    """The node's share of each tenant's read limit, in millionths. `*` applies to unlisted
-    tenants.
+    """The node's share of each tenant's read limit, as (tenant, millionths). The entry for the
+    tenant `*` applies to all tenants that are not listed.
     """
 
 
@@ -215,10 +221,10 @@ class RegisterAgain:
 
 @define
 class FencedOff:
-    """The registration of `boot` has replaced `incarnation`.
+    """The node's `incarnation` was replaced by a newer registration, of the process `boot`.
 
-    A node with a different `boot` must stop. A node with this `boot` has missed its newer
-    incarnation and must register again.
+    If the recipient is a different process, it must stop. If it is the process `boot`, it has
+    missed the response to its own newer registration and must register again.
     """
 
     shard: int
@@ -229,7 +235,9 @@ class FencedOff:
 
 @define
 class PeerGone:
-    """`incarnation` of `node` has ended. Release the guards that it owned."""
+    """The registration `incarnation` of the peer `node` has ended. The recipient releases the
+    guards that this peer had acquired.
+    """
 
     shard: int
     term: int

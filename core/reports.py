@@ -38,13 +38,13 @@ class TierFill:
 
 @define
 class Register:
-    """Register the node process `boot`.
+    """Register the node process `boot`. Repeating the request for the same `boot` is harmless.
 
-    The directory returns `Registered` with an incarnation. Idempotent per `boot`.
+    The directory returns `Registered` with an incarnation.
 
-    `capacity` is the number of slots that the directory may reserve (`NodeConfig.capacity`): the
-    sum of `tiers`, less headroom for local moves and for fitting each group in one tier. `stores`
-    are the shared stores that the node can reach.
+    `capacity` is the number of slots that the directory may reserve (`NodeConfig.capacity`). It is
+    less than the sum of `tiers`, because the node needs headroom to move data between tiers and to
+    fit each group into a single tier. `stores` are the shared stores that the node can reach.
     """
 
     node: NodeName
@@ -58,7 +58,9 @@ class Register:
     over: int = 0
     """The incarnation to replace, as learned from `NameTaken`, or 0."""
     cluster: str = ""
-    """The cluster ID in the node's ownership markers, or "" until `OtherCluster` supplies it."""
+    """The cluster ID from the marks in the node's data folders, or "" until the directory supplies
+    it with `OtherCluster`.
+    """
     copies_max: int = added_field(0)
     """Maximum number of copies on the node, or 0 for no limit."""
     host: str = added_field("")
@@ -102,13 +104,17 @@ class Heartbeat:
     tiers: tuple[TierFill, ...] = ()
     stuck: tuple[str, ...] = ()
     address: Peer = Peer("")
-    """Where to notify the sender if it has been replaced; "" means the registered address."""
+    """The address for a response if the sender has been replaced by another process. "" means the
+    node's registered address.
+    """
     peers: tuple[tuple[NodeName, int], ...] = ()
     """`(node, incarnation)` of the peers that own guards on this node. The directory responds with
     a `PeerGone` for each registration that has ended.
     """
     last: bool = False
-    """The process is exiting: end its lease and free its name."""
+    """True in the final heartbeat of an exiting process. The directory then ends the lease, so that
+    another process can register under the node's name.
+    """
     facts: tuple[Lasting, ...] = ()
     """Earlier reports that no `HeartbeatSeen` has acknowledged."""
     reads: tuple[tuple[CopyId, int], ...] = ()
@@ -117,8 +123,8 @@ class Heartbeat:
     listing: tuple[NodeName, ...] = added_field(())
     """Shared stores whose scan is still running."""
     demands: tuple[tuple[str, int, int], ...] = added_field(())
-    """Per tenant, since the last heartbeat: the share of its read limit that it could use on this
-    node, in millionths, and its number of throttled reads.
+    """Tuples of (tenant, demand, throttled reads), since the last heartbeat. The demand is the
+    share of the tenant's read limit that the tenant could use on this node, in millionths.
     """
     shared: tuple[int, ...] = added_field(())
     """For each entry of `reads`, how many of the reads used shared memory. Empty if none did."""
@@ -150,10 +156,10 @@ class InventoryEntry:
 
 @define
 class Inventory:
-    """A snapshot of all copies on a node, in copy ID order.
+    """A listing of all copies on a node, in copy ID order.
 
-    `(term, number)` is the last order that the node had accepted. A `snapshot` is split into
-    `parts` messages.
+    `(term, number)` identifies the last order that the node had accepted. A long listing is split
+    into `parts` messages, which have the same `snapshot` number.
     """
 
     node: NodeName
@@ -232,8 +238,8 @@ class StoreScanned:
     parts: int = 1
     """Number of reports that the scan is split into, to bound message size."""
     page: int = added_field(0)
-    """The page that `objects` covers: the requested one, 1 if the steward had to restart the
-    listing, or 0 for the whole store.
+    """The page of the listing that `objects` covers. This is the requested page, or 1 if the
+    steward had to restart the listing, or 0 for the whole store.
     """
     more: bool = added_field(False)
     """True if further pages follow."""

@@ -15,21 +15,21 @@ from pinfold.core.ids import CopyId, NodeName, Peer, Runs, Tier
 from pinfold.core.reports import InventoryEntry, TierFill
 
 Payload = tuple[Any, ...]
-"""One buffer per block, or `()` in runs without payloads."""
+"""One buffer per block, or `()` when the state machines are simulated without block data."""
 
 QUEUED = "queued"
-"""The `check` of an `Overloaded` response that is only a progress notice: the request is queued and
-will still be answered.
+"""The `Refusal.check` value that turns an `Overloaded` response into a progress notice: the request
+is queued at the node and will still be answered.
 """
 
 
 @define
 class Write:
-    """Write `blocks` (indices) of a reserved copy. Returns `Written`.
+    """Write the blocks with the indices `blocks` to a reserved copy. Returns `Written`.
 
-    `checksums` has one entry per block, in the spec's algorithm. A `manifest` implies `EndWrite`
-    after these blocks. The response is then `WriteEnded`, or `Written` if other blocks are still
-    missing.
+    `checksums` has one entry per block, in the spec's algorithm. If `manifest` is set, the node
+    also finishes the write, as for `EndWrite`. The response is then `WriteEnded`, or `Written` if
+    other blocks are still missing.
     """
 
     client: Peer
@@ -100,8 +100,9 @@ class ListCopies:
 class Acquire:
     """Acquire a guard for a process or peer that accesses a copy's memory directly.
 
-    Returns `Guarded`. `owner` is `process:<pid>/<start>` or `peer:<node>/<incarnation>`. `write`
-    requires a reserved copy, and `stay` also keeps the instance in its tier.
+    Returns `Guarded`. `owner` identifies the accessor, as `process:<pid>/<start>` or
+    `peer:<node>/<incarnation>`. With `write`, the copy must be reserved for writing. With `stay`,
+    the node also does not move the data to another tier.
     """
 
     client: Peer
@@ -204,10 +205,10 @@ class CopiesListed:
 
 @define
 class Guarded:
-    """A granted guard.
+    """The response to `Acquire`: a guard was granted.
 
-    `tier` and `slots` locate the data. They stay valid until `Let` releases the guard, the owner's
-    registration is withdrawn, or its process exits.
+    `tier` and `slots` locate the data. They stay valid until `Let` releases the guard, the
+    accessing peer's memory registration is withdrawn, or the accessing process exits.
     """
 
     node: NodeName

@@ -7,9 +7,10 @@ from typing import Final
 from pinfold.core.commands import Spec
 
 MODEL_LABEL: Final = "model:"
-"""A group whose request label is `model:NAME` also matches the model NAME. Unlike `Key.model`, the
-label is not part of the group ID, so engines that load equal weights from different paths share
-groups that operators can still select by path.
+"""The prefix of a model label in `Spec.request`: a group labeled `model:NAME` matches a filter for
+the model NAME. Unlike `Key.model`, the label is not part of the group ID. Engines that load the
+same weights from different paths can therefore share groups, and operators can still select the
+groups by path.
 """
 
 
@@ -22,7 +23,10 @@ def matching_models(spec: Spec) -> tuple[str, ...]:
 
 
 def matching_revisions(spec: Spec) -> tuple[str, ...]:
-    """Return the revision filters that match a group. `NAME#VARIANT` also matches NAME."""
+    """Return the model revision filters that match a group.
+
+    A group with the model revision `NAME#VARIANT` is also matched by the filter NAME.
+    """
     return "", spec.key.model_revision, spec.key.model_revision.rpartition("#")[0]
 
 
