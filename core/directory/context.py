@@ -38,7 +38,9 @@ class StepContext:
     The end of the step checks their per-record invariants and responds to their waiters.
     """
     emptied: list[NodeName] = field(factory=list, init=False)
-    """Nodes and stores that lost their last copy in this step, and purges that completed."""
+    """The names of nodes and stores that lost their last copy in this step, and the IDs of purges
+    that completed. The end of the step responds to the clients that wait for them.
+    """
     revision: int = 0
     tenant: str = ""
     """The only tenant whose groups the caller may see, or "" if the caller may see all."""
@@ -112,7 +114,7 @@ class StepContext:
         return tuple(sorted(holds))
 
     def pick_hold_on(self, target: CopyId | GroupId) -> HoldId:
-        """Return one hold on a copy or group, to name it in a refusal.
+        """Return the ID of one hold on a copy or group, which a refusal can cite as the cause.
 
         The result is the lowest ID among the first `HOLD_SAMPLE_MAX` hold records.
         """
@@ -121,7 +123,10 @@ class StepContext:
         )
 
     def _hold_ids_on(self, record: HoldId, target: CopyId | GroupId) -> list[HoldId]:
-        """Return the IDs of the holds in one hold record that are on `target`."""
+        """Return the IDs of the holds on `target` that one hold record contains.
+
+        The record of a `PinPrefix` has a negative ordinal and contains several pins.
+        """
         if record.ordinal >= 0:
             return [record]
         run = self.state.holds[record].run

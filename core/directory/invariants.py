@@ -60,8 +60,8 @@ def _raise_violation(
 def check_single_authority(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
     """COPY-2: a readable group has exactly one authoritative copy, and other groups have none.
 
-    That copy is on a node or in a store, as the state implies. A move that lost its source has
-    none.
+    The group's state determines whether that copy is on a node or in a shared store. As an
+    exception, a migrating group that lost its source copy has none.
     """
     authorities = [copy for copy in copies if copy.role is Role.AUTHORITATIVE]
     source_lost = group.state in MOVING and group.source == NO_COPY
@@ -436,8 +436,8 @@ def check_indexes(state: DirectoryState, config: DirectoryConfig) -> None:
 def _check_eviction_order(state: DirectoryState, config: DirectoryConfig) -> None:
     """DUR-1: the eviction order matches the records, holds and access statistics.
 
-    A tenant without a quota is exempt, because its own index starts only with its first group that
-    has a priority.
+    The per-tenant index of a tenant without a quota is not compared. That index may be incomplete,
+    because it is maintained only once the tenant has a group with a priority.
     """
     entries: dict[Any, list[Any]] = {}
     for scope, rank in chain.from_iterable(state.ranks.values()):
@@ -593,7 +593,7 @@ def check_progress(before: DirectoryState, after: DirectoryState) -> None:
 def _can_be_adopted(state: DirectoryState, copy_id: CopyId, copy: Copy | None) -> bool:
     """Return whether a copy from before a restore may reappear in the records.
 
-    The copy may return once, until its node or store has reported all of its contents.
+    This is allowed only while the copy's node or store has not yet reported all of its contents.
     """
     restore = state.restored.get(SELF_KEY)
     return (

@@ -96,7 +96,7 @@ class Directory:
             group = groups[group_id] = record.group
             group_copies = copies[group_id] = record.copies
             spec = group.spec
-            group.id = spec.group = group_id  # share one ID object to save memory
+            group.id = spec.group = group_id  # Use the same ID object everywhere, to save memory
             if spec.request or spec.block_ids:
                 indexes.index_group(state, group)
             if spec.parent is not None or spec.priority:
@@ -143,11 +143,13 @@ class Directory:
     def start(self, now: int, claimed: int = 0, cluster: str = "", floor: int = 0) -> Ready:
         """Begin a new term, which is persisted before any message is sent.
 
-        Leases are reset to their full length, once. `claimed` is the highest term ever claimed at
-        the store (`MetadataStore.term`), which exceeds the recorded term if a process crashed
-        before its first commit. `cluster` sets the cluster ID if there is none yet. Revisions
-        continue from `floor`, if that is higher. Derive it from the wall clock to detect a
-        rolled-back store (`restoration.floor_at`).
+        Each lease gets its full length, unless an earlier start already persisted its expiry.
+
+        - `claimed`: the highest term ever claimed at the metadata store (`MetadataStore.term`). It
+          exceeds the recorded term if a process crashed before its first commit.
+        - `cluster`: the cluster ID to set, if there is none yet.
+        - `floor`: revisions continue from this number, if it is higher. Derive it from the wall
+          clock with `restoration.revision_floor_at`, so that a rolled-back store can be detected.
         """
         state = self.state
         meta = state.meta
@@ -182,11 +184,11 @@ class Directory:
         return Ready((*writes, (effects.META, effects.META, state.meta)), alarm=now)
 
     def restore(self, now: int, beyond: int, *, cluster: str = "", adopt: bool = True) -> Ready:
-        """Like `start`, for a store restored from a backup or a blank one.
+        """Like `start`, for a metadata store that was restored from a backup or is blank.
 
         Fences all earlier sessions and registrations. `beyond` must exceed every revision issued so
-        far (`restoration.beyond`). With `adopt`, unrecorded data on nodes and shared stores is
-        recovered; otherwise it is freed.
+        far (see `restoration.revision_bound_at`). With `adopt`, unrecorded data on nodes and shared
+        stores is recovered; otherwise it is freed.
         """
         cleared = rollback.clear_skipped_ranges(self.state)
         started = self.start(now, beyond, cluster)
@@ -269,7 +271,7 @@ _RESUMING_EVENTS: Final = (Tick, reports.Report, reports.Heartbeat)
 
 
 def _resume_deferred(ctx: StepContext) -> None:
-    """Apply the deferred commands whose wait is over, and those queued behind them."""
+    """Apply the commands that have finished waiting for space, and those queued behind them."""
     for deferral in admission.pop_resumable_commands(ctx):
         ctx.tenant = deferral.tenant
         for command in deferral.commands:

@@ -51,7 +51,9 @@ FORMAT: Final = 7
 """Version of the record formats below. Metadata stores write it with every record."""
 
 Owner = SessionId | str
-"""The owner of a hold: a name that sessions share, or the ID of an unnamed session."""
+"""The party that a hold belongs to: the session name, which several sessions can share, or the
+session ID if the session has no name.
+"""
 
 
 @define
@@ -116,21 +118,26 @@ class GroupRecord:
     group: Group
     copies: tuple[Copy, ...]
     used: int = added_field(0)
-    """The revision of the group's last persisted use (see `usage.py`), or 0 for none."""
+    """The revision at which the group was last accessed, as of the last save, or 0 if no access was
+    saved (see `usage.py`).
+    """
 
 
 @define
 class Hold:
-    """A pin on a copy, a ref on a group, or a run of pins (see Holds in protocol.md).
+    """A hold record: one pin on a copy, one ref on a group, or all pins of one `PinPrefix`.
 
     - `copy`: the pinned copy, or NO_COPY for a ref.
-    - `lost`: the hold has ended, and its record stays until the holder acknowledges the loss.
+    - `lost`: the hold has ended because the data was lost. The record stays until the client
+      acknowledges the loss.
     - `name`: the name of the session that took the hold.
-    - `deaf`: the sessions of that name that have not yet acknowledged the loss.
-    - `run`: the copies that one `PinPrefix` pinned. Part i is the hold
+    - `deaf`: the sessions with that name that have not yet acknowledged the loss.
+    - `run`: the copies that a `PinPrefix` pinned. The pin on `run[i]` has the ID
       `(session, sequence, first + i)`. The record itself has the ID `(session, sequence, ~first)`,
-      no group and no copy. An ended part is NO_COPY, and a lost part gets its own record (see
-      `holds.py`).
+      no group and no copy. A pin that has ended is NO_COPY here, and a lost pin gets its own
+      record.
+
+    See Holds in protocol.md.
     """
 
     id: HoldId
@@ -152,8 +159,8 @@ class Hold:
 class Session:
     """A client's session and the length of its lease.
 
-    The last applied sequence number is not a field. It is that of the newest stored response, which
-    is always kept, or 0 if there is none.
+    The last applied sequence number is not stored here. It is derived from the session's newest
+    stored response, which is always kept, and is 0 if there is none.
     """
 
     id: SessionId
@@ -188,12 +195,15 @@ class Node:
     copies_max: int = added_field(0)
     host: str = added_field("")
     retired: bool = added_field(False)
-    """The node was drained and empty when its lease ended, so no purge waits for it."""
+    """True if the node was fully drained when its lease ended. A purge does not wait for such a
+    node to return.
+    """
 
 
 @define
 class Lease:
-    """The persisted lease of a session or node that has not renewed since a directory start.
+    """The persisted lease of a session or node that has not renewed its lease since the directory
+    started.
 
     `due` is the expiry, in directory time (ms). See `leases.py`.
     """
@@ -203,11 +213,11 @@ class Lease:
 
 @define
 class Mark:
-    """A record that the folder of a node or store is marked with the ID of `cluster`.
+    """The directory's record that the data folder of a node or store has a mark for `cluster`.
 
-    The key is the name of the node or store. For a node without a folder, `cluster` is "", and the
-    record shows only that the node has registered. The record under `SELF_KEY` holds this cluster's
-    ID and the evidence of rollbacks (see `rollback.py`).
+    The record is stored under the name of the node or store. For a node without a data folder,
+    `cluster` is "", and the record shows only that the node has registered. A special record under
+    `SELF_KEY` contains this cluster's ID and the data for detecting rollbacks (see `rollback.py`).
     """
 
     cluster: str
@@ -291,8 +301,9 @@ AccessStats = tuple[int, int, int, int, int, int]
 
 - 0, 1: the serial number and the time (ms) of the last use
 - 2: the number of uses
-- 3, 4: the value (`Candidate.value`), and the bonus within that value
-- 5: the number of chain lookups that named the group
+- 3: the group's eviction score under the `adaptive` policy (`Candidate.value`)
+- 4: the portion of that score that is a learned bonus
+- 5: the number of chain lookups that included the group
 """
 NEVER_USED: Final[AccessStats] = (0, 0, 0, 0, 0, 0)
 Scope = NodeName | tuple[NodeName, str] | tuple[()]
@@ -301,9 +312,10 @@ Rank = tuple[Any, ...]
 
 @define
 class DeferredCommands:
-    """A session's queued commands, in order (see `admission.py`).
+    """A session's commands that are queued at the directory, in order (see `admission.py`).
 
-    The first command waits until `due` for the slots in `claims`.
+    The first command is waiting for free space. `claims` lists the slots that it needs on each
+    node, and `due` is the time at which it stops waiting.
     """
 
     commands: tuple[Command, ...]
@@ -317,7 +329,8 @@ class DeferredCommands:
 class NodeReadRates:
     """A node's read load at time `at`, and the read rates of its hottest groups.
 
-    `rates` is ordered hottest first. Each value holds the rates of all reads and of served reads.
+    `rates` is ordered hottest first. Each value is a pair: the rate of all reads, and the rate of
+    the reads that did not use shared memory.
     """
 
     at: int
@@ -327,10 +340,10 @@ class NodeReadRates:
 
 @define
 class HotGroup:
-    """A group with automatic replicas.
+    """A frequently read group for which load balancing has created replicas.
 
-    `rate` is the read rate that triggered them, `warm_at` the last time that the group was warm,
-    and `slots` their total size.
+    `rate` is the read rate that triggered the replicas, and `slots` is their total size. `warm_at`
+    is the last time that the group was read often enough to keep them.
     """
 
     rate: int
@@ -354,7 +367,9 @@ class PendingWork:
     """The location of the source of the move in progress, or "" for none."""
     writer: SessionId = SessionId(0)
     is_removable: bool = False
-    """The deferred eviction can proceed now, or the EVICTED record can be deleted."""
+    """True if the group's deferred eviction can proceed now, or its EVICTED record can be
+    deleted.
+    """
 
 
 @define
@@ -384,7 +399,8 @@ class NodeLink:
     tiers: tuple[TierFill, ...] = ()
     stuck: tuple[str, ...] = ()
     identify_numbers: tuple[int, int] = (0, 0)
-    """Two order numbers: the last order that was not `Identify`, and the last `Identify`.
+    """The numbers of two orders sent to the node: the last order of any type except `Identify`, and
+    the last `Identify` order.
 
     See `adoption.last_mutating_order`.
     """
@@ -392,7 +408,9 @@ class NodeLink:
     """The node's last full inventory had unrecorded copies, which are to be freed."""
     symptoms: tuple[Symptom, ...] = ()
     pages: tuple[tuple[CopyId, ...], ...] = ()
-    """Pages of unrecorded copies that the node has yet to be asked to identify."""
+    """IDs of unrecorded copies on the node, split into pages. Each page is still to be sent to the
+    node in an `Identify` order.
+    """
     demands: tuple[tuple[str, int, int], ...] = ()
 
 
@@ -430,7 +448,9 @@ class InventoryComparison:
 class ScanProgress:
     """The progress of a shared-store scan that has several pages.
 
-    Every page is judged by the order `number` and the `revision` of the first.
+    `number` is the number of the order that requested the first page, and `revision` is the
+    directory's revision at that time. They decide, for every page, which records are too recent to
+    compare with the listing.
     """
 
     steward: NodeName
@@ -454,9 +474,10 @@ class OrderedScan:
     revision: int
     due: int
     sought: tuple[CopyId, ...] = ()
-    """Copies to look up by name: those to identify, and those that the previous scan missed.
+    """Objects that the steward must look up by name: unrecorded ones that it must identify, and
+    recorded ones that the previous scan did not list.
 
-    A missed copy is lost if the lookup does not find it either.
+    A recorded copy is declared lost if this lookup does not find it either.
     """
     received_parts: tuple[StoreScanned, ...] = ()
     """The parts of the scan's result that have arrived."""
@@ -508,10 +529,10 @@ class DirectoryState:
     group_of: dict[CopyId, GroupId] = _dict_field()
     copies_at: dict[NodeName, dict[CopyId, GroupId]] = _dict_field()
     routes: dict[GroupId, Route] = _dict_field()
-    """Cached routes of settled groups, which the transition table always allows to be pinned.
+    """Cached routes of the groups that can always be pinned without checking the transition table.
 
-    Such a group is LOCAL or REMOTE, with one readable copy and no deferred eviction. The route is
-    cached when the record settles or, as after a restart, on the first lookup.
+    Such a group is LOCAL or REMOTE, with one readable copy and no deferred eviction. Its route is
+    cached when the group reaches that state or, after a restart, on the first lookup.
     """
     used: dict[NodeName, int] = _dict_field()
     """Slots in use at each location (node or shared store), by copies of any role."""
@@ -520,13 +541,17 @@ class DirectoryState:
     tenant_records: dict[str, int] = _dict_field()
     """The number of copies charged to each tenant that has a quota."""
     charged: dict[GroupId, tuple[int, int]] = _dict_field()
-    """Each group's share of its tenant's usage, as (slots, copies)."""
+    """The slots and the number of copies that each group counts against its tenant's quota."""
     children: dict[GroupId, int] = _dict_field()
-    """Per group, the number of groups that extend it and are not evicted."""
+    """Per group, the number of its children (groups that have it as parent) that are not
+    evicted.
+    """
     offloaded: dict[GroupId, int] = _dict_field()
     """Per group, the number of its children in a shared store or on an unreachable node."""
     last_used: dict[GroupId, int] = _dict_field()
-    """The nonzero values of `GroupRecord.used`."""
+    """Per group, the revision of its last access as saved in `GroupRecord.used`, if that is
+    nonzero.
+    """
     freeing: dict[NodeName, int] = _dict_field()
     """Slots of FREEING copies, per location."""
     by_request: dict[str, dict[GroupId, None]] = _dict_field()
@@ -538,17 +563,19 @@ class DirectoryState:
     holders: dict[CopyId | GroupId, dict[HoldId, None]] = _dict_field()
     """The records of the live pins on each copy, and of the live refs on each group."""
     held: dict[Owner, dict[HoldId, None]] = _dict_field()
-    """The hold records of each owner."""
+    """The IDs of the hold records, by session name (or session ID, for an unnamed session)."""
     holding: dict[Owner, int] = _dict_field()
-    """The number of holds of each owner, including lost holds and each part of a run."""
+    """The number of holds, by session name or ID. Lost holds count, and so does each pin of a
+    `PinPrefix`.
+    """
     requested: dict[tuple[Owner, str], dict[HoldId, None]] = _dict_field()
-    """The hold records of each owner and request ID."""
+    """The IDs of the hold records, by session name or ID and by request ID."""
     lost: dict[Owner, dict[HoldId, None]] = _dict_field()
-    """The lost holds of each owner."""
+    """The IDs of the holds whose data was lost, by session name or ID."""
     tokens: dict[Peer, dict[str, SessionId]] = _dict_field()
     """The sessions of each client, by the token that opened them."""
     named: dict[str, dict[SessionId, None]] = _dict_field()
-    """The sessions of each name, oldest first."""
+    """The IDs of the sessions that share each session name, oldest first."""
     progress: dict[SessionId, tuple[int, int]] = _dict_field()
     """Per session, the last applied sequence number and the lowest one with a stored response."""
     sorted_copies: dict[NodeName, list[list[CopyId]]] = _dict_field()
@@ -556,17 +583,19 @@ class DirectoryState:
     sorted_groups: list[list[GroupId]] = field(factory=list)
     """All group IDs, sorted and split into short sublists (see `indexes.py`)."""
     unsettled: dict[GroupId, PendingWork] = _dict_field()
-    """The pending work of each group that is not settled. The next seven tables derive from it.
+    """The pending deadlines and background work of each group that has any.
 
     Such a group is WRITING, moving, EVICTING or EVICTED, has a deferred eviction, or has a copy
-    with a deadline.
+    with a deadline. The next seven fields are indexes over this table.
     """
     timed: dict[int, dict[CopyId, GroupId]] = _dict_field()
     """Copies that will be aborted, dropped or freed at a deadline, by that deadline."""
     coming: dict[NodeName, int] = _dict_field()
     """The number of INCOMING copies at each location."""
     leaving: dict[NodeName, int] = _dict_field()
-    """Slots about to be freed per location: FREEING, unpinned RETIRING or a move's source."""
+    """Per node or store, the slots that are about to become free: those of FREEING copies, of
+    unpinned RETIRING copies and of the source copies of moves.
+    """
     moves: dict[NodeName, dict[GroupId, None]] = _dict_field()
     """The groups with a move in progress, by the location of the source."""
     writes: dict[SessionId, dict[GroupId, None]] = _dict_field()
@@ -595,7 +624,9 @@ class DirectoryState:
     comparing: dict[NodeName, InventoryComparison] = _dict_field()
     scans: dict[NodeName, OrderedScan] = _dict_field()
     clean_scans: dict[NodeName, int] = _dict_field()
-    """Per shared store, the revision at the start of the last scan that found no orphans."""
+    """Per shared store, the revision at the start of the last scan that found no unrecorded
+    objects.
+    """
     unreadable_stores: dict[NodeName, int] = _dict_field()
     """Shared stores from which every fetch has failed, and the time of the first failure."""
     unreachable_stores: dict[NodeName, int] = _dict_field()
@@ -604,30 +635,36 @@ class DirectoryState:
     Empty while no node is alive.
     """
     sought: dict[GroupId, None] = _dict_field()
-    """Groups in an unreachable store for which a replica was requested."""
+    """Groups that a client tried to replicate while their shared store was unreachable."""
     access: dict[GroupId, AccessStats] = _dict_field()
     touches: int = 0
     """The serial number of the last use of any group."""
     announced: OrderedDict[GroupId, AccessStats] = field(factory=OrderedDict)
-    """Chunks that a chain lookup missed, with the statistics that they get when they are stored.
+    """Chunks that a lookup did not find, with the access statistics that each will get if a client
+    then stores it.
 
-    The use count holds the chunk's position in the chain instead.
+    In these statistics, the field for the number of uses contains the chunk's position in its
+    chain.
     """
     unsaved: dict[GroupId, int] = _dict_field()
     """Groups whose last use is not yet persisted, with the revision of that use."""
     reuse: ReuseModel = field(factory=ReuseModel)
     eviction_order: dict[Scope, list[list[Rank]]] = _dict_field()
-    """The eviction order of each scope, split into short sublists (see `ranking.py`)."""
+    """The evictable copies in eviction order, for each node, store or tenant and for TTL expiry.
+    Each list is split into short sublists (see `ranking.py`).
+    """
     ranks: dict[GroupId, tuple[tuple[Scope, Rank], ...]] = _dict_field()
     """Each group's entries in the eviction order."""
     evictable: dict[Scope, int] = _dict_field()
-    """The evictable slots of each scope."""
+    """The total slots of the copies in each list of `eviction_order`."""
     unranked: dict[GroupId, None] = _dict_field()
     """Groups whose entries in the eviction order are out of date."""
     prioritized: dict[str, int] = _dict_field()
     """The number of groups that have a priority, per tenant."""
     shared_prefixes: dict[GroupId, None] = _dict_field()
-    """The last group of each shared prefix that may need a second copy (`shared_prefixes.py`)."""
+    """Prompt prefixes that many chains share and that may need a second copy, each identified by
+    its last group (see `shared_prefixes.py`).
+    """
     read_rates: dict[NodeName, NodeReadRates] = _dict_field()
     hot: dict[GroupId, HotGroup] = _dict_field()
     balancing: dict[tuple[GroupId, NodeName], int] = _dict_field()
@@ -645,21 +682,23 @@ class DirectoryState:
     claimed: dict[NodeName, int] = _dict_field()
     """Slots that deferred commands wait for, per node."""
     extending: dict[GroupId, int] = _dict_field()
-    """Groups that deferred commands are about to extend, which therefore do not rank as tails."""
+    """Groups that are the parent of a put that is waiting for space, with the number of such puts.
+    Eviction does not treat these groups as the end of a chain.
+    """
     slow_to_free: dict[NodeName, None] = _dict_field()
-    """Nodes that freed space too slowly for a deferred command.
+    """Nodes that did not free space in time for a put that was waiting for it.
 
-    No command waits for such a node until it frees a copy or the next repair pass runs.
+    No further put waits for such a node until the node frees a copy or the next repair pass runs.
     """
     last_placed: NodeName = NodeName("")
     waiters: dict[tuple[str, str], Waiter] = _dict_field()
     waiters_on: dict[GroupId | NodeName, dict[tuple[str, str], None]] = _dict_field()
-    """The keys of the `waiters` for each group, draining node or purge."""
+    """The keys of `waiters`, indexed by the group, draining node or purge that they wait for."""
     pressure: dict[tuple[NodeName, ...], int] = _dict_field()
-    """Slots that a refused `Create` or move needed, by its candidate locations.
+    """The slots that a refused `Create` or move needed, by the nodes or stores that it could use.
 
-    The next `Tick` evicts at one of those locations. The key `()` means that the number of groups
-    is near `groups_max`.
+    The next `Tick` evicts at one of those locations. The special key `()` requests eviction because
+    the number of groups is near `groups_max`.
     """
     quota_pressure: dict[str, int] = _dict_field()
     """Tenants near their quota, with the slots that a refused `Create` needed.
@@ -667,11 +706,15 @@ class DirectoryState:
     The next `Tick` evicts for them.
     """
     recounting: GroupId | None = None
-    """The last group that was recounted after a quota change, or None if no recount is running."""
+    """Progress of recomputing tenant usage after a quota change: the ID of the last group
+    processed, or None if no recomputation is running.
+    """
     paced: dict[str, int] = _dict_field()
-    """The time (ns) until which each tenant's write bandwidth is booked (see `tenants.py`)."""
+    """Per tenant, the time (ns) until which earlier puts have used up its write bandwidth (see
+    `tenants.py`).
+    """
     tickets: dict[tuple[str, GroupId], int] = _dict_field()
-    """The time (ms) at which each paced put may start, by tenant and group."""
+    """The time (ms) at which each rate-limited put may start, by tenant and group."""
     throttled: dict[str, int] = _dict_field()
     evicting_to_low: dict[NodeName, bool] = _dict_field()
     """Locations that are being evicted down to the low watermark, one batch per `Tick`.
@@ -681,19 +724,29 @@ class DirectoryState:
     shrunk: dict[NodeName, None] = _dict_field()
     """Nodes and stores that came back with less capacity than their recorded copies need."""
     futile_visits: dict[NodeName, int] = _dict_field()
-    """Per draining node, the copies visited since a record, hold or node last changed."""
+    """Per draining node, how many of its copies the drain has examined since any record, hold or
+    node last changed. The drain pauses once it has examined them all.
+    """
     eviction_blocked: bool = False
-    """Eviction missed a low watermark, so the next released hold triggers another pass."""
+    """True if eviction could not reach a low watermark. Releasing a hold then triggers eviction
+    again.
+    """
     alarm_at: int = 0
     """The directory time at which the next `Tick` is needed."""
     placed: int = 0
     """The number of groups stored so far: the logical clock of eviction and placement."""
     expiring_nodes: dict[NodeName, int] = _dict_field()
-    """Nodes whose lease expired, with the number of copies still to mark, one batch per `Tick`."""
+    """Nodes whose lease has expired, with the number of their copies that still have to be made
+    absent or removed. Each `Tick` processes one batch.
+    """
     orphaned_owners: dict[Owner, None] = _dict_field()
-    """Owners whose last session has ended and whose holds are released, one batch per `Tick`."""
+    """Session names and IDs that have no session left but still have holds. Each `Tick` releases
+    one batch of these holds.
+    """
     purge_passes: dict[str, tuple[GroupId, bool]] = _dict_field()
-    """Per running purge: the last group visited, and whether this pass found a purged copy."""
+    """Per running purge, the progress of its current pass over all groups: the last group examined,
+    and whether the pass has found a copy that is still to be deleted.
+    """
     repair_at: int = 0
     idle: dict[NodeName, int] = _dict_field()
     """Unreachable nodes without copies, and the time at which each was first seen in that state."""
@@ -785,16 +838,17 @@ class DirectoryConfig:
     every lease.
     """
     lease_save_ms: int = 1_000
-    """Interval for persisting directory time (one record per commit) while leases from before a
-    restart are running out. A crash loses at most this much time, plus one tick.
+    """Interval for saving the directory's clock while a lease from before a restart has not been
+    renewed. Each save commits one record. A crash sets the clock back by at most this interval,
+    plus one tick.
     """
     repair_ms: int = 1_000
     """Interval between repair passes, which resend unconfirmed orders and resume background
     work.
     """
     scan_ms: int = 10_000
-    """Interval between scans of each shared store for missing and orphaned objects. Each lists one
-    page of 2,000.
+    """Interval between scans of each shared store for missing and orphaned objects. Each scan lists
+    one page of 2,000 objects.
     """
     backoff_ms: int = 200
     """Initial delay before a group whose migration failed may migrate again. Doubles with each

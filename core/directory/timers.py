@@ -72,9 +72,10 @@ def on_tick(ctx: StepContext) -> None:
 
 
 def _expire_due_copies(ctx: StepContext) -> None:
-    """Act on a batch of copies whose deadline has passed.
+    """Abort, drop or free a batch of copies whose deadline has passed.
 
-    INCOMING and absent copies come first, because ending one can make a RETIRING copy necessary.
+    RETIRING copies are handled last. Removing an INCOMING or absent copy can leave a RETIRING copy
+    as the group's only intact one, which must then be kept.
     """
     state, limit = ctx.state, ctx.config.housekeeping_items
     due = chain.from_iterable(
@@ -94,8 +95,9 @@ def _expire_due_copies(ctx: StepContext) -> None:
 def _expire_copy(ctx: StepContext, copy_id: CopyId, group_id: GroupId) -> None:
     """Abort, drop or free one copy, if its deadline still applies.
 
-    No RETIRING copy is freed while an expired node's copies are being marked absent. The
-    authoritative copy may be among the unmarked ones, and the RETIRING copy would then be the last.
+    No RETIRING copy is freed while the copies of a node with an expired lease are still being
+    processed. The group's authoritative copy may be on that node and not yet recorded as absent, so
+    the RETIRING copy could be the last one.
     """
     group = ctx.state.groups[group_id]
     copy = find_copy(ctx.state.copies[group_id], copy_id)
@@ -170,10 +172,10 @@ def _track_unreachable_stores(ctx: StepContext) -> None:
 
 
 def _remove_idle_nodes(ctx: StepContext) -> None:
-    """Remove the nodes that hold no copies and have been unreachable for `node_forget_ms`.
+    """Remove the nodes that have no copies and have been unreachable for `node_forget_ms`.
 
-    In many clusters a node gets a new name at each start. A directory without persisted records may
-    know such a node only by its mark.
+    Such nodes accumulate in clusters where a node gets a new name at each start. If the directory
+    keeps its metadata in memory, the `Mark` record may be all that remains of a node.
     """
     state, now = ctx.state, ctx.now
     not_nodes = {SELF_KEY, *[store.name for store in ctx.config.stores]}
