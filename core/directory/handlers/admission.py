@@ -22,9 +22,10 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import GroupId, NodeName, SessionId
 
 WAIT_MS: Final = 200
-"""The longest deferral, which is below the client's retry interval.
+"""The longest time that a put waits at the directory for free space.
 
-The command is then applied with the space that is available.
+It is shorter than the client's retry interval. After this time, the command is applied with the
+space that is available.
 """
 PlannedNodes = dict[GroupId | None, NodeName]
 TenantBookings = dict[str, tuple[int, int]]
@@ -32,7 +33,10 @@ TenantBookings = dict[str, tuple[int, int]]
 
 
 def place_or_defer_puts(ctx: StepContext, command: Command) -> Command | None:
-    """Return the command with a node chosen for each put, or None if the command is deferred."""
+    """Choose a node for each put in a command, and return the updated command.
+
+    Return None if the command was queued to wait for free space.
+    """
     state, body = ctx.state, command.body
     items = list(body.items) if isinstance(body, Batch) else [body]
     puts = {index: item for index, item in enumerate(items) if type(item) is Create and item.wait}
@@ -112,9 +116,10 @@ def _place_put(
 
 
 def enqueue_behind_deferred(ctx: StepContext, command: Command) -> None:
-    """Queue a command behind its session's deferred one.
+    """Queue a command behind an earlier command of its session that is waiting for space.
 
-    A duplicate is dropped, and a `Cancel` replaces the command with its sequence number.
+    A duplicate is dropped. A `Cancel` replaces the queued command that has the same sequence
+    number.
     """
     deferral = ctx.state.deferred[command.session]
     queued = {pending.sequence: pending for pending in deferral.commands}
@@ -128,7 +133,11 @@ def enqueue_behind_deferred(ctx: StepContext, command: Command) -> None:
 
 
 def pop_resumable_commands(ctx: StepContext) -> Iterator[DeferredCommands]:
-    """Remove and yield the deferrals that have their space or must stop waiting, oldest first."""
+    """Remove and yield the queued commands that no longer wait for space, oldest first.
+
+    A wait ends when the space is free, the wait times out, the command is canceled or its session
+    ends.
+    """
     state = ctx.state
     for session, deferral in tuple(state.deferred.items()):
         full_nodes = [
@@ -161,7 +170,10 @@ def _end_deferral(ctx: StepContext, session: SessionId) -> DeferredCommands:
 
 
 def _protect_parents(ctx: StepContext, parents: tuple[GroupId, ...], delta: int) -> None:
-    """Protect the parents of pending puts from eviction as chain tails (1), or stop (-1)."""
+    """Keep the parents of waiting puts from being evicted as if their chains ended there.
+
+    A `delta` of 1 adds this protection, and -1 removes it.
+    """
     for parent in parents:
         add_count(ctx.state.extending, parent, delta)
         ctx.state.unranked[parent] = None

@@ -1,4 +1,4 @@
-"""The `Create` command, which starts a write, joins one, or pins existing data.
+"""The `Create` command, which starts a write unless the group exists or is being written.
 
 See Writes in protocol.md.
 """
@@ -46,7 +46,7 @@ HOLDKIND_PIN = HoldKind.PIN
 def handle_create(
     ctx: StepContext, session: SessionId, hold: HoldId, body: Create
 ) -> ItemAnswer | Refusal:
-    """Start a write, join the write in progress, or pin the existing data.
+    """Start a write, refer the caller to a write in progress, or pin the existing data.
 
     The transition table decides which of the three applies.
     """
@@ -89,7 +89,10 @@ def handle_create(
 
 
 def check_create(ctx: StepContext, session: SessionId, body: Create) -> Refusal | None:
-    """Return a refusal that depends neither on space nor on the group's state, or None."""
+    """Validate a `Create` before its transition, and return the refusal or None.
+
+    Free space and the group's lifecycle state are checked later, by the transition table.
+    """
     spec = body.spec
     refusal = check_spec(ctx.config, spec) or (
         holds.check_hold_limit(ctx, session) if body.pin else None
@@ -152,7 +155,8 @@ def would_start_write(ctx: StepContext, session: SessionId, group: Group) -> boo
 def _would_close_cycle(ctx: StepContext, spec: Spec) -> bool:
     """Return whether a new group would be its own ancestor.
 
-    A cycle has no tail, so its groups would always be evicted last.
+    Eviction starts at the end of a chain. A cycle has no end, so its groups would always be evicted
+    last.
     """
     state, ancestor = ctx.state, spec.parent
     for _ in range(ctx.config.locate_groups_max if spec.group in state.children else 0):

@@ -60,7 +60,8 @@ def handle_explain(ctx: StepContext, event: Explain, apply: ApplyCommand) -> Que
             Refusal("Forbidden", "that session belongs to another client", check="own_session"),
             ctx.revision,
         )
-    # Use scratch copies of the soft state that even a refusal may change.
+    # Even a refused command changes some soft state, so give the dry run its own copies of those
+    # tables.
     state = evolve(ctx.state, pressure={}, quota_pressure={}, sought={}, counters={})
     state.paced, state.tickets, state.throttled = dict(state.paced), dict(state.tickets), {}
     dry_ctx = _DryRunContext(state, ctx.config, ctx.now, revision=ctx.revision, tenant=ctx.tenant)

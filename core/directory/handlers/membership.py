@@ -26,18 +26,18 @@ from pinfold.core.reports import Heartbeat, Register
 RECORDED_ADDRESS = Peer("")
 """A placeholder address that means the node's recorded address."""
 NO_BOOT = ""
-"""The boot of a node that has not registered since a restore.
+"""The boot ID recorded for a node that has not registered since a restore.
 
-The first process to register under that name owns it.
+Any process may register under that node's name, and the first one gets it.
 """
 
 
 def on_register(ctx: StepContext, event: Register) -> None:
-    """Register a node, with a new incarnation unless the same boot still holds its lease.
+    """Register a node process. It gets a new incarnation unless it still has a valid lease.
 
-    A name belongs to its boot until the lease expires. Another boot may then take the name. It must
-    give the incarnation that it replaces, so that a dead boot's delayed `Register` cannot replace a
-    newer registration.
+    A node name belongs to one process until that process's lease expires. Another process may then
+    take the name. It must state the incarnation that it replaces, so that a delayed `Register` from
+    a dead process cannot replace a newer registration.
     """
     state, config = ctx.state, ctx.config
     if (
@@ -128,10 +128,10 @@ def _send_cluster_id(ctx: StepContext, event: Register) -> None:
 
 
 def _record_folder_marks(ctx: StepContext, event: Register) -> None:
-    """Record that the folders of a registering node and of its stores are marked.
+    """Record that the data folders of a registering node and of its shared stores have marks.
 
-    From now on, a missing mark means that the disk is unavailable. Without persisted records, the
-    marks are the directory's only list of the nodes and stores that may hold data.
+    If such a mark is missing later, the disk is unavailable. If the directory keeps its metadata in
+    memory, these records are its only list of the nodes and stores that may contain data.
     """
     state = ctx.state
     node_cluster = state.cluster if any(fill.tier > Tier.DRAM for fill in event.tiers) else ""
@@ -146,10 +146,10 @@ def _record_folder_marks(ctx: StepContext, event: Register) -> None:
 
 
 def _send_name_taken(ctx: StepContext, holder: Node, event: Register) -> None:
-    """Tell a registering node which incarnation holds its name.
+    """Refuse a registration, because another process is registered under the same node name.
 
-    While that lease is valid, also send the holder's address, the time of its last message and the
-    time left.
+    The response contains that process's incarnation. While its lease is valid, the response also
+    contains its address, the time of its last message and the time left on the lease.
     """
     meta, lease_ms = ctx.state.meta, ctx.config.node_lease_ms
     notice = orders.NameTaken(meta.shard, meta.term, event.node, event.boot, holder.incarnation)
@@ -201,9 +201,9 @@ def _confirm_registration(ctx: StepContext, node: Node, event: Register) -> None
 
 
 def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
-    """Renew the lease of a node's current incarnation, or end the lease on its last heartbeat.
+    """Renew a node's lease, or end the lease if this is the final heartbeat of an exiting node.
 
-    Any other incarnation is rejected with the reason (`refuse_incarnation`).
+    A heartbeat from any incarnation but the current one is rejected (see `refuse_incarnation`).
     """
     if not capacity.are_valid_tier_fills(event.tiers):
         ctx.increment_counter("refused_heartbeats")
@@ -240,7 +240,8 @@ def apply_heartbeat(ctx: StepContext, event: Heartbeat) -> None:
         symptoms=event.symptoms,
         demands=event.demands,
     )
-    # Postpone the next scan of these stores, which would make the running scan's result stale.
+    # The node is still scanning these stores. Postpone their next scan, because a new order would
+    # invalidate the result of the running one.
     for store in event.listing:
         scan = state.scans.get(store)
         if scan is not None and scan.node == node.name:
@@ -310,7 +311,7 @@ def find_live_node(ctx: StepContext, name: NodeName, incarnation: int) -> Node |
 
 
 def expire_node_lease(ctx: StepContext, node: Node) -> None:
-    """End a node's lease, and start marking its copies.
+    """End a node's lease, and start updating the records of its copies.
 
     INCOMING and FREEING copies are removed, all others become absent, and holds remain.
     """
@@ -339,10 +340,10 @@ def expire_node_lease(ctx: StepContext, node: Node) -> None:
 
 
 def mark_expired_copies(ctx: StepContext, name: NodeName) -> None:
-    """Mark one batch of an expired node's copies as absent or removed. Later ticks mark the rest.
+    """Record a batch of copies as absent, or remove them, after their node's lease has expired.
 
-    An unmarked copy is treated like one on a dead node whose failure is not yet detected. The node
-    cannot register again until all are marked.
+    Later ticks process the rest. Until then, a copy is treated as if the node's failure had not
+    been detected yet. The node cannot register again until all of its copies are processed.
     """
     state, config = ctx.state, ctx.config
     copies_here = state.copies_at.get(name, {})
@@ -358,7 +359,10 @@ def mark_expired_copies(ctx: StepContext, name: NodeName) -> None:
 
 
 def find_expiring_nodes(state: DirectoryState) -> dict[NodeName, int]:
-    """Return the expired nodes whose copies the previous term did not finish marking."""
+    """Return the nodes with an expired lease whose copies are not all recorded as absent yet.
+
+    This lets a new term resume the work that the previous term left unfinished.
+    """
     expiring = {}
     for node in state.nodes.values():
         copies_here = state.copies_at.get(node.name, {})

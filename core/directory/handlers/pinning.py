@@ -44,11 +44,16 @@ from pinfold.core.prng import splitmix64
 HOLDKIND_PIN = HoldKind.PIN
 ON_PIN = On.PIN
 READABLE_FACTS: Final = Facts(0, readable=1)
-"""The only facts that the transition table needs to check a pin on a readable copy."""
+"""The transition inputs for pinning a copy that is known to be readable. No other field of `Facts`
+is needed for that check.
+"""
 
 
 def build_read_route(ctx: StepContext, group: Group, copy: Copy) -> Route:
-    """Build a reader's route to a copy and its replicas. A settled group's route is cached."""
+    """Build a reader's route to a copy and its replicas.
+
+    If the group has no pending work, its route is also cached.
+    """
     if group.id not in ctx.state.unsettled:
         indexes.cache_route(ctx.state, group, ctx.state.copies[group.id])
     state = ctx.state
@@ -56,8 +61,8 @@ def build_read_route(ctx: StepContext, group: Group, copy: Copy) -> Route:
     for other in state.copies[group.id] if not copy.store else ():
         if other.id != copy.id and is_readable(other) and not other.store:
             tier = state.hints.get(other.id, other.tier)
-            # Offer a replica on SSD only if the group is hot, because a lookup prefetches only
-            # `copy`.
+            # Offer a replica that is on SSD only if the group is read frequently. A lookup
+            # prefetches only the main copy into memory, not the replicas.
             if (
                 tier <= Tier.DRAM
                 or read_rates.read_rate_of(state, group.id) >= read_rates.ONCE_A_SECOND
@@ -96,8 +101,8 @@ def choose_readable_copy(ctx: StepContext, group_id: GroupId, near: NodeName) ->
         and read_rates.read_rate_of(ctx.state, group_id, read_rates.SERVED)
         >= read_rates.ONCE_A_SECOND
     ):
-        # Spread the pins of a hot group over its nodes, because a pinned read cannot choose its
-        # copy.
+        # Spread the pins of a frequently read group over its nodes. The reader cannot balance the
+        # load itself, because it must read the copy that it pinned.
         near = nodes[splitmix64(ctx.now + ctx.revision) % len(nodes)]
     return pick_best_copy(readable, near) if readable else None
 
@@ -171,8 +176,9 @@ def handle_pin_prefix(
 ) -> ItemAnswer | Refusal:
     """Pin the longest readable prefix or, without `prefix`, every group that can be pinned.
 
-    Hold ordinals increase from `first_hold`. The session's hold limit shortens the result. If no
-    hold fits, the command is refused, so that the client does not mistake the limit for a miss.
+    The hold IDs count up from `first_hold`. Fewer groups are pinned if the session reaches its hold
+    limit. If the session is already at the limit, the command is refused, so that the client does
+    not mistake an empty result for a cache miss.
     """
     limit = ctx.config.locate_groups_max
     if len(body.groups) > limit:
@@ -207,7 +213,10 @@ def record_lookup(
     *,
     chain: bool,
 ) -> None:
-    """Record a use of the groups that a lookup found, and prefetch the usable prefix of a chain."""
+    """Update the access statistics of the groups that a lookup found.
+
+    For a chain lookup, also prefetch the chunks before the first miss.
+    """
     if chain:
         usable = next(
             (index for index, found in enumerate(routes) if found.group != groups[index]),

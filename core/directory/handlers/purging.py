@@ -2,13 +2,14 @@
 
 A purge has three phases:
 
-1. A pass over all groups evicts the matching ones. Meanwhile, a matching `Create` is refused.
-2. The current revision is recorded as `last`. A matching copy whose ID is not later is *purged*.
-3. The purge is complete (`gone`) once no purged copy is recorded, every node is alive, and no node
-   or shared store has unrecorded copies.
+- A pass over all groups evicts the matching ones. Meanwhile, a matching `Create` is refused.
+- The current revision is recorded as `last`. A matching copy that was reserved at or before that
+  revision counts as *purged*.
+- The purge is complete (`gone`) once no purged copy is recorded, every node is alive, and no node
+  or shared store has unrecorded copies.
 
-The record stays until another purge needs its place, so that a directory that later adopts the
-nodes' data frees the purged copies.
+The purge's record is kept until `purges_max` forces it out. If the directory is restored and adopts
+the nodes' data, it can therefore still free the purged copies.
 """
 
 from __future__ import annotations
@@ -127,7 +128,10 @@ def is_copy_purged(state: DirectoryState, spec: Spec, revision: int) -> bool:
 
 
 def advance_purges(ctx: StepContext, may_start: bool) -> None:
-    """Advance each purge's pass by one batch. A new pass starts only if `may_start` is set."""
+    """Examine the next batch of groups for each running purge.
+
+    A purge starts a new pass over all groups only if `may_start` is set.
+    """
     state = ctx.state
     batch_size = max(
         1, BATCHES_PER_TICK * ctx.config.housekeeping_items // max(1, len(state.purge_passes))
@@ -169,7 +173,8 @@ def _purge_group(ctx: StepContext, group: Group, purged: Purged) -> bool:
 def _finish_pass(ctx: StepContext, name: str, found: bool) -> None:
     """End a purge's pass over all groups.
 
-    The first pass records `last`. A later one completes the purge if no purged copy can remain.
+    The first pass records the current revision in `Purged.last`. A later pass completes the purge
+    if no purged copy can remain.
     """
     state = ctx.state
     purged = state.purges[name]
@@ -187,7 +192,8 @@ def _finish_pass(ctx: StepContext, name: str, found: bool) -> None:
     elif not [
         store for store in ctx.config.stores if not _is_store_clean(ctx, store.name, purged.last)
     ]:
-        # The list above is built in full, so that all stores are scanned at the same time.
+        # The check above does not stop at the first store that needs a scan, so that all stores are
+        # scanned at the same time.
         del state.purge_passes[name]
         _save_purge(ctx, name, evolve(purged, gone=True))
         ctx.emptied.append(NodeName(name))
@@ -224,7 +230,7 @@ def has_clean_inventory(state: DirectoryState, node: Node) -> bool:
 def _is_store_clean(ctx: StepContext, store: NodeName, since: int) -> bool:
     """Return whether a scan since revision `since` found no unrecorded objects in a store.
 
-    If no scan has, make the next scan due immediately.
+    If there was no such scan, make the store's next scan due immediately.
     """
     state = ctx.state
     scan = state.scans.get(store)

@@ -274,11 +274,14 @@ def _make_store_line(ctx: StepContext, name: NodeName) -> NodeLine:
 
 
 AWAIT_CONDITIONS = ("readable", "settled", "gone", "drained", "purged")
-NODE_FIELD_CONDITIONS = ("drained", "purged")  # conditions whose subject is in the `node` field
+NODE_FIELD_CONDITIONS = ("drained", "purged")  # these name their node or purge in `Await.node`
 
 
 def handle_await(ctx: StepContext, event: Await) -> None:
-    """Respond now if the condition holds, or else wait up to `timeout_ms` and `wait_ms_max`."""
+    """Respond to an `Await` now if its condition is already met, or else register a waiter.
+
+    The waiter times out after `timeout_ms`, or after `wait_ms_max` if that is shorter.
+    """
     state, config = ctx.state, ctx.config
     refusal = validation.check_text_lengths(config, event)
     if event.want not in AWAIT_CONDITIONS:

@@ -37,7 +37,7 @@ def send_response(ctx: StepContext, client: Peer, token: str, response: QueryAns
 def on_open_session(ctx: StepContext, event: OpenSession) -> None:
     """Open a session for a new token, or renew the session that the token already opened.
 
-    A named session ends the older sessions of that name, unless it joins them.
+    Opening a named session closes the older sessions with the same name, unless `join` is set.
     """
     state = ctx.state
     existing_id = state.tokens.get(event.client, {}).get(event.token)
@@ -54,7 +54,8 @@ def on_open_session(ctx: StepContext, event: OpenSession) -> None:
         send_response(ctx, event.client, event.token, SessionTaken(max(others)))
         return
     if event.name in state.orphaned_owners:
-        # A new session does not inherit the holds of ended ones.
+        # Finish releasing the holds of ended sessions with this name, so that the new session does
+        # not inherit them.
         holds.release_orphaned_holds(ctx, event.name)
     new_id = session_id(state.meta.shard, ctx.next_revision())
     session = Session(new_id, event.name, event.client, event.token, event.lease_ms)
@@ -67,9 +68,10 @@ def on_open_session(ctx: StepContext, event: OpenSession) -> None:
 
 
 def _send_session_opened(ctx: StepContext, session: Session) -> None:
-    """Send `SessionOpened` with the holds that the session must release.
+    """Send `SessionOpened`, with the existing holds that the session is responsible for releasing.
 
-    Holds that another live session took are omitted, because that session releases them itself.
+    Holds that another live session with the same name took are omitted, because that session
+    releases them itself.
     """
     ctx.request_tick(ctx.now + session.lease_ms)
     state = ctx.state
@@ -196,8 +198,8 @@ def on_close_session(ctx: StepContext, event: CloseSession) -> None:
 def end_session(ctx: StepContext, sid: SessionId) -> int:
     """End a closed, replaced or expired session, and return the number of holds released.
 
-    The stored responses are deleted and the writes abort. The holds are released unless the name
-    has other sessions.
+    The session's stored responses are deleted and its writes are aborted. Its holds are released,
+    unless another session with the same name still exists.
     """
     state = ctx.state
     ctx.next_revision()
@@ -250,8 +252,8 @@ def check_sequence(ctx: StepContext, command: Command) -> Refusal | Answered | N
                 check="acknowledged",
             )
         return stored
-    # A `low` below one that was already received is valid, because a resent earlier command may
-    # have carried the newer value.
+    # Accept a `low` that is smaller than one received before, because an earlier command may have
+    # been resent with a more recent value.
     if not 1 <= command.low <= sequence:
         return Refusal(
             "BadRequest", f"low is {command.low}: not between 1 and number {sequence}", check="low"
@@ -274,7 +276,10 @@ def check_sequence(ctx: StepContext, command: Command) -> Refusal | Answered | N
 
 
 def store_response(ctx: StepContext, command: Command, answered: Answered) -> None:
-    """Store a response in the commit of its effect, and drop those that the client acknowledged."""
+    """Store a command's response, and delete the stored responses that the client has acknowledged.
+
+    The response is persisted in the same commit as the command's effect.
+    """
     state, persist = ctx.state, ctx.persist
     sid, sequence = key = (command.session, command.sequence)
     _, low = state.progress[sid]
