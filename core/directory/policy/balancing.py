@@ -31,19 +31,22 @@ from pinfold.core.ids import (
 )
 
 AUTOMATIC_ORDINAL: Final = 1
-"""The ordinal in the copy ID of an automatic replica.
+"""The ordinal in the copy ID of a replica that load balancing created.
 
-It distinguishes such replicas from requested ones, even after a restart.
+It distinguishes these automatic replicas from those that clients requested, even after a restart.
 """
 GROUPS_MAX: Final = 4_096
 """Maximum number of groups with automatic replicas."""
 BUDGET_DIVISOR: Final = 10
-"""Automatic replicas use at most one part in this many of node capacity and of a tenant's quota."""
+"""Replicas for load balancing may use at most 1/N of the nodes' capacity, and 1/N of a tenant's
+quota.
+"""
 TRANSFERS_MAX: Final = 8
 ROUND_INTERVALS, COOLING_INTERVALS = 2, 15
-"""The time between rounds, and how long a group must be cool before it loses its replicas.
+"""The time between balancing rounds, and how long a group's read rate must stay low before its
+automatic replicas are dropped.
 
-Both are in repair intervals.
+Both are in multiples of `repair_ms`.
 """
 REPLICATE, MOVE, DROP, RUNNING = range(4)
 
@@ -84,9 +87,10 @@ def advance_balancing(ctx: StepContext) -> None:
 
 
 def _plan_replica_drops(ctx: StepContext) -> None:
-    """Visit a batch of hot groups, and plan to drop the replicas of those that have stayed cool.
+    """Plan to drop the automatic replicas of groups whose read rate has stayed low.
 
-    A group is cool below an eighth of the read rate that triggered its last replica.
+    Each call examines one batch of groups. A rate is low if it is below an eighth of the rate that
+    triggered the group's last replica.
     """
     state = ctx.state
     for group_id in list(islice(state.hot, read_rates.TRACKED_GROUPS_MAX)):
@@ -105,7 +109,7 @@ def _plan_replica_drops(ctx: StepContext) -> None:
 
 
 def _plan_rebalancing(ctx: StepContext) -> None:
-    """Plan replicas and moves until an overloaded node is expected within 25% of the mean load."""
+    """Plan replicas and moves that bring one overloaded node's load to within 25% of the mean."""
     state, busy = ctx.state, read_rates.busy_load_threshold(ctx)
     nodes = [node for node in state.nodes.values() if node.alive and not node.draining]
     loads = {
@@ -181,9 +185,10 @@ def _plan_replicas(
     loads: dict[NodeName, int],
     budget: int,
 ) -> int:
-    """Plan up to `copies` copies of each group in a chain, and return the remaining budget.
+    """Plan replicas so that each group in a chain has up to `copies` copies.
 
-    Replicas are planned one node at a time, and the expected `loads` are updated.
+    `budget` is the number of slots that the replicas may use, and the unused remainder is returned.
+    Replicas are planned one target node at a time, and `loads` is updated to the expected loads.
     """
     state = ctx.state
     holders = {
@@ -276,7 +281,10 @@ def _start_transfer(ctx: StepContext, group_id: GroupId, target: NodeName, task:
 
 
 def _drop_cool_replica(ctx: StepContext, group_id: GroupId, node: NodeName) -> None:
-    """Drop a cool replica, unless it is pinned or the group's owner is unreachable."""
+    """Drop an automatic replica that is no longer needed.
+
+    The replica is kept if it is pinned or the group's owner is unreachable.
+    """
     state = ctx.state
     has_owner = any(
         copy.role is AUTHORITATIVE and not copy.absent for copy in state.copies.get(group_id, ())

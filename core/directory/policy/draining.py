@@ -18,10 +18,10 @@ from pinfold.core.ids import AUTHORITATIVE, REPLICA, Cause, NodeName, Reason
 
 
 def has_drain_work(state: DirectoryState, config: DirectoryConfig, node: Node) -> bool:
-    """Return whether a drain can start more work now.
+    """Return whether the drain of a node can start more work now.
 
-    The node must be below its limit of concurrent moves, and have copies that were not visited
-    since the last change.
+    The node must be below its limit of concurrent moves. It must also have copies that the drain
+    has not examined since a record, hold or node last changed.
     """
     copy_count = len(state.copies_at.get(node.name, ())) if node.draining and node.alive else 0
     return (
@@ -69,8 +69,8 @@ def _find_drain_targets(
 ) -> tuple[NodeName, list[NodeName]]:
     """Return the node ("" for none) and the shared stores that can receive a drained group.
 
-    If none is reachable, unreachable ones are retried, because a network partition must not lose
-    data.
+    If the draining node cannot reach any target, the unreachable targets are returned. The drain
+    then keeps retrying during a network partition, instead of evicting the data.
     """
     stores = capacity.stores_with_capacity(ctx, node, slots)
     working = [
@@ -87,9 +87,10 @@ def _find_drain_targets(
 
 
 def _evict_instead_of_moving(ctx: StepContext, group: Group, node: Node) -> bool:
-    """Evict a draining node's least valuable group, if moving `group` would displace a better one.
+    """Evict the draining node's least valuable group, if moving `group` would cost more.
 
-    Return whether a copy was evicted.
+    This is the case if the target is full and would have to evict a more valuable group. Return
+    whether a copy was evicted.
     """
     slots = group.spec.slots
     target, stores = _find_drain_targets(ctx, node, slots)
@@ -105,9 +106,10 @@ def _evict_instead_of_moving(ctx: StepContext, group: Group, node: Node) -> bool
 
 
 def _move_or_evict(ctx: StepContext, group: Group, node: Node) -> bool:
-    """Move a group to another node, or else to a shared store, or else evict it once it is unheld.
+    """Move a group off a draining node, to another node or else to a shared store.
 
-    Return False if the drain must wait for the target to free space or to recover.
+    If there is no target, evict the group once it has no holds. Return False if the drain must wait
+    for a target to free space or to recover.
     """
     slots, parent = group.spec.slots, group.spec.parent
     target, targets = _find_drain_targets(ctx, node, slots, placement.find_home_node(ctx, parent))

@@ -33,8 +33,8 @@ def list_live_locations(ctx: StepContext) -> list[NodeName]:
 def run_eviction(ctx: StepContext) -> None:
     """Run one tick's eviction for TTLs, quotas, refused requests, watermarks and the record limit.
 
-    If work remains, `evicting_to_low` requests the next tick at once, and `eviction_blocked`
-    requests one when a hold ends.
+    If more can be evicted, `evicting_to_low` is set so that the next tick runs at once. If holds
+    prevent further eviction, `eviction_blocked` is set so that releasing a hold triggers a tick.
     """
     state = ctx.state
     _evict_expired_groups(ctx)
@@ -72,9 +72,10 @@ def _evict_expired_groups(ctx: StepContext) -> None:
 
 
 def evict_for_quota(ctx: StepContext, tenant: str, slots: int, records: int = 1) -> bool:
-    """Evict a tenant's copies until `slots` and `records` more fit in its quota.
+    """Evict a tenant's copies until its quota allows `slots` more slots and `records` more records.
 
-    Also evict a batch toward the quota's high watermark. Return False if the request cannot fit.
+    If the tenant is above the high watermark of its quota, also evict up to one batch to get below
+    it. Return False if the request cannot fit.
     """
     state, config = ctx.state, ctx.config
     scopes = [(location, tenant) for location in state.copies_at]
@@ -139,9 +140,9 @@ def _excess_slots(ctx: StepContext, location: NodeName, slots: int = 0) -> int:
 
 
 def _evict_at_location(ctx: StepContext, location: NodeName, slots: int) -> bool:
-    """Evict or spill to free `slots` for a refused request, and a batch toward the low watermark.
+    """Evict or spill groups at one node or store, to free `slots` for a refused request.
 
-    Return False if that many slots cannot be freed.
+    Also free up to one batch toward the low watermark. Return False if `slots` cannot be freed.
     """
     state, config = ctx.state, ctx.config
     excess = _excess_slots(ctx, location, slots)
@@ -204,9 +205,9 @@ def evict_to_fit(ctx: StepContext, node: NodeName, slots: int) -> None:
 
 
 def would_evict_own_prefix(ctx: StepContext, spec: Spec) -> bool:
-    """Return whether storing a chunk would evict its own prefix.
+    """Return whether storing a chunk would evict earlier chunks of the same prompt.
 
-    This is the case when its chain fills the cache or the tenant's quota.
+    This is the case when the prompt's chain alone fills the cache or the tenant's quota.
     """
     state, config = ctx.state, ctx.config
     touch, _, position, *_ = state.announced.get(spec.group, NEVER_USED)

@@ -1,8 +1,9 @@
 """Placement of new copies, so that chains stay together and the cluster evicts like one cache.
 
-Under the default policy a group stays with its predecessor, and a new chain goes to the writer's
-host, unless that would evict much younger data than another node would. Otherwise the group goes to
-a node with free space, or to the one with the coldest victim.
+The default policy puts a group on the node of the preceding group in its chain, and a new chain on
+the writer's host. It drops these preferences if that node would have to evict much more recently
+used data than another node. The group then goes to a node with free space, or else to the node
+whose next eviction victim is the coldest.
 """
 
 from __future__ import annotations
@@ -20,27 +21,29 @@ from pinfold.core.prng import splitmix64
 
 NO_NODE: Final = NodeName("")
 SAMPLE_SIZE: Final = 8
-"""The number of nodes compared per placement, in addition to the previous choice.
+"""The number of nodes that are sampled for each placement, besides the node chosen last time.
 
-All nodes are compared only if none of these can accept the copy.
+All nodes are considered only if no sampled node can accept the copy.
 """
 SHARED_PREFIX_CHILDREN: Final = 4
-"""The number of children at which a group counts as the end of a shared prefix.
+"""A group with at least this many children counts as the end of a shared prompt prefix.
 
-Further children start new conversations.
+Each further child is assumed to start a new conversation, and is not kept on the same node.
 """
 CHAIN_SLACK, HOST_SLACK = 2, 8
-"""How much younger the data that a preferred node evicts may be than on the best node.
+"""Limits on how much placement sacrifices for locality, as divisors of the cache's eviction age.
 
-The allowance is the cluster's eviction age divided by these values, for the predecessor's node and
-for the writer's host.
+A preferred node is chosen only if the data that it would evict is younger than the best node's by
+at most that fraction of the eviction age. `CHAIN_SLACK` applies to the node of the preceding group,
+and `HOST_SLACK` to nodes on the writer's host.
 """
 
 
 def find_home_node(ctx: StepContext, predecessor: GroupId | None) -> NodeName:
-    """Return the node that owns, or is about to own, a new group's predecessor.
+    """Return the node that owns, or is about to own, the group that precedes a new group.
 
-    Return "" if there is none, or if the affinity policy sees a shared prefix.
+    Return "" if there is none. Under the affinity policy, also return "" if the preceding group
+    ends a shared prefix, so that its continuations spread over the cluster.
     """
     state = ctx.state
     group = None if predecessor is None else state.groups.get(predecessor)
@@ -164,7 +167,7 @@ def _make_node_view(ctx: StepContext, name: NodeName, slots: int, home: NodeName
         if rank is not None and rank[0] == ranking.TAIL
         else END_OF_TIME
     )
-    if victim == END_OF_TIME:  # without a chain tail to evict, prefer the emptiest node
+    if victim == END_OF_TIME:  # no chain's last group is evictable: prefer the emptiest node
         victim += (used - state.leaving.get(name, 0) + slots) * 1000 // max(1, limit)
     return PlaceView(
         name, limit, used, state.coming.get(name, 0), name == home, full=full, victim=victim

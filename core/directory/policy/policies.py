@@ -40,9 +40,9 @@ class Candidate:
     children: int = 0
     parent: GroupId | None = None
     value: int = 0
-    """The logical time of the last use, plus the bonus learned for the group's class.
+    """The score under the `adaptive` policy: the logical time of the last use, plus a bonus.
 
-    See `reuse_model.py`.
+    The bonus is learned from how often similar chunks were reused (see `reuse_model.py`).
     """
 
 
@@ -50,8 +50,9 @@ class Candidate:
 class Weights:
     """The weight of one unit of each term in the `cost` policy's score. Only the ratios matter.
 
-    The defaults can be read as milliseconds. One more slot, or one unit less of recompute cost,
-    counts like one more second without a use. One unit of priority keeps a group a minute longer.
+    The defaults can be read as milliseconds of idle time. One more slot, or one unit less of
+    recompute cost, has the same effect as one more second without a use. One unit of priority keeps
+    a group a minute longer.
     """
 
     size: int = 1_000
@@ -75,11 +76,13 @@ groups of a node or store.
 
 ADAPTIVE: Final = "adaptive"
 END_OF_TIME: Final = 2**50
-"""The `now_ms` of scores that are computed once and kept in an index."""
+"""A time far in the future, passed as `now_ms` when a score is computed once and kept in an
+index.
+"""
 
 
 def adaptive(candidate: Candidate, now_ms: int, weights: Weights) -> Score:
-    """Evict the lowest learned value first, and the least recently used among equals."""
+    """Evict the group with the lowest `Candidate.value` first, and break ties by LRU."""
     return (candidate.value, candidate.last_touch)
 
 
@@ -168,9 +171,9 @@ def pick_victims(
         if leaves:
             group = heappop(leaves)[1]
         else:
-            # Build this heap lazily, because the leaves usually suffice. It needs no later
-            # additions, since child counts never rise here. Entries that have since been evicted,
-            # also as leaves, are skipped.
+            # Only groups with children remain. Build their heap on first use, because evicting
+            # leaves is usually enough. The heap never needs new entries, and entries that were
+            # already evicted are skipped below.
             if inner is None:
                 inner = [
                     (policy(candidate, now_ms, weights), group)
@@ -282,9 +285,9 @@ it.
 def _load_sort_key(view: PlaceView) -> tuple[int, bool, int, str]:
     """Return a sort key that puts the least loaded node first.
 
-    Nodes are ordered by incoming copies, then by the share in use (since they differ in size), then
-    by name. Full nodes tie. Otherwise the node that has just evicted would get all new groups, and
-    the others would keep data that is no longer read.
+    Nodes are ordered by their incoming copies, then by the fraction of their capacity in use, then
+    by name. All full nodes compare equal. Otherwise the node that has just evicted would get all
+    new groups, and the others would keep data that is no longer read.
     """
     return (
         view.coming // BUSY_INCOMING_COPIES,
@@ -295,7 +298,10 @@ def _load_sort_key(view: PlaceView) -> tuple[int, bool, int, str]:
 
 
 def _rotate_views(views: list[PlaceView], number: int) -> list[PlaceView]:
-    """Rotate the nodes by `number`, so that ties, which go to the first node, are spread evenly."""
+    """Rotate the list of nodes by `number` positions.
+
+    A tie goes to the first node in the list, so this spreads ties evenly over the nodes.
+    """
     start = number % len(views)
     return [*views[start:], *views[:start]]
 
@@ -310,7 +316,8 @@ def least_loaded(views: list[PlaceView], number: int, prefer: Sequence[NodeName]
 
 
 def power_of_two(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
-    """Choose the less loaded of two different nodes, drawn with `number` (such as a revision).
+    """Pick two different nodes pseudorandomly, with `number` as the seed, and choose the less
+    loaded.
 
     This keeps callers that see the same stale fill levels from all choosing the same node.
     """
@@ -327,7 +334,7 @@ def power_of_two(views: list[PlaceView], number: int, prefer: Sequence[NodeName]
 def locality(views: list[PlaceView], number: int, prefer: Sequence[NodeName]) -> PlaceView:
     """Choose the first node of `prefer` that has space, else the nearest, else the least loaded.
 
-    `prefer` holds nodes such as the parent's or the request's.
+    `prefer` lists nodes with related data, such as the parent group or other groups of the request.
     """
     for node in prefer:
         for view in views:

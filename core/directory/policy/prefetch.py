@@ -25,7 +25,11 @@ IN_FLIGHT_MAX: Final = 32
 
 
 def request_prefetch(ctx: StepContext, routes: Sequence[Route], near: NodeName) -> None:
-    """Ask nodes to promote their copies, and queue the groups that are only in a shared store."""
+    """Start loading the groups that a lookup found on SSD or in a shared store into memory.
+
+    Nodes are asked to load their own copies. Groups in a shared store are queued for replication to
+    a node.
+    """
     state = ctx.state
     slow = [route for route in routes if route.tier >= Tier.SSD]
     if not slow:
@@ -64,9 +68,10 @@ def advance_prefetches(ctx: StepContext) -> None:
 
 
 def _start_prefetch(ctx: StepContext, group_id: GroupId, near: NodeName) -> bool | None:
-    """Start a replica at `near`, or else beside the group's parent, and return whether it started.
+    """Start copying a group from its shared store to a node, and return whether the copy started.
 
-    Return None if space is still being freed, so that the caller retries.
+    The preferred node is `near`, and then the node of the group's parent. Return None if space is
+    still being freed, so that the caller retries.
     """
     state = ctx.state
     spec = state.groups[group_id].spec

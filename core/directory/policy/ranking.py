@@ -1,10 +1,12 @@
 """The eviction order, which picks the next victim for every limit (see Capacity in protocol.md).
 
-`DirectoryState.eviction_order` holds a sorted index of evictable copies for each scope: a node or
-store, one tenant's share of it, and `EXPIRY`. Held groups are in no index. The tail of a chain
-ranks by its policy score. A group that other groups extend ranks after all tails, newest first. A
-change only marks the group in `unranked`, and `refresh_ranks` applies the marks before an index is
-read.
+`DirectoryState.eviction_order` has one sorted index of evictable copies per *scope*. A scope is a
+node or store, one tenant's copies there, or `EXPIRY`. An index entry is called a *rank*. Groups
+with holds are in no index. The last group of a chain (its *tail*) is ordered by its policy score.
+Groups with children come after all tails, newest first.
+
+A change to a group only adds the group to `unranked`. `refresh_ranks` updates the indexes for those
+groups before an index is read.
 """
 
 from __future__ import annotations
@@ -37,15 +39,19 @@ from pinfold.core.directory.state import (
 from pinfold.core.ids import AUTHORITATIVE, LOCAL, REMOTE, REPLICA, NodeName
 
 TAIL, EXTENDED = 0, 1
-"""The values of a rank's first element. A rank ends with the group's slots and ID."""
+"""The first element of an eviction sort key (`Rank`): whether the group is the last of its chain or
+has children. The last two elements are the group's slots and ID.
+"""
 EXPIRY: Final[Scope] = ()
-"""The scope of all groups with a TTL, ranked by the time at which they expire."""
+"""The key of the eviction index that lists all groups with a TTL, in order of expiry."""
 UNRANKED_BATCHES: Final = 4
-"""Maximum backlog of unranked groups before a refresh, in multiples of `housekeeping_items`."""
+"""How many groups may have outdated eviction index entries before a step refreshes them, in
+multiples of `housekeeping_items`.
+"""
 CUSTOM_POLICY_WINDOW: Final = 256
-"""The number of least recently used tails among which a custom policy chooses.
+"""The number of least recently used leaf groups among which a custom policy chooses.
 
-A custom policy may depend on the time, so its scores cannot be indexed.
+A custom policy may depend on the time, so its scores cannot be kept in a sorted index.
 """
 INDEXED_POLICIES: Final = (
     policies.adaptive,
@@ -141,7 +147,7 @@ def compute_ranks(
 
 
 def refresh_ranks(ctx: StepContext) -> None:
-    """Update the eviction indexes for all groups that are marked as unranked."""
+    """Update the eviction indexes for all groups that have changed since the last refresh."""
     state = ctx.state
     order, ranks, evictable = state.eviction_order, state.ranks, state.evictable
     for group_id in state.unranked:
@@ -185,7 +191,9 @@ def rebuild_ranks(state: DirectoryState, config: DirectoryConfig) -> None:
 
 
 def lowest_rank(ctx: StepContext, scope: Scope) -> Rank | None:
-    """Return the rank of the next victim in a scope, or None if nothing is evictable."""
+    """Return the next victim's entry in the eviction index `scope`, or None if the index is
+    empty.
+    """
     if ctx.state.unranked:
         refresh_ranks(ctx)
     parts = ctx.state.eviction_order.get(scope)
@@ -193,13 +201,13 @@ def lowest_rank(ctx: StepContext, scope: Scope) -> Rank | None:
 
 
 def evictable_slots(ctx: StepContext, scope: Scope) -> int:
-    """Return the slots that eviction could free in a scope."""
+    """Return the total slots of the copies in the eviction index `scope`."""
     refresh_ranks(ctx)
     return ctx.state.evictable.get(scope, 0)
 
 
 def iter_victims(ctx: StepContext, location: NodeName) -> Iterator[Rank]:
-    """Yield the ranks of a node's or store's copies in eviction order.
+    """Yield the eviction index entries of a node's or store's copies, next victim first.
 
     The caller must evict each victim before it takes the next.
     """
@@ -229,10 +237,11 @@ def iter_victims(ctx: StepContext, location: NodeName) -> Iterator[Rank]:
 
 
 def _substitute_by_priority(ctx: StepContext, location: NodeName, rank: Rank) -> Rank:
-    """Return the rank of a lower-priority group of the victim's tenant, or else the victim's own.
+    """Replace a victim with a lower-priority group of the same tenant, if there is one.
 
-    The spared victim takes the substitute's position in the order, so a tenant's priorities do not
-    change its share of the cache.
+    Return the eviction index entry of the group to evict. The spared group takes its substitute's
+    position in the eviction order, so that a tenant's priorities do not change its share of the
+    cache.
     """
     state = ctx.state
     spec = state.groups[rank[-1]].spec

@@ -1,7 +1,7 @@
 """Read rates of nodes and of their hottest groups, estimated from heartbeats. They are soft state.
 
-A rate is in reads per 1,000 seconds. A load is a rate of served reads times their `read_cost`.
-Shared-memory reads cause no load.
+A rate is in reads per 1,000 seconds. A node's load is the rate of its reads, each weighted by its
+`read_cost_of`. Shared-memory reads cause no load.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SMOOTHING_MS: Final = 3_000
 TRACKED_GROUPS_MAX: Final = 1_024
 """Groups tracked per node, in addition to those that have automatic replicas."""
 READ_COST_MIN: Final = 64
-"""The minimum cost of a read to a node, as the number of slots that it could send instead."""
+"""The minimum cost of a read to a node, in slots: a smaller read counts as one of this size."""
 LISTED_CHAINS_MAX: Final = 10
 READS, SERVED = 0, 1
 NO_READS: Final = (0, 0)
@@ -80,10 +80,10 @@ def read_rate_of(state: DirectoryState, group: GroupId, kind: int = READS) -> in
 def find_hot_chains(
     state: DirectoryState, groups: Iterable[GroupId], kind: int
 ) -> list[dict[GroupId, int]]:
-    """Group the groups that are read at least once a second into chains, heaviest first.
+    """Return the chains formed by the groups that are read at least once a second, by falling load.
 
-    Each chain maps its groups to their rates. A much hotter parent, such as a system prompt,
-    belongs to another chain.
+    Each chain is a dict from group ID to read rate. A parent that is read much more often than its
+    child, such as a system prompt, is put in a separate chain.
     """
     rates = {
         group: measured

@@ -13,16 +13,18 @@ from pinfold.core.ids import FREEING, INCOMING, RETIRING
 
 
 def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
-    """Confirm that the group has `copies` readable copies, or name the next one to wait for.
+    """Handle a `Replicate` that asks for a total number of readable copies.
 
-    Without `copies`, start a single replica.
+    The response either confirms that the group has enough copies, or identifies an unfinished
+    replica for the client to wait for. If `body.copies` is 0, just start one replica.
     """
     state, group = ctx.state, ctx.visible_group(body.group) if body.copies else None
     copies = () if group is None else state.copies[group.id]
     readable = [copy for copy in copies if is_readable(copy)]
     if group is None or not readable:
         return migration.begin_replication(ctx, body)
-    # Automatic replicas do not count, because they are dropped when the group cools.
+    # Replicas created by load balancing do not count, because they are dropped when the read rate
+    # falls.
     automatic = balancing.automatic_replicas_of(state, group.id)
     lasting = [copy for copy in readable if copy not in automatic]
     if len(lasting) >= body.copies:
@@ -78,7 +80,8 @@ def handle_replicate(ctx: StepContext, body: Replicate) -> ItemAnswer | Refusal:
         )
     pending_slots = state.pressure.get((target,), 0)
     response = migration.begin_replication(ctx, Replicate(group.id, target, body.deadline_ms))
-    # Add to the pending demand, so that the next tick evicts for the whole batch.
+    # Add these slots to those already requested at the target, so that the next tick evicts enough
+    # for all refused replicas of the batch.
     if isinstance(response, Refusal) and not capacity.has_capacity(ctx, target, slots):
         return capacity.request_eviction(
             ctx,

@@ -1,15 +1,16 @@
 """The online model of the `adaptive` eviction policy: how long to keep each class of chunk.
 
-Time is a logical clock that counts stored groups, so LRU keeps an unused group for about `capacity`
-ticks. Each chain lookup puts its chunks into classes, by how often the prefix was requested before
-and by how many chunks are new. The model measures, for each class and age, how many chunks are
-requested again, whether or not they are still cached. It then divides the capacity among the
-classes by hits per unit of capacity and time. The result is a `bonus` per class: its lifetime minus
-LRU's.
+Time is a logical clock that advances by one for each stored group, so LRU keeps an unused group for
+about `capacity` time units. Observations are counted in fixed periods of this clock. Each chain
+lookup puts its chunks into classes, by how often the prefix was requested before and by how many
+chunks are new. The model measures, for each class and age, how many chunks are requested again,
+whether or not they are still cached. It then divides the capacity among the classes by hits per
+unit of capacity and time. The result is a `bonus` per class: its lifetime minus LRU's.
 
-Without observations every bonus is 0, which is LRU. A shadow LRU scales the bonuses down while they
-lose hits. Memory and work are bounded by the constants below. Floating-point operations are basic
-ones in a fixed order, so results are the same on every platform.
+Without observations every bonus is 0, which is LRU. The model also simulates an LRU cache, and
+scales the bonuses down while that cache gets more hits. Memory and work are bounded by the
+constants below. Floating-point operations are basic ones in a fixed order, so results are the same
+on every platform.
 """
 
 from __future__ import annotations
@@ -26,32 +27,38 @@ from pinfold.core.ids import GroupId
 
 EPOCHS_PER_TURNOVER: Final = 4
 EPOCH_MIN: Final = 64
-"""Minimum length of an epoch in stored groups, which applies to a very small cache."""
+"""Minimum length of an observation period, in stored groups. It matters only for a very small
+cache.
+"""
 AGES: Final = 64
-"""The number of epochs for which a chunk is observed."""
+"""The number of observation periods for which the model waits for a chunk to be requested again."""
 HISTORY_MAX: Final = 2**18
-"""Maximum number of observed chunks. A cache that would need more is sampled by group ID."""
+"""Maximum number of chunks that the model tracks. In a cache that would need more, it tracks only a
+sample, chosen by group ID.
+"""
 DECAY: Final = 1 - 1 / (2 * AGES)
-"""The factor by which the weight of old observations decays in each epoch."""
+"""The factor by which the weight of old observations decays in each observation period."""
 PRIOR_REQUESTS: Final = 8
-"""The strength of the prior, in repeated requests at one age.
+"""The weight of the prior when a chunk class's hit rate is estimated, in requests.
 
-With this many, a class's own hit rate weighs as much as the rate of all classes.
+The prior is the hit rate of all classes. Once a class has this many repeated requests at one age,
+its own hit rate counts as much as the prior.
 """
 TRUST_MIN: Final = 0.1
 TRUST_STEP: Final = 0.3
 
 ChunkClass = tuple[bool, int, int]
-"""The class of a chunk, as a tuple of three features.
+"""The class of a chunk for predicting reuse, as a tuple of three features:
 
-They are whether the chunk is new and, on logarithmic scales, the number of earlier requests for its
-prefix and the number of new chunks in the request.
+- whether the chunk is new
+- the number of earlier requests for its prefix, on a logarithmic scale
+- the number of new chunks in the request, on a logarithmic scale
 """
 
 
 @define
 class ClassObservations:
-    """The counts of one chunk class, by age in epochs.
+    """Reuse counts of one chunk class, indexed by the observation periods since the last request.
 
     `open` counts the chunks that have not been requested again.
     """
@@ -65,8 +72,8 @@ class ClassObservations:
 class ReuseModel:
     """Reuse statistics per chunk class, and the eviction bonuses derived from them.
 
-    `history` maps each observed chunk to the epoch, class and count of its latest request, oldest
-    first.
+    `history` maps each tracked chunk to the observation period of its latest request, its class and
+    its request count, oldest first.
     """
 
     history: OrderedDict[GroupId, tuple[int, ChunkClass, int]] = field(factory=OrderedDict)
@@ -75,23 +82,28 @@ class ReuseModel:
     epoch: int = 0
     epoch_began: int = 0
     epochs_weight: float = 0.0
-    """The sampled logical time that the observations cover, decayed at the same rate."""
+    """The logical time that the observations cover, divided by `sampling`. It decays by the same
+    factor as the observations.
+    """
     sampling: int = 1
-    """One chunk in this many is observed."""
+    """The sampling ratio: the model tracks one in this many chunks."""
     hits: float = 0.0
     squares: float = 0.0
-    """The sum of squared hits per request.
+    """The sum over all requests of the squared number of hits.
 
-    The chunks of a request are reused together, so they count as one piece of evidence.
+    It corrects the sample size, because the chunks of one request are reused together and are not
+    independent observations.
     """
     shadow: OrderedDict[GroupId, None] = field(factory=OrderedDict)
     """The observed chunks that an LRU cache would hold."""
     shadow_max: int = 0
     gains: int = 0
     losses: int = 0
-    """Hits in this epoch that only LRU would have had. `gains` counts those that LRU would miss."""
+    """Hits in this observation period that an LRU cache would have had, but the real cache missed.
+    `gains` counts the opposite case.
+    """
     trust: float = 0.5
-    """A factor on all bonuses, which falls while LRU would do better."""
+    """A factor that scales all bonuses. It decreases while an LRU cache would get more hits."""
 
     def copy(self) -> ReuseModel:
         classes = {
@@ -116,7 +128,7 @@ class ReuseModel:
             if before is not None:
                 self._end_observation(before, hit=True)
                 max_count = max(max_count, before[2])
-            # A prefix was requested at least as often as its extension.
+            # An earlier chunk of a chain was requested at least as often as any later one.
             max_count = counts[index] = max(max_count, counts[index])
         hits -= len(history)
         self.hits, self.squares = self.hits + hits, self.squares + hits * hits
@@ -158,8 +170,9 @@ class ReuseModel:
             observed.hits[age] += hit
 
     def advance_epoch(self, clock: int, capacity: int) -> None:
-        """Start a new epoch and update the bonuses, if the epoch is over. `capacity` is in
-        groups.
+        """If the current observation period is over, start the next one and update the bonuses.
+
+        `capacity` is the cache's capacity in groups.
         """
         length, self.shadow_max = clock - self.epoch_began, capacity // self.sampling
         if length < max(EPOCH_MIN, capacity // EPOCHS_PER_TURNOVER):
@@ -193,9 +206,10 @@ class ReuseModel:
         }
 
     def _optimize_lifetimes(self, budget: float) -> dict[ChunkClass, float]:
-        """Return the lifetime of each class, in epochs, that gives the most hits within `budget`.
+        """Return how long to keep each chunk class, so as to get the most hits from the capacity.
 
-        `budget` is the capacity divided by the length of an epoch.
+        Lifetimes are in observation periods. `budget` is the capacity divided by the length of a
+        period.
         """
         classes = self.classes.values()
         hits = list(map(fsum, zip(*[observed.hits for observed in classes], strict=True)))
@@ -245,10 +259,10 @@ def _estimate_hit_rates(
 
 
 def _list_lifetime_extensions(rates: list[float]) -> list[tuple[float, float, float]]:
-    """Return successive extensions of a lifetime as (hits, occupancy, new lifetime).
+    """Return the steps by which a chunk class's time in the cache can be extended.
 
-    Adjacent extensions are merged, so that each yields fewer hits per occupancy than the one
-    before.
+    Each step is (extra hits, extra space-time used, new lifetime). Adjacent steps are merged, so
+    that each yields fewer hits per unit of space-time than the one before.
     """
     extensions: list[tuple[float, float, float]] = []
     surviving = 1 - rates[0]

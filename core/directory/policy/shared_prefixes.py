@@ -15,19 +15,20 @@ from pinfold.core.errors import Refusal
 from pinfold.core.ids import LOCAL, GroupId
 
 BUDGET_DIVISOR: Final = 16
-"""Extra copies use at most one part in this many of the cluster's capacity."""
+"""Second copies of shared prefixes may use at most 1/N of the cluster's capacity."""
 COPIES_PER_TICK: Final = 16
 CHUNKS_PER_CHILD: Final = 8
-"""A prefix is widely shared if it has at least one child per this many chunks.
+"""A prefix is replicated only if it has at least one continuation per this many of its chunks.
 
-A long document with few questions about it is not.
+This excludes a long document that only a few prompts share.
 """
 
 
 def replicate_shared_prefix(ctx: StepContext) -> None:
-    """Start a batch of replicas for one entry of `DirectoryState.shared_prefixes`.
+    """Start a batch of replicas for one prefix from `DirectoryState.shared_prefixes`.
 
-    Each new child of a prefix adds the prefix to that table again.
+    The prefix may leave that table unreplicated. It is added again whenever another prompt
+    continues it.
     """
     state = ctx.state
     if not state.shared_prefixes:

@@ -26,7 +26,9 @@ TENANTS_MAX: Final = 256
 BURST_MS: Final = 100
 TICKETS_MAX: Final = 65_536
 TICKET_MS: Final = 3_000
-"""How long a put's ticket stays valid after its start time. This exceeds a client's backoff."""
+"""How long a rate-limited put keeps its reserved start time after that time has passed. This is
+longer than a client's retry backoff.
+"""
 NS_PER_MS: Final = 1_000_000
 
 
@@ -84,8 +86,8 @@ def _find_limits_error(ctx: StepContext, limits: TenantLimits) -> str:
 def pace_put(ctx: StepContext, body: Create) -> Refusal | None:
     """Refuse a put that would exceed its tenant's write bandwidth, or return None.
 
-    The put gets a ticket for a later time, so puts start in arrival order after one retry. A put
-    that would time out first gets no ticket and uses no bandwidth.
+    A later start time is reserved for the refused put, so puts start in arrival order and need only
+    one retry. If the put would time out before that time, nothing is reserved.
     """
     state, tenant = ctx.state, body.spec.key.tenant
     rate = limits_of(state.tenants, tenant).write_bytes_per_s
@@ -127,7 +129,8 @@ def count_throttled(state: DirectoryState, tenant: str, requests: int = 1) -> No
 def compute_read_shares(state: DirectoryState, node: NodeName) -> tuple[tuple[str, int], ...]:
     """Return a node's max-min fair share of each tenant's read limit, in millionths.
 
-    Idle nodes keep 5% between them, so that a first read can start.
+    Every node gets at least 5% of the limit divided by the number of nodes, so that an idle node
+    can serve a first read.
     """
     nodes = sum([record.alive for record in state.nodes.values()])
     floor = WHOLE // (20 * nodes)

@@ -1,8 +1,8 @@
 """Access statistics of groups and chains, which `ranking.py` turns into the eviction order.
 
-The statistics are soft state. So that a restart keeps the order approximately, the record of a
-chain's tail stores the revision of its last use. That value is saved at most `SAVES_PER_TURNOVER`
-times while the cache turns over once.
+The statistics are soft state. To keep the order approximately across a restart, the record of each
+chain's last group stores the revision of its last use. That value is saved at most
+`SAVES_PER_TURNOVER` times in the time that it takes to replace the cache's whole contents.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from pinfold.core.ids import GroupId
 
 ANNOUNCED_MAX: Final = 65_536
 ANNOUNCED_MS: Final = 60_000
-"""How long a chunk that a lookup missed keeps its chain position for the put that follows."""
+"""How long the directory remembers the chain position of a chunk that a lookup missed, in case the
+client then stores that chunk.
+"""
 SAVES_PER_TURNOVER: Final = 8
 SAVE_TICKS_MIN: Final = 32
 
@@ -49,7 +51,11 @@ def _update_access_stats(
 
 
 def record_new_group(ctx: StepContext, group: GroupId) -> None:
-    """Record that a group was stored. A chunk that a recent lookup missed ranks with that chain."""
+    """Initialize the access statistics of a newly stored group.
+
+    If a recent chain lookup missed the group, it gets the recency of that lookup, so that it is
+    evicted in order with the rest of its chain.
+    """
     state = ctx.state
     state.placed += 1
     state.touches += 1
