@@ -19,9 +19,9 @@ from pinfold.core.ids import SLOT_BYTES, NodeName, Tier
 from pinfold.core.reports import Part, TierFill
 
 FUTILE_EVICTION_COUNTER: Final = "room_in_vain"
-"""Name of the counter of requests for space for which nothing could be evicted.
+"""Name of the counter of refused requests for which eviction could not free enough space.
 
-A request is not counted if eviction frees space for its retry.
+A request is not counted if eviction frees the space before the request is retried.
 """
 
 COUNT_MAX: Final = 2**40
@@ -70,8 +70,9 @@ def is_store(ctx: StepContext, location: NodeName) -> bool:
 def can_accept_copies(ctx: StepContext, node: NodeName) -> bool:
     """Return whether new copies may be placed on a node.
 
-    The node must be registered, alive, not draining and not avoided for its symptoms, and must have
-    sent its first full inventory.
+    The node must be registered, alive and not draining, and must have sent its first full
+    inventory. A node that reports partial failures may also be excluded (see
+    `health.is_node_avoided`).
     """
     record = ctx.state.nodes.get(node)
     if record is None or not record.alive or record.draining:
@@ -109,10 +110,10 @@ def check_group_size(ctx: StepContext, slots: int, location: NodeName) -> Refusa
 
 
 def effective_capacity(ctx: StepContext, location: NodeName, slots: int = 0) -> int:
-    """Return the slots that a node or store can actually hold.
+    """Return the slots that a node or store can actually use.
 
-    A limit on the number of copies is converted to slots at their mean size, or at `slots` if that
-    is larger.
+    If the location limits its number of copies, that limit is converted to slots. The conversion
+    assumes that further copies have the current mean size, or the size `slots` if that is larger.
     """
     state = ctx.state
     limit = max(0, capacity_of(ctx, location) - withheld_slots(state, location))
@@ -129,7 +130,10 @@ def has_capacity(ctx: StepContext, location: NodeName, slots: int) -> bool:
 
 
 def missing_slots(ctx: StepContext, node: NodeName, slots: int) -> int:
-    """Return the slots to evict so that `slots` more fit, after the claims of deferred commands."""
+    """Return how many slots must be evicted from a node so that `slots` more fit.
+
+    Space that queued puts are waiting for counts as used.
+    """
     state = ctx.state
     taken = state.used.get(node, 0) + state.claimed.get(node, 0) - state.freeing.get(node, 0)
     return taken + slots - effective_capacity(ctx, node, slots)
@@ -162,7 +166,8 @@ def slots_above_watermark(ctx: StepContext, node: NodeName, slots: int) -> int:
 SPILL_WATERMARKS: Final = (900, 850)
 """Maximum high and low watermarks of a node that spills to a shared store.
 
-Spilling starts early, because a put evicts rather than wait for the store.
+Spilling starts early, because a put that finds the node full evicts groups instead of waiting for
+them to reach the store.
 """
 
 

@@ -13,11 +13,14 @@ from pinfold.core.ids import NodeName
 from pinfold.core.reports import Part, Symptom
 
 NODE_WIDE_PARTS: Final = (Part.INBOUND, Part.DISK, Part.LATENCY)
-"""The parts whose symptoms affect a whole node, most severe first."""
+"""The components whose failure affects a whole node, most severe first."""
 
 
 def has_symptom(state: DirectoryState, node: NodeName, *parts: Part, subject: str = "") -> bool:
-    """Return whether a node reports a symptom in any of `parts` about `subject`."""
+    """Return whether a node reports a partial failure in any of the components `parts`.
+
+    `subject` selects the affected shared store or peer, and is "" for a failure of the node itself.
+    """
     link = state.links.get(node)
     return (
         link is not None
@@ -27,10 +30,11 @@ def has_symptom(state: DirectoryState, node: NodeName, *parts: Part, subject: st
 
 
 def is_node_avoided(state: DirectoryState, node: NodeName) -> bool:
-    """Return whether new copies should be placed on other nodes than this one.
+    """Return whether placement should avoid a node because it reports a partial failure.
 
-    Unless the node is unreachable, half of the nodes must be healthier: under a general overload,
-    avoiding the busy ones would only overload the rest.
+    A node that does not receive the directory's messages is avoided if any other node is healthier.
+    For other failures, at least half of the nodes must be healthier. Otherwise, under a general
+    overload, avoiding the busy nodes would only overload the rest.
     """
     others = [
         name for name, link in state.links.items() if link.ready and not state.nodes[name].draining
@@ -61,9 +65,9 @@ def nodes_cut_off_from(state: DirectoryState, source: NodeName) -> tuple[NodeNam
 
 
 def list_symptoms(state: DirectoryState, node: NodeName) -> tuple[Symptom, ...]:
-    """Return a node's symptoms for `status`.
+    """Return the partial failures that a node reports, for `pinfold status`.
 
-    Peers are shown by name, and are omitted once their lease has expired.
+    An unresponsive peer is shown by its node name, and is omitted once its lease has expired.
     """
     symptoms: list[Symptom] = []
     for symptom in state.links[node].symptoms if node in state.links else ():

@@ -1,7 +1,7 @@
 """Holds (pins and refs), which commands take and release. Each ends exactly once (HOLD-1, HOLD-2).
 
-All pins of one `PinPrefix` share one record, called a *run*. Each part of a run has its own hold ID
-and can end separately. A lost part gets its own record.
+All pins of one `PinPrefix` share one record, which lists the pinned copies in `Hold.run`. Each of
+these pins has its own hold ID and can end separately. A pin whose copy is lost gets its own record.
 """
 
 from __future__ import annotations
@@ -31,7 +31,9 @@ REF: Final = HoldKind.REF
 
 
 def targets_of(hold: Hold) -> Sequence[CopyId | GroupId]:
-    """Return what a hold protects: its copy, the live copies of its run, or the group of a ref."""
+    """Return the IDs of what a hold record protects: the copies that it still pins, or a ref's
+    group.
+    """
     if hold.run:
         return (
             hold.run if NO_COPY not in hold.run else [copy for copy in hold.run if copy != NO_COPY]
@@ -59,7 +61,8 @@ def count_hold(state: DirectoryState, hold: Hold, targets: Sequence[CopyId | Gro
 def uncount_hold(ctx: StepContext, hold: Hold, targets: Sequence[CopyId | GroupId]) -> None:
     """Remove an ending hold from the counts of the copies or the group that it protects.
 
-    The end of the last hold may unblock a deferred eviction, a retiring copy or eviction for space.
+    If it was the last hold, this may allow a deferred eviction to proceed, a RETIRING copy to be
+    freed, or the group to be evicted for space.
     """
     state = ctx.state
     counts, holders, holder, unsettled = (
@@ -89,13 +92,13 @@ def uncount_hold(ctx: StepContext, hold: Hold, targets: Sequence[CopyId | GroupI
 
 
 def find_run(ctx: StepContext, part: HoldId) -> Hold | None:
-    """Return the run that contains or contained this part, or None."""
+    """Return the `PinPrefix` record that contains or contained the pin with this ID, or None."""
     holds, (session, sequence, ordinal) = ctx.state.holds, part
-    run = holds.get(HoldId(session, sequence, ~ordinal))  # callers usually name the first part
+    run = holds.get(HoldId(session, sequence, ~ordinal))  # callers usually pass the first pin's ID
     if run is not None:
         return run
     earliest = max(0, ordinal - ctx.config.locate_groups_max)
-    # Outside a batch, a run starts at ordinal 0, so try that first.
+    # The pins of a `PinPrefix` that was not in a batch start at ordinal 0, so try that first.
     for first in chain((0,), range(ordinal - 1, earliest, -1)):
         run = holds.get(HoldId(session, sequence, ~first))
         if run is not None and 0 <= ordinal - first < len(run.run):
@@ -104,7 +107,9 @@ def find_run(ctx: StepContext, part: HoldId) -> Hold | None:
 
 
 def expand_run(state: DirectoryState, run: Hold) -> Iterator[Hold]:
-    """Yield each live part of a run as a separate hold, or yield an ordinary hold unchanged."""
+    """Yield the holds in one record: each live pin of a `PinPrefix` record, or else the record
+    itself.
+    """
     if not run.run:
         yield run
     for offset, copy in enumerate(run.run):
@@ -114,13 +119,16 @@ def expand_run(state: DirectoryState, run: Hold) -> Iterator[Hold]:
 
 
 def iter_holds(state: DirectoryState, owner: Owner | None = None) -> Iterator[Hold]:
-    """Yield all holds, or those of one owner, with each run expanded into its parts."""
+    """Yield all holds, or only those of one session name or ID.
+
+    Each pin of a `PinPrefix` is yielded separately.
+    """
     for hold in state.holds if owner is None else state.held.get(owner, ()):
         yield from expand_run(state, state.holds[hold])
 
 
 def find_hold(ctx: StepContext, hold: HoldId) -> Hold | None:
-    """Return the hold with this ID, which may be a part of a run, or None."""
+    """Return the hold with this ID, or None. The hold may be one of the pins of a `PinPrefix`."""
     found = ctx.state.holds.get(hold)
     run = None if found is not None or hold.ordinal < 0 else find_run(ctx, hold)
     return (
@@ -131,9 +139,9 @@ def find_hold(ctx: StepContext, hold: HoldId) -> Hold | None:
 
 
 def end_run_parts(ctx: StepContext, run: Hold, start: int, count: int) -> int:
-    """End `count` parts of a run, starting at index `start`, with a single write.
+    """End `count` pins of a `PinPrefix` record, starting at index `start`, with a single write.
 
-    Return the number of those parts that were live.
+    Return how many of those pins were still live.
     """
     state = ctx.state
     ending = run.run[start : start + count]
@@ -145,7 +153,7 @@ def end_run_parts(ctx: StepContext, run: Hold, start: int, count: int) -> int:
     ended = [copy for copy in ending if copy != NO_COPY]
     uncount_hold(ctx, run, ended)
     for copy in ended:
-        if copy in remaining:  # the run pins the same copy twice
+        if copy in remaining:  # the `PinPrefix` pinned this copy twice
             put_nested(state.holders, copy, run.id, None)
     add_count(state.holding, run.owner, -live)
     changed = state.holds[run.id] = evolve(run, run=remaining)
@@ -179,10 +187,10 @@ def mark_hold_lost(ctx: StepContext, hold_id: HoldId) -> None:
 
 
 def acknowledge_lost_hold(ctx: StepContext, hold: Hold, session: SessionId) -> None:
-    """Record that a session has acknowledged a lost hold, or has ended.
+    """Record that a session has acknowledged the loss of a hold, or that the session has ended.
 
-    Every session of the hold's name may try to release it, so the record is deleted only with the
-    last acknowledgment.
+    All sessions that share the hold's session name may try to release the hold. Its record is
+    therefore deleted only when the last of them has acknowledged the loss.
     """
     unacknowledged = tuple([other for other in hold.deaf if other != session])
     if unacknowledged:
@@ -208,7 +216,7 @@ def take_hold(
 
 
 def pin_run(ctx: StepContext, first: HoldId, run: tuple[CopyId, ...], request: str) -> None:
-    """Pin each copy of a run, and persist all the pins as one record."""
+    """Pin the copies that a `PinPrefix` found, and persist all the pins as one record."""
     session = ctx.state.sessions.get(SessionId(first.session))
     name = session.name if session is not None else ""
     hold = Hold(
@@ -240,7 +248,7 @@ def index_hold(state: DirectoryState, hold: Hold) -> None:
 
 
 def owner_of(state: DirectoryState, session: SessionId) -> Owner:
-    """Return the owner of the holds that this session takes: its name, or else its ID."""
+    """Return the key under which a session's holds are filed: the session name, or else its ID."""
     found = state.sessions.get(session)
     return session if found is None else found.owner
 
@@ -322,9 +330,10 @@ def release_hold(
 def _release_run_parts(
     ctx: StepContext, session: SessionId, owner: Owner, run: Hold | None, first: HoldId, parts: int
 ) -> Released | Refusal:
-    """Release the live parts in a range of a run, and acknowledge the lost ones.
+    """Release `parts` consecutive pins of a `PinPrefix`, starting at the hold ID `first`.
 
-    The client does not need to know which parts were lost.
+    Lost pins in that range are acknowledged, so the client does not need to know which ones were
+    lost.
     """
     state = ctx.state
     if (
@@ -378,7 +387,7 @@ def _refuse_missing_hold(ctx: StepContext, session: SessionId, hold_id: HoldId) 
 
 
 def handle_release_request(ctx: StepContext, session: SessionId, request: str) -> RequestReleased:
-    """Release every hold that this session took for `request`, whether or not it was read."""
+    """Release every hold that this session took for `request`, even if the data was never read."""
     state = ctx.state
     holds = [
         state.holds[hold] for hold in state.requested.get((owner_of(state, session), request), ())
@@ -391,9 +400,10 @@ def handle_release_request(ctx: StepContext, session: SessionId, request: str) -
 
 
 def release_session_holds(ctx: StepContext, owner: Owner, taker: SessionId = ANY_SESSION) -> int:
-    """Release the holds of a name that has other sessions: all, or only those that `taker` took.
+    """Release holds when a session closes while other sessions with the same name remain.
 
-    Return the number of holds that were live.
+    Release only the holds that the session `taker` took, or by default all holds of that session
+    name. Return the number of holds that were live.
     """
     state = ctx.state
     live = 0
@@ -407,7 +417,7 @@ def release_session_holds(ctx: StepContext, owner: Owner, taker: SessionId = ANY
 
 
 def release_owner_holds(ctx: StepContext, owner: Owner) -> int:
-    """Start releasing the holds of an owner whose last session has ended (HOLD-2).
+    """Start releasing the holds of a session name or ID whose last session has ended (HOLD-2).
 
     One batch is released now and one at each `Tick`. Return the number of holds that were live.
     """
@@ -419,7 +429,10 @@ def release_owner_holds(ctx: StepContext, owner: Owner) -> int:
 
 
 def release_orphaned_holds(ctx: StepContext, owner: Owner, limit: int | None = None) -> None:
-    """Release up to `limit` holds of an owner that has no session. None releases all."""
+    """Release up to `limit` holds of a session name or ID that has no session left.
+
+    A `limit` of None releases all of them.
+    """
     state = ctx.state
     remaining = state.holding.get(owner, 0) if limit is None else limit
     for hold in [state.holds[hold] for hold in islice(state.held.get(owner, ()), remaining)]:
@@ -433,7 +446,10 @@ def release_orphaned_holds(ctx: StepContext, owner: Owner, limit: int | None = N
 
 
 def find_orphaned_owners(state: DirectoryState) -> dict[Owner, None]:
-    """Return the owners that have holds but no session, to resume their release after a restart."""
+    """Return the session names and IDs that have holds but no session.
+
+    After a restart, the directory resumes releasing these holds.
+    """
     return {
         owner: None
         for owner in state.held

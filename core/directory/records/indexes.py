@@ -1,8 +1,8 @@
 """Indexes derived from the records, so that no step has to scan all records.
 
-`DirectoryState.unsettled` holds each group's pending work, and further tables let background work
-find it. `schedule_pending_work` runs after each change of a record and after each end of a hold. A
-settled group has no entry in these tables.
+`DirectoryState.unsettled` contains each group's pending deadlines and background work, and further
+tables index that work by deadline, location and session. `schedule_pending_work` updates them after
+each change of a record and after each end of a hold.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ def update_group_counts(
 def is_offloaded(group: Group, copies: tuple[Copy, ...]) -> bool:
     """Return whether a group is in a shared store, moving to one, or on an unreachable node.
 
-    An offloaded group does not keep its parent on a node.
+    Such a group does not protect its parent from eviction on a node.
     """
     for copy in copies:
         if (copy.store or copy.absent) and (copy.role is AUTHORITATIVE or copy.id == group.target):
@@ -185,7 +185,7 @@ def schedule_pending_work(ctx: StepContext, group_id: GroupId) -> None:
 def index_pending_work(state: DirectoryState, group_id: GroupId) -> PendingWork | None:
     """Recompute and index a group's pending work, and invalidate its cached route.
 
-    Return None if the group is settled or has no record.
+    Return None if the group has no pending work or no record.
     """
     previous = state.unsettled.pop(group_id, None)
     if previous is None:
@@ -201,7 +201,9 @@ def index_pending_work(state: DirectoryState, group_id: GroupId) -> PendingWork 
 
 
 def cache_route(state: DirectoryState, group: Group, copies: tuple[Copy, ...]) -> None:
-    """Cache the route of a settled group with a single readable copy, which any client may pin."""
+    """Cache a group's route if it has a single readable copy. The group must have no pending
+    work.
+    """
     if len(copies) == 1 and is_readable(copies[0]):
         state.routes[group.id] = make_route(state, group, copies[0])
 
@@ -279,9 +281,9 @@ def is_settled(group: Group, copies: tuple[Copy, ...]) -> bool:
 def is_copy_unchanged(
     state: DirectoryState, group_id: GroupId, copy: Copy, entry: InventoryEntry | None
 ) -> bool:
-    """Return whether an inventory entry only confirms the recorded copy.
+    """Return whether an inventory entry only confirms the recorded copy, so that it can be skipped.
 
-    This is a fast path, because puts wait for reconciliation after a failover.
+    Skipping such entries speeds up reconciliation, which puts must wait for after a failover.
     """
     if (
         entry is None
@@ -300,7 +302,7 @@ def is_copy_unchanged(
 def compute_pending_work(
     state: DirectoryState, group: Group, copies: tuple[Copy, ...]
 ) -> PendingWork | None:
-    """Return a group's pending deadlines and background work, or None if it is settled."""
+    """Return a group's pending deadlines and background work, or None if it has none."""
     if is_settled(group, copies):
         return None
     group_state = group.state

@@ -67,7 +67,11 @@ def clear_node_expiry(ctx: StepContext, name: NodeName) -> None:
 
 
 def needs_clock_save(ctx: StepContext) -> bool:
-    """Return whether a persisted lease is running and the saved clock is `lease_save_ms` old."""
+    """Return whether the directory should persist its clock now.
+
+    This is the case if a lease from before a restart is still unrenewed, and the clock was last
+    saved at least `lease_save_ms` ago.
+    """
     state = ctx.state
     return ctx.now - state.saved_ms >= ctx.config.lease_save_ms and bool(
         state.session_leases or state.node_leases

@@ -236,8 +236,8 @@ def _build_copy_list(
 ) -> tuple[Copy, ...]:
     """Return a group's copies after a transition.
 
-    `subject` is the affected copy as the body returned it, or None if it was removed. The
-    transition's `others` function decides about each other copy.
+    `subject` is the new value of the copy that the event applies to, or None if that copy was
+    removed. The transition's `others` function computes the new value of each other copy.
     """
     update_other = transition.others
     new_copies: list[Copy] = []
@@ -324,14 +324,17 @@ def _on_copy_added(ctx: StepContext, group: Group, copy: Copy) -> None:
 
 
 def _on_copy_changed(ctx: StepContext, previous: Copy, copy: Copy) -> None:
-    """Account for a changed copy. One that becomes FREEING loses its holds and is ordered freed."""
+    """Update the space accounting for a changed copy.
+
+    If the copy has become FREEING, also end its holds as lost and order its deletion.
+    """
     state = ctx.state
     if (copy.role is FREEING) is not (previous.role is FREEING):
         add_count(state.freeing, copy.node, copy.slots if copy.role is FREEING else -copy.slots)
     if copy.role is FREEING and previous.role is not FREEING:
         if previous.role is not INCOMING and copy.id in state.pinned:
-            # A second check of the precondition `no_pins_on_it`. Only a writer's own pin may end
-            # this way, when its write is aborted.
+            # Defensive repeat of the precondition `no_pins_on_it`. The only pinned copy that may be
+            # freed is the INCOMING copy of an aborted write, which its writer has pinned.
             raise InvariantViolation(
                 "USE-1",
                 f"{copy.id} would be freed under {', '.join(map(str, ctx.holds_on(copy.id)))}",
@@ -435,7 +438,8 @@ def order_scan(
 ) -> None:
     """Order a steward to list a shared store's objects. `due` is the time of the next scan."""
     last = ctx.state.scans.get(store)
-    # Restart the listing after an unanswered order, because the steward's position is unknown.
+    # Continue a paged listing only if the same steward answered the last order. Otherwise restart
+    # it, because the steward's position in the listing is unknown.
     listing = (
         last.listing
         if last and not last.node and last.listing and last.listing.steward == steward

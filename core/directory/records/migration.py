@@ -197,8 +197,8 @@ def handle_cancel_move(ctx: StepContext, body: CancelMove) -> ItemAnswer | Refus
     if group.state not in MOVING or group.target != body.move:
         return Refusal("StaleMove", f"{body.move}", f"{group.state.name}/ENDED", "is_target")
     if group.source == NO_COPY:
-        # The source was lost, so the target is the only possible copy. Canceling would lose the
-        # group.
+        # The move's source copy was lost, so canceling the move would discard the group's only
+        # remaining copy.
         why = "the source is lost; the only copy is still migrating"
         return Refusal("Unreadable", why, f"{group.state.name}/ENDED", "authority_present")
     refusal = abort_incoming_copy(ctx, group, body.move, Reason.CANCELLED)
@@ -239,9 +239,10 @@ def begin_replication(ctx: StepContext, body: Replicate, ordinal: int = 0) -> It
 
 
 def choose_replica_node(ctx: StepContext, group: Group) -> NodeName:
-    """Return the least full node that can fetch a group, for a replica without an explicit target.
+    """Choose the node for a replica when the client gave no target, or return "" if none fits.
 
-    A node that has a replica or an incoming copy is returned instead. "" means that no node fits.
+    If a node already has a replica or an incoming copy of the group, return that node. Otherwise
+    return the least full node that can fetch the group.
     """
     for copy in ctx.state.copies.get(group.id, NO_COPIES):
         if copy.role in (Role.INCOMING, Role.REPLICA) and not copy.absent:
@@ -275,8 +276,8 @@ def handle_drop_replica(ctx: StepContext, body: DropReplica) -> ItemAnswer | Ref
 def on_copy_done(ctx: StepContext, group: Group, copy: Copy, manifest: bytes) -> Refusal | None:
     """Apply a worker's `CopyDone`.
 
-    For a move's target this is the commit point, where only the copy ID and the manifest hash must
-    match.
+    If the copy is the target of a move, this commits the move. The only conditions are that the
+    copy ID and the manifest hash match.
     """
     moving = group.state in MOVING and copy.id == group.target
     facts = gather_facts(ctx, group, copy, manifest=manifest)

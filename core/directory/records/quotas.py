@@ -108,7 +108,9 @@ def recount_all_tenants(state: DirectoryState, config: DirectoryConfig) -> None:
 
 
 def _charge_group(state: DirectoryState, config: DirectoryConfig, group: Group) -> bool:
-    """Update a group's share of its tenant's usage, and return whether the share grew."""
+    """Update how much a group counts against its tenant's quota, and return whether that
+    increased.
+    """
     tenant = group.spec.key.tenant
     slots, records = state.charged.pop(group.id, (0, 0))
     copies = count_charged_copies(state, group) if quota_of(config, tenant, state.tenants) else 0
@@ -133,9 +135,9 @@ def _request_quota_eviction(ctx: StepContext, tenant: str) -> None:
 
 
 def recount_next_batch(ctx: StepContext, after: GroupId) -> None:
-    """Recount and rerank the next batch of groups after a quota change.
+    """Recompute quota usage and eviction order for the next batch of groups after a quota change.
 
-    Batches keep each step short.
+    The work is split into batches to keep each step short.
     """
     state = ctx.state
     batch = list(

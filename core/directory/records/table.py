@@ -81,7 +81,7 @@ class Rule:
 
 @define(frozen=True)
 class Transition:
-    """A rule in one state, with the states in which it may end."""
+    """One `Rule` applied in one group state, with the states that the group may be in afterward."""
 
     state: State
     event: On
@@ -176,7 +176,8 @@ FOUND_NEWER           = Rule(On.FOUND,        AUTHORITATIVE, (_IS_NEWEST,),     
 FOUND_REPLICA         = Rule(On.FOUND,        REPLICA,       (_MANIFEST_OK, _PROMOTABLE, _NOT_AT_TARGET),                      t.finish_replica,        None,                  ("wake",))
 DELETE                = Rule(On.DELETE,       None,          (_NO_COPIES, _UNREFERENCED),                                      t.keep_record_unchanged, None,                  ("forget",))
 # fmt: on
-# For COPY_DONE and ENDED, the role REPLICA means an INCOMING copy that is not the record's target.
+# In the rules for COPY_DONE and ENDED, the role REPLICA stands for a replica that is still being
+# created: an INCOMING copy that is not the target of a write or move.
 
 READABLE: Final = (LOCAL, MIGRATING_OUT, REMOTE, MIGRATING_IN)
 MOVING: Final = (MIGRATING_OUT, MIGRATING_IN)
@@ -212,7 +213,9 @@ READABLE_RULES: Final[dict[Rule, NextStates]] = {
 }
 """The rules of every state in which the group is readable."""
 NODE_OWNER_RULES: Final = {OWNER_ABSENT: SAME_STATE, OWNER_RETURNED: SAME_STATE}
-"""The rules of the states in which a node owns the group. A shared store is never absent."""
+"""The rules that apply only while a node has the authoritative copy. They do not apply to shared
+stores, which have no lease that could expire.
+"""
 STABLE_RULES: Final = {ADOPT: STABLE_STATES, FOUND_NEWER: STABLE_STATES}
 """The rules of the readable states without a move in progress."""
 MOVING_RULES: Final = {
@@ -294,7 +297,9 @@ CREATE_RESPONSES: Final = {
     "Joined": "the group is being written, or its only copy is migrating: the caller may wait",
     "Exists": "the group is already readable: the caller gets a pin",
 }
-"""The two reasons that are not errors: `Create` returns them as successful responses."""
+"""Two refusal reasons that are not errors: the `Create` handler turns them into successful
+responses.
+"""
 
 TRANSITIONS: Final[tuple[Transition, ...]] = tuple(
     Transition(

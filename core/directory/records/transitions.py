@@ -225,9 +225,10 @@ def nothing_readable(group: Group, copy: Copy, facts: Facts) -> bool:
 
 
 def not_being_brought(group: Group, copy: Copy, facts: Facts) -> bool:
-    """Require an authoritative copy, which a move that has lost its source lacks.
+    """Require that the group has an authoritative copy.
 
-    Such a move is delivering the group's only copy, so a `Create` waits for it.
+    A migrating group has none if its source copy was lost. The move's target is then the only copy,
+    so a `Create` waits for the move instead of starting a new write.
     """
     return facts.authority != NO_COPY
 
@@ -298,9 +299,10 @@ def no_pins_on_it(group: Group, copy: Copy, facts: Facts) -> bool:
 
 
 def not_the_last(group: Group, copy: Copy, facts: Facts) -> bool:
-    """Require that the copy is not an intact copy of a group without readable copies.
+    """Require that the copy is not needed as a fallback for a group that has no readable copy.
 
-    Such a copy must stay, so that it can be promoted if the authoritative one does not return.
+    An intact copy of such a group must stay, so that it can be promoted if the authoritative copy
+    does not return.
     """
     return facts.readable > 0 or not can_be_promoted(group, copy)
 
@@ -411,7 +413,10 @@ def transfer_ownership(group: Group, copy: Copy, facts: Facts) -> tuple[Group, C
 
 
 def adopt_found_copy(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
-    """Make a copy that was found after a restore the only copy of the group's newer content."""
+    """Make a copy that was found after a restore authoritative.
+
+    The copy's content is newer than the recorded content, and replaces it.
+    """
     after, promoted = transfer_ownership(group, copy, facts)
     after.manifest, after.created = facts.manifest, facts.newest + 1
     return after, promoted
@@ -422,10 +427,10 @@ def finish_replica(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy 
 
 
 def abort_move(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
-    """Abort a move for any reason, and return to the previous state at a higher epoch.
+    """Abort a move for any reason, and return the group to its previous state at a higher epoch.
 
-    If the source was lost during the move, a successor that has appeared since is promoted. Without
-    a successor, the group is LOST.
+    If the source copy was lost during the move, another intact copy is promoted to authoritative.
+    If there is none, the group is LOST.
     """
     remaining = None if facts.gone else with_role(copy, FREEING)
     if facts.authority == NO_COPY and facts.promote != NO_COPY:
@@ -444,10 +449,11 @@ def abort_move(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | No
 def promote_after_abort(
     group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
 ) -> Copy | None:
-    """Update another copy after an aborted move.
+    """Update one of the group's other copies after an aborted move.
 
-    Nothing changes unless the source was lost. Then the successor is promoted or, without one, the
-    copy is superseded.
+    Nothing changes unless the source copy was lost. In that case, the copy `facts.promote` becomes
+    authoritative. If no copy can be promoted, the group is lost and its copies are retired or
+    freed.
     """
     if facts.authority != NO_COPY:
         return other
@@ -463,7 +469,7 @@ def abort_replica(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy |
 def defer_eviction(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Defer an eviction until the write and all holds end.
 
-    New holds are refused from now on, so that the wait ends.
+    New holds are refused from now on, so that they cannot delay the eviction forever.
     """
     after = with_new_version(group)
     after.leaving = True
@@ -509,8 +515,8 @@ def remove_copy(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | N
 def remove_authority(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Copy | None]:
     """Remove a lost authoritative copy.
 
-    If there is a successor, it is promoted and any move aborts. Otherwise a move in progress
-    continues without its source. Without either, the group is LOST.
+    If another intact copy exists, it is promoted and any move is aborted. Otherwise a move in
+    progress continues without its source. If there is no move either, the group is LOST.
     """
     if facts.promote != NO_COPY:
         state = REMOTE if facts.promote_store else LOCAL
@@ -526,10 +532,11 @@ def remove_authority(group: Group, copy: Copy, facts: Facts) -> tuple[Group, Cop
 def promote_after_loss(
     group: Group, copy: Copy, other: Copy, held: bool, facts: Facts
 ) -> Copy | None:
-    """Update another copy after the loss of the authoritative one.
+    """Update one of the group's other copies after the authoritative copy was lost.
 
-    A successor is promoted, and a move's target is then freed. Without a successor or a move, the
-    copy is superseded.
+    The copy `facts.promote` becomes authoritative, and a move's target is then freed. If no copy
+    can be promoted and no move is in progress, the group is lost and its copies are retired or
+    freed.
     """
     if facts.promote != NO_COPY:
         if other.id == facts.promote:
