@@ -63,7 +63,11 @@ def order_identify(ctx: StepContext, node: NodeName, copies: list[CopyId]) -> No
 def order_identify_page(
     ctx: StepContext, node: NodeName, pages: tuple[tuple[CopyId, ...], ...]
 ) -> None:
-    """Order a node to identify the first of `pages`. Only the last page yields a full inventory."""
+    """Send an `Identify` order for the first page of copy IDs, and remember the other pages.
+
+    The node responds with only those copies, except that it sends a full inventory for the last
+    page.
+    """
     state = ctx.state
     before = last_mutating_order(state, node)
     number = ctx.send_order(node, orders.Identify(pages[0], page=len(pages) > 1), NO_COPY)
@@ -75,9 +79,9 @@ def order_identify_page(
 def adopt_inventory_part(
     ctx: StepContext, location: NodeName, entries: Iterable[InventoryEntry]
 ) -> list[InventoryEntry]:
-    """Adopt the copies in one part of an inventory, and return the entries that were rejected.
+    """Adopt the copies in one message of a split inventory, and return the rejected entries.
 
-    Adopting before the other parts arrive means that no step handles all of a node's copies.
+    Each message is handled on arrival, so that no single step has to adopt all of a node's copies.
     """
     state = ctx.state
     restore = state.restored[SELF_KEY]
@@ -102,10 +106,11 @@ def adopt_unknown_copies(
     current: bool = True,
     more: bool = False,
 ) -> tuple[list[CopyId], list[CopyId]]:
-    """Adopt the identified unknown copies of an awaited node or store.
+    """Adopt the unrecorded copies that a node or store reports after a restore.
 
-    Return the copies to free and the copies to identify. `current` means that the location had
-    received every order when it reported. Otherwise its copies may have been freed since.
+    Return two lists: the copies to free, and the copies whose spec must first be requested with an
+    `Identify` order or a lookup. `current` means that the location had received every order when it
+    reported. Otherwise its copies may have been freed since.
     """
     state = ctx.state
     restore = state.restored[SELF_KEY]
@@ -135,7 +140,8 @@ def adopt_store_objects(
 ) -> tuple[list[CopyId], list[CopyId]]:
     """Like `adopt_unknown_copies`, for the objects of a shared store.
 
-    An object that was looked up by name and not identified is incomplete.
+    If the steward looked up an object by name and returned no description of it, the object is
+    treated as incomplete.
     """
     found = {entry.copy: entry for entry in fact.found}
     unidentified = [

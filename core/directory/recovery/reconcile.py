@@ -54,7 +54,9 @@ from pinfold.core.reports import (
 ON_SEALED = On.SEALED
 _ALREADY_SEALED: Final = Refusal("StaleReport", check="legal")
 BATCHES_PER_STEP: Final = 8
-"""Maximum batches of `housekeeping_items` copies that one step compares if nothing has changed."""
+"""How many batches of `housekeeping_items` copies one step may compare with an inventory. The step
+ends sooner if it finds many differences.
+"""
 
 
 def on_report(ctx: StepContext, event: Report) -> None:
@@ -99,8 +101,8 @@ def _apply_fact(ctx: StepContext, node: Node, fact: Fact) -> Refusal | None:
     state = ctx.state
     group_id = state.group_of.get(fact.copy)
     if group_id is None:
-        # On an awaited node, the inventory decides whether a complete copy is adopted. Sending an
-        # order now would make that inventory stale.
+        # After a restore, leave an unknown copy alone until the node's inventory arrives, because
+        # it may be adopted. Any order sent now would also make that inventory out of date.
         if isinstance(fact, Sealed | CopyDone) and not adoption.is_awaited(state, node.name):
             _free_unknown_copy(ctx, node, fact.copy, None)
         return Refusal("StaleReport", f"{fact.copy} is unknown", check="listed")
@@ -123,7 +125,8 @@ def _apply_fact(ctx: StepContext, node: Node, fact: Fact) -> Refusal | None:
     if isinstance(fact, CopyLost):
         return migration.on_copy_gone(ctx, group, copy, fact.reason)
     assert isinstance(fact, Freed)
-    # This deletion may predate the object's adoption, so let a scan decide whether it is gone.
+    # The node may have deleted the object before the restored directory adopted it. Ignore the
+    # report, and let a scan determine whether the object still exists.
     if copy.store and copy.role not in (FREEING, INCOMING) and state.restored:
         return Refusal("StaleReport", f"{fact.copy} was adopted after that order", check="legal")
     return migration.on_copy_gone(
@@ -152,10 +155,11 @@ def _on_transfer_ended(
 
 
 def expire_unreadable_copy(ctx: StepContext, group: Group, owner: Copy, since: int) -> None:
-    """Declare a requested group's copy lost once its shared store has been unreadable for too long.
+    """Declare a copy lost if a client needs it and its shared store has been unreadable for too
+    long.
 
-    While the copy is recorded, no client can put the group again. Held groups, and groups that are
-    not requested, keep waiting for the store.
+    This lets clients put the group again, which they cannot do while the copy is recorded. A group
+    with holds keeps its copy and waits for the store to recover.
     """
     held = owner.id in ctx.state.pinned or group.id in ctx.state.referred
     if ctx.now - since >= ctx.config.unreadable_limit_ms and not held:
@@ -260,9 +264,10 @@ def on_inventory(ctx: StepContext, event: Inventory) -> None:
 
 
 def _on_identify_page(ctx: StepContext, node: Node, event: Inventory) -> None:
-    """Adopt or free the copies in the response to the latest `Identify` page.
+    """Adopt or free the copies that a node described in response to the latest `Identify` order.
 
-    If a page is lost, the next inventory restarts the identification.
+    Then order the next page of copies. If a page is lost, the node's next inventory restarts the
+    process.
     """
     link = ctx.state.links.get(node.name) or NodeLink()
     if link.pages and (event.term, event.number) == (ctx.state.meta.term, link.identify_numbers[1]):
@@ -280,8 +285,8 @@ def compare_inventory_batch(ctx: StepContext, name: NodeName) -> None:
     A batch ends after `housekeeping_items` writes, or once it has examined enough copies.
     """
     state, limit = ctx.state, ctx.config.housekeeping_items
-    # An awaited node is compared in one step, so that a copy that was adopted and then lost cannot
-    # be adopted again.
+    # After a restore, compare the node's whole inventory in one step. Otherwise a copy that is
+    # adopted and then lost could be adopted a second time from the same inventory.
     awaited = adoption.is_awaited(state, name)
     before, batches_left = len(ctx.persist), BATCHES_PER_STEP
     while name in state.comparing:
@@ -295,10 +300,10 @@ def compare_inventory_batch(ctx: StepContext, name: NodeName) -> None:
 def _compare_next_copies(
     ctx: StepContext, node: Node, comparison: InventoryComparison, limit: int
 ) -> None:
-    """Compare the next `limit` recorded copies, in ID order, with one part of the inventory.
+    """Compare the next `limit` recorded copies, in ID order, with one message of a split inventory.
 
-    At the end of the part, its unrecorded copies are handled. The last part also covers all higher
-    IDs.
+    When the message's ID range is finished, its unrecorded copies are freed or set aside for
+    adoption. The range of the last message includes all higher IDs.
     """
     state = ctx.state
     part, is_last_part = comparison.parts[0], len(comparison.parts) == 1
@@ -318,8 +323,8 @@ def _compare_next_copies(
             or is_copy_unchanged(state, group_id, copy, entries.get(copy_id))
         ):
             continue
-        # Absence counts only if no order about the copy was sent after the inventory was taken
-        # (INV-1).
+        # A copy that is missing from the inventory counts as gone only if no order about it was
+        # sent after the inventory was taken (INV-1).
         absence_counts = (
             comparison.term == state.meta.term
             and comparison.number >= state.ordered.get(copy_id, 0)
@@ -390,7 +395,9 @@ def _reconcile_copy(
 ) -> None:
     """Reconcile one recorded copy with its inventory entry, which is None if the copy is missing.
 
-    Presence always counts. A missing or FREEING copy counts only if `absence_counts` is set.
+    An entry that shows the copy as verified is always trusted. A missing or FREEING entry is
+    trusted only if `absence_counts` is set, which means that the inventory is newer than the last
+    order about the copy.
     """
     role = copy.role
     if entry is None:
@@ -457,7 +464,10 @@ def _resend_order(ctx: StepContext, group: Group, copy: Copy) -> None:
 def _free_unknown_copy(
     ctx: StepContext, node: Node, copy_id: CopyId, entry: InventoryEntry | None
 ) -> None:
-    """Order a node to free an unrecorded copy, unless the copy's ID proves a rollback."""
+    """Order a node to free an unrecorded copy.
+
+    If the copy's ID shows that the metadata store was rolled back, halt the directory instead.
+    """
     if copy_id.shard != ctx.state.meta.shard or _halt_if_never_issued(ctx, node.name, copy_id):
         return
     state = ctx.state

@@ -22,18 +22,18 @@ from pinfold.core.evolve import evolve
 from pinfold.core.ids import EVICTED, INCOMING, REVISION_BITS, Reason
 
 REVISIONS_PER_SECOND: Final = 2**19
-"""An upper bound on the changes, and on the starts, of a directory per second.
+"""An upper bound on how many revisions, and how many terms, a directory issues per second.
 
-At this rate, revisions fit into session IDs until 2106.
+At this rate, revisions fit into session IDs until the year 2106.
 """
 
 
 def beyond(seconds: int) -> int:
     """Return a number above every term and revision issued before Unix time `seconds`.
 
-    A metadata store counts from 0, or from this number at its last restore, by less than
-    `REVISIONS_PER_SECOND` per second, so no store overtakes the clock. Raise WorldError if the
-    clock is too far in the future.
+    Terms and revisions start at 0, or at this function's result after a restore, and grow by less
+    than `REVISIONS_PER_SECOND`. They therefore never reach the number for the current time. Raise
+    WorldError if the clock is too far in the future.
     """
     if seconds * REVISIONS_PER_SECOND >> REVISION_BITS:
         raise WorldError(
@@ -43,9 +43,11 @@ def beyond(seconds: int) -> int:
 
 
 def floor_at(nanoseconds: int) -> int:
-    """Return the revision floor for a Unix time in nanoseconds, or 0 if the clock is out of range.
+    """Return the revision from which a directory that starts at this Unix time (ns) should
+    continue.
 
-    This is `beyond` with sub-second precision.
+    This is `revision_bound_at` with sub-second precision, except that it returns 0 if the clock is
+    out of range.
     """
     floor = nanoseconds * REVISIONS_PER_SECOND // 10**9
     return 0 if floor >> REVISION_BITS else floor
@@ -81,10 +83,11 @@ def renew_epochs(ctx: StepContext) -> None:
 
 
 def enable_adoption(ctx: StepContext) -> None:
-    """Record a restore, so that every node and shared store is awaited and its copies are adopted.
+    """Record a restore, so that the copies that nodes and shared stores report next are adopted.
 
-    Copies on nodes leave the records. So do INCOMING objects, which may by now be a group's only
-    copy and can then be adopted.
+    All copies on nodes are removed from the records until then. So are unfinished (INCOMING)
+    objects in shared stores: such an object may have been completed since the backup, and can be
+    adopted only if it is unrecorded.
     """
     state = ctx.state
     for group_id in tuple(state.groups):
@@ -99,6 +102,6 @@ def enable_adoption(ctx: StepContext) -> None:
 
 
 def disable_adoption(ctx: StepContext) -> None:
-    """Await no node or store, so that unrecorded copies are freed as garbage."""
+    """Turn off adoption after a restore, so that unrecorded copies are freed as garbage."""
     if ctx.state.restored.pop(SELF_KEY, None) is not None:
         ctx.persist.append((effects.RESTORED, SELF_KEY, None))

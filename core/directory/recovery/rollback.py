@@ -31,7 +31,8 @@ def skip_to_revision(state: DirectoryState, floor: int) -> list[effects.Write]:
     if floor <= last or state.halted:
         return []
     state.meta = evolve(state.meta, revision=floor)
-    # A store that was just restored from nothing has no stale records, so record no skipped range.
+    # A blank metadata store that was just restored has no stale records to protect, so the skipped
+    # revisions need not be remembered.
     if state.restored == {SELF_KEY: Restored(last)} and not state.groups:
         state.restored[SELF_KEY] = Restored(floor)
         return [(effects.RESTORED, SELF_KEY, state.restored[SELF_KEY])]
@@ -40,7 +41,11 @@ def skip_to_revision(state: DirectoryState, floor: int) -> list[effects.Write]:
 
 
 def clear_skipped_ranges(state: DirectoryState) -> list[effects.Write]:
-    """Clear the skipped ranges, because a restore accepts the IDs of every earlier history."""
+    """Forget which revisions were skipped at earlier starts.
+
+    After a restore, copies with IDs from any earlier history are accepted, so those IDs must no
+    longer count as evidence of a rollback.
+    """
     mark = state.marks.get(SELF_KEY, _UNMARKED)
     return [_save_own_mark(state, Mark(mark.cluster))] if mark.skipped else []
 
@@ -55,8 +60,9 @@ def was_never_issued(state: DirectoryState, revision: int) -> bool:
 def halt_if_node_is_ahead(ctx: StepContext, event: Heartbeat) -> bool:
     """Halt the directory if a heartbeat proves a rollback, and return whether it is halted.
 
-    A node that kept running through a rollback may be ahead of this term, and would ignore the
-    term's requests for an inventory.
+    A node that kept running through a rollback may have seen a later term or order than this
+    directory has issued. It would ignore this directory's requests for an inventory, so only its
+    heartbeats can reveal the rollback.
     """
     state = ctx.state
     node = state.nodes.get(event.node)
@@ -81,10 +87,10 @@ def halt_if_node_is_ahead(ctx: StepContext, event: Heartbeat) -> bool:
 
 
 def halt_directory(ctx: StepContext, evidence: str) -> None:
-    """Stop the directory until it is restored.
+    """Stop the directory until an operator restores it.
 
-    The reason is persisted, so that automatic restarts neither serve stale records nor age out a
-    skipped range.
+    The reason is persisted. Otherwise an automatic restart would serve stale records, and repeated
+    restarts could push the evidence of the rollback out of `Mark.skipped`.
     """
     state = ctx.state
     remedy = "the metadata is out of date. Run `pinfold restore` to recover the newer groups"

@@ -22,10 +22,10 @@ Each response lists the whole store, so fewer and larger lookups cost less.
 
 
 def reconcile_scan_page(ctx: StepContext, scan: OrderedScan, fact: StoreScanned) -> None:
-    """Apply one page of a shared store's listing, and order the next scan if it cannot wait.
+    """Compare one page of a shared store's listing with the records.
 
-    Any page can reveal orphans, but only the last shows which objects are missing. A page is
-    repeated until its lookups are done.
+    Any page can reveal unrecorded objects, but missing objects are known only after the last page.
+    If some objects must be looked up by name, the same page is ordered again with those lookups.
     """
     state, listing, sought = ctx.state, scan.listing, dict.fromkeys(scan.sought)
     if listing is None or fact.page <= 1:
@@ -55,8 +55,8 @@ def reconcile_scan_page(ctx: StepContext, scan: OrderedScan, fact: StoreScanned)
     state.scans[fact.store] = OrderedScan(
         NodeName(""), scan.number, scan.revision, scan.due, listing=next_listing
     )
-    # Order the next page at once if objects must be looked up, or a restore or purge awaits the
-    # last page.
+    # Order the next scan at once if objects must be looked up by name, or if a restore or purge is
+    # waiting for the listing to finish.
     if missing or (fact.more and (is_awaited or state.purge_passes)):
         order_scan(ctx, fact.store, scan.node, scan.due, tuple(missing[:LOOKUPS_MAX]))
 
@@ -64,7 +64,10 @@ def reconcile_scan_page(ctx: StepContext, scan: OrderedScan, fact: StoreScanned)
 def _resolve_unlisted_copies(
     ctx: StepContext, listing: ScanProgress, sought: dict[CopyId, None]
 ) -> list[CopyId]:
-    """Remove the unlisted copies that are known to be gone, and return those to look up by name."""
+    """Handle the recorded copies that a complete listing of a shared store did not include.
+
+    Remove those that are known to be gone, and return those that must first be looked up by name.
+    """
     state, missing = ctx.state, []
     for copy_id, group_id in listing.unseen.items():
         copy = find_copy(state.copies.get(group_id, NO_COPIES), copy_id)
