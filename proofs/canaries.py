@@ -1,9 +1,9 @@
-"""Canaries: deliberately faulty transitions, whose contracts the prover must refute.
+"""Deliberately faulty transitions ("canaries"), which the prover must reject.
 
-A proof that also passes for a wrong transition is vacuous. Each canary names the invariant that it
-violates. Together they violate every invariant, and omit each precondition that a proof needs. A
-canary is checked against its own invariant only, which confirms that the intended property detects
-it.
+A proof that also passes for a wrong transition is vacuous. Each faulty transition names the
+invariant that it violates. Together they violate every invariant, and omit each precondition that a
+proof needs. Each is checked against its own invariant only, which confirms that the intended
+property detects it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,11 @@ BY_NAME: Final = {transition.name: transition for transition in TRANSITIONS}
 
 @define(frozen=True)
 class Canary:
-    """A faulty transition that violates the invariant `breaks` in `view` ("Any" or "Named")."""
+    """A deliberately faulty transition, which the prover must reject.
+
+    `breaks` is the ID of the invariant that it violates, and `view` is the class in `view.py` that
+    exposes the violation ("Any" or "Named").
+    """
 
     name: str
     transition: Transition

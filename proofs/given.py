@@ -1,9 +1,9 @@
-"""The precondition of every contract: what may be assumed before a transition.
+"""The precondition of every proof: what may be assumed about a group's record before a transition.
 
-The assumptions are the invariants as a view shows them, the relation of `Facts` to the list of
-copies, and the guarantees that the callers of `ledger.try_transition` give for each event
-(`caller_guarantees`). An assumption about the record or its facts must hold for every record that
-the invariants allow. `tests/verify/test_proofs_view.py` checks this against real lists of copies.
+There are three kinds of assumptions: the invariants hold, the `Facts` agree with the list of
+copies, and the callers of `ledger.try_transition` have ensured certain conditions
+(`meets_caller_guarantees`). The first two must be true of every record that the invariants allow.
+`tests/verify/test_proofs_view.py` checks this against real lists of copies.
 """
 
 from __future__ import annotations
@@ -51,7 +51,10 @@ def survives_eviction(copy: CopyBefore) -> bool:
 
 
 def precondition(transition: Transition, view: View) -> bool:
-    """Return all assumptions before a transition, except its own preconditions."""
+    """Return whether a view satisfies everything that a proof assumes before a transition.
+
+    The transition's own preconditions are not included.
+    """
     common = all_of(
         is_group_valid(transition.state, view),
         caller_guarantees(transition, view),
@@ -72,7 +75,7 @@ def precondition(transition: Transition, view: View) -> bool:
 def is_group_valid(state: State, view: BaseView) -> bool:
     """Return whether the group's own fields satisfy the invariants.
 
-    During a move, the source is the authoritative copy, or both are lost.
+    During a move, the source copy is the authoritative copy. If it was lost, the group has neither.
     """
     move = is_moving(state)
     return all_of(
@@ -95,7 +98,7 @@ def is_group_valid(state: State, view: BaseView) -> bool:
 
 
 def is_copy_valid(state: State, view: BaseView, copy: CopyBefore, role: int) -> bool:
-    """Return whether a listed copy satisfies the per-copy invariants and agrees with `Facts`."""
+    """Return whether a recorded copy satisfies the per-copy invariants and agrees with `Facts`."""
     incoming = role == INCOMING
     authority = role == AUTHORITATIVE
     parts = [
@@ -131,7 +134,10 @@ def is_copy_valid(state: State, view: BaseView, copy: CopyBefore, role: int) -> 
 
 
 def are_facts_consistent(transition: Transition, view: BaseView) -> bool:
-    """Return whether the facts about a list of copies are consistent, whatever else it contains."""
+    """Return whether the counts and IDs that summarize a group's copies agree with each other.
+
+    These conditions are true for any list of copies.
+    """
     listed = is_copy_listed(transition)
     copy_readable = (
         is_readable_copy(role_before_transition(transition, view.copy), view.copy.absent)
@@ -183,7 +189,10 @@ def are_facts_consistent(transition: Transition, view: BaseView) -> bool:
 
 
 def is_other_copy_valid(transition: Transition, view: Any) -> bool:
-    """Return whether the arbitrary other copy satisfies the invariants and agrees with `Facts`."""
+    """Return whether `view.other` satisfies the invariants and agrees with `Facts`.
+
+    That copy stands for any copy of the group other than the one that the event applies to.
+    """
     other = view.other
     listed = is_copy_listed(transition)
     authority, promote, target = named_copies_exist(transition, view)
@@ -229,7 +238,10 @@ def is_other_copy_valid(transition: Transition, view: Any) -> bool:
 
 
 def are_named_copies_valid(transition: Transition, view: Named) -> bool:
-    """Return whether the copies that `Facts` names, other than the affected copy, are valid."""
+    """Return whether the authoritative copy, the copy to promote and the target are valid.
+
+    The copy that the event applies to is checked separately.
+    """
     authority, promote, target = named_copies_exist(transition, view)
     state = transition.state
     return all_of(
@@ -303,5 +315,5 @@ def caller_guarantees(transition: Transition, view: BaseView) -> bool:
         # Lease expiry affects only present copies on nodes.
         parts += [negate(copy.absent), negate(copy.store)]
     if event is On.DELETE:
-        parts.append(view.version >= 1)  # a record without a change was never stored
+        parts.append(view.version >= 1)  # a record with version 0 is never stored
     return all_of(*parts)

@@ -21,7 +21,9 @@ from proofs.canaries import CANARIES, Canary
 from proofs.properties import INVARIANT_IDS
 
 COVERED_ELSEWHERE: Final[dict[tuple[str, str], str]] = {}
-"""Unproved obligations, each with the model-checking bound that covers it. There are none."""
+"""Obligations that CrossHair cannot prove, each with the bounded model check that covers it
+instead. Currently empty.
+"""
 
 
 @define(frozen=True)
@@ -36,7 +38,8 @@ class Obligation:
 class Contract:
     """The description of one generated function in `proofs/contracts.py`.
 
-    `breaks` is "" for a proof. For a canary, it is the invariant that must be refuted.
+    `breaks` is "" for a real transition. For a deliberately faulty one, it is the ID of the
+    invariant that the prover must find violated.
     """
 
     function: str
@@ -44,11 +47,14 @@ class Contract:
     view: str
     breaks: str = ""
     canary: int = -1
-    """The canary's index in `CANARIES`, or -1 for a proof."""
+    """The index in `CANARIES` if the transition is deliberately faulty, and otherwise -1."""
 
 
 def invariant_applies(transition: Transition, invariant: str) -> bool:
-    """Return whether an invariant applies: LIVE-1 only to transitions that can end in EVICTING."""
+    """Return whether an invariant must be proved for a transition.
+
+    LIVE-1 applies only to transitions that can end in EVICTING. All others always apply.
+    """
     return invariant != "LIVE-1" or State.EVICTING in transition.next_states
 
 
@@ -67,7 +73,7 @@ def contract_function_name(name: str, view: str) -> str:
 
 
 def all_contracts() -> tuple[Contract, ...]:
-    """Return the contracts of all proofs, followed by those of the canaries."""
+    """Return the contracts of all real transitions, then those of the deliberately faulty ones."""
     proofs = [
         Contract(contract_function_name(transition.name, view), transition.name, view)
         for transition in TRANSITIONS

@@ -91,7 +91,9 @@ def ends_in_declared_state(transition: Transition, view: View, after: RecordAfte
 
 
 def adopts_found_content(transition: Transition) -> bool:
-    """Return whether the transition gives the group the content of a found, sealed copy."""
+    """Return whether the transition replaces the group's content with a copy adopted after a
+    restore.
+    """
     return transition.event is On.FOUND and transition.role is Role.AUTHORITATIVE
 
 
@@ -120,8 +122,8 @@ def readable_implies_sealed(transition: Transition, view: View, after: RecordAft
 def roles_match_group_state(transition: Transition, view: View, after: RecordAfter) -> bool:
     """COPY-2: only a readable group has an authoritative copy or replicas.
 
-    The group's state tells whether the authoritative copy is on a node or in a shared store. Of the
-    other copies, only those that `Facts` names can become authoritative.
+    The group's state determines whether the authoritative copy is on a node or in a shared store. A
+    copy that the event does not apply to can become authoritative only if it is `Facts.promote`.
     """
     assert isinstance(view, Any)
     state = after.group.state
@@ -247,10 +249,11 @@ def move_fields_match_state(transition: Transition, view: View, after: RecordAft
 
 
 def move_source_is_retained(transition: Transition, view: View, after: RecordAfter) -> bool:
-    """MOVE-2: only a copy that has complete data on a node can be absent.
+    """MOVE-2: a move's source copy is not freed too early.
 
-    Only an eviction makes an authoritative copy FREEING. The source of a completed move retires
-    first, and is kept while no other copy is readable.
+    Only an eviction makes an authoritative copy FREEING directly. The source of a completed move
+    becomes RETIRING first, and is kept while no other copy is readable. Also, only a complete copy
+    on a node can be absent.
     """
     parts = []
     for before, role, listed, copy_after in _copies_in_view(transition, view, after):
@@ -348,8 +351,9 @@ def copies_have_current_content(transition: Transition, view: View, after: Recor
 def capacity_is_conserved(transition: Transition, view: View, after: RecordAfter) -> bool:
     """CAP-1: a copy keeps its location and size, and leaves the record only when that is safe.
 
-    The affected copy is removed only if it is gone, is aborted as gone, or times out while absent.
-    Another copy is removed only by an eviction, and only if it is absent and unpinned.
+    The copy that the event applies to is removed only if its data no longer exists, or if its
+    deadline passes while it is absent. Any other copy is removed only by an eviction, and only if
+    it is absent and unpinned.
     """
     assert isinstance(view, Any)
     parts = [
@@ -503,12 +507,15 @@ INVARIANT_IDS: Final = tuple(UNIVERSAL)
 SELECTED_IDS: list[str] = []
 """The invariant IDs to check, or empty for all.
 
-An unconfirmed contract is rerun for one ID at a time, to identify the failing invariant.
+If a proof fails, it is rerun for one ID at a time, to identify the failing invariant.
 """
 
 
 def invariant_holds(invariant: str, transition: Transition, view: View, after: RecordAfter) -> bool:
-    """Return whether one invariant holds, as far as this view can express it."""
+    """Return whether one invariant holds after a transition.
+
+    Return True if the invariant has no property for this kind of view.
+    """
     predicate = (UNIVERSAL if isinstance(view, Any) else EXISTENTIAL).get(invariant)
     return True if predicate is None else predicate(transition, view, after)
 

@@ -151,8 +151,9 @@ def prove_contracts(
 class ProofReport:
     """The totals of a proof run.
 
-    `refuted` and `resisted` (undecided) are keyed by obligation, and `survived` by canary.
-    `uncovered` lists the unconfirmed obligations that have no model-checking bound.
+    `refuted` and `resisted` (undecided) are keyed by proof obligation. `survived` lists the
+    deliberately faulty transitions that the prover failed to reject. `uncovered` lists the
+    unconfirmed obligations that no bounded model check covers either.
     """
 
     obligations: int
@@ -171,9 +172,10 @@ class ProofReport:
 
     @property
     def passed(self) -> bool:
-        """Whether the run passed.
+        """Whether the proof run passed.
 
-        Enough obligations must be confirmed, none refuted or uncovered, and every canary refuted.
+        Enough obligations must be confirmed, none may be refuted, and a bounded model check must
+        cover the rest. The prover must also have rejected every deliberately faulty transition.
         """
         enough = self.confirmed >= CONFIRMED_SHARE_MIN * self.obligations
         return enough and not self.refuted and not self.survived and not self.uncovered

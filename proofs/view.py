@@ -35,12 +35,15 @@ INCOMING, AUTHORITATIVE, REPLICA, RETIRING, FREEING = (int(role) for role in Rol
 ROLES = tuple(Role)
 
 CREATING_EVENTS = (On.CREATE, On.MOVE, On.REPLICATE)
-"""Events that create the affected copy: it is INCOMING, has the step's revision, and is unlisted.
+"""Events that create a new copy. That copy is INCOMING, has the step's revision in its ID, and is
+not yet in the group's record.
 
-The copy of a FOUND event is not yet listed either, but is older.
+A FOUND event also adds a copy to the record, but that copy has an older ID.
 """
 NO_COPY_EVENTS = (On.REF, On.LEAVE, On.EVICT, On.DELETE)
-"""Events that have no affected copy. The transition receives `NULL_COPY` instead."""
+"""Events that apply to a whole group, not to one of its copies. The transition receives
+`NULL_COPY`.
+"""
 NO_SCAN_EVENTS = (On.PIN, On.SEALED)
 """Events for which the ledger does not scan the list of copies, so most `Facts` have defaults."""
 
@@ -60,10 +63,13 @@ REQUIRED_PRECONDITIONS = frozenset(
 )
 """The preconditions that the record invariants depend on. The proofs assume no others.
 
-For each, a canary shows that a proof fails without it. The other preconditions protect a guarantee
-to the caller (an epoch, a policy, a backoff, a pin that forbids a move or eviction), capacity or
-data (`matches_manifest`), or repeat what the table lookup and the callers of
-`ledger.try_transition` already ensure.
+For each of them, `canaries.py` omits it from a transition to show that a proof then fails. The
+other preconditions serve one of these purposes:
+
+- They keep a promise to the caller: an expected epoch, a move policy, a backoff, or a pin that
+  forbids a move or eviction.
+- They protect capacity or data (`matches_manifest`).
+- They repeat what the table lookup and the callers of `ledger.try_transition` already ensure.
 """
 
 
@@ -103,11 +109,16 @@ class CopyBefore:
 
 @define
 class BaseView:
-    """The part common to both views: the group, the facts and the affected copy.
+    """The symbolic inputs of a transition that both views share: the group, `Facts` and one copy.
 
-    `others` counts the other copies in the list, and `stay` those that remain after an eviction.
-    `manifest` and `reported_manifest` (from a node's report) are 0 if there is none. `spare` means
-    that the copy to promote is RETIRING. The other fields are named as in `Group` and `Facts`.
+    - `copy`: the copy that the event applies to.
+    - `others`, `stay`: the number of other copies, and how many of them would remain after an
+      eviction.
+    - `manifest`, `reported_manifest`: the manifest hash in the record and in a node's report, or 0
+      for none.
+    - `spare`: true if the copy to promote is RETIRING.
+
+    The other fields are named as in `Group` and `Facts`.
     """
 
     epoch: int
@@ -147,16 +158,19 @@ class BaseView:
 
 @define
 class Any(BaseView):
-    """A view with one arbitrary other copy, which exists only if `others` >= 1."""
+    """A symbolic record for proving properties of every copy.
+
+    `other` stands for any copy that the event does not apply to, and exists only if `others` >= 1.
+    """
 
     other: CopyBefore
 
 
 @define
 class Named(BaseView):
-    """A view with the authoritative copy, the copy to promote and the target.
+    """A symbolic record with the authoritative copy, the copy to promote and the target copy.
 
-    Each exists only if `Facts` names it and it is not the affected copy.
+    Each of the three exists only if the group has such a copy and the event does not apply to it.
     """
 
     authority_copy: CopyBefore
@@ -169,7 +183,7 @@ View = Any | Named
 
 @define
 class CopyAfter:
-    """One copy after the transition. `listed` tells whether the record then contains it."""
+    """One copy after the transition. `listed` is true if the group's record then contains it."""
 
     id: int
     role: int
@@ -203,9 +217,10 @@ def is_copy_listed(transition: Transition) -> bool:
 
 
 def role_before_transition(transition: Transition, copy: CopyBefore) -> int:
-    """Return the affected copy's role, as a constant if the transition determines it.
+    """Return the role of the copy that the event applies to, as a constant where possible.
 
-    The table lists an incoming copy that is not the target under REPLICA, but its role is INCOMING.
+    The transition table files an unfinished replica under the role REPLICA, but its actual role is
+    INCOMING.
     """
     if transition.event in CREATING_EVENTS or transition.event in (On.COPY_DONE, On.ENDED):
         return INCOMING
@@ -262,7 +277,11 @@ def build_affected_copy(transition: Transition, view: View) -> Copy:
 
 
 def build_facts(transition: Transition, view: View) -> Facts:
-    """Build the `Facts` for a transition. Events in `NO_SCAN_EVENTS` get none about the list."""
+    """Build the `Facts` for a transition.
+
+    For events in `NO_SCAN_EVENTS`, the fields that summarize the list of copies keep their
+    defaults.
+    """
     manifest = cast(bytes, view.reported_manifest)
     if transition.event in NO_SCAN_EVENTS:
         return Facts(view.revision, view.now, manifest=manifest)
@@ -344,7 +363,10 @@ def apply_transition(transition: Transition, view: View) -> RecordAfter:
 
 
 def named_copies_exist(transition: Transition, view: BaseView) -> tuple[bool, bool, bool]:
-    """Return whether the authority, the copy to promote and the target exist as other copies."""
+    """Return whether each of the authoritative copy, the copy to promote and the target exists.
+
+    The copy that the event applies to does not count.
+    """
     if is_copy_listed(transition):
         return (
             (view.authority >= 0) & (view.authority != view.copy.id),
