@@ -26,7 +26,8 @@ from pinfold.core import plain
 from pinfold.core.ids import Layout
 from pinfold.core.plain import INT_MAX, Convert, Plain, PlainError, serialized_fields
 
-# msgspec's own errors and invalid UTF-8 raise ValueError, as a field validator would.
+# msgspec raises a ValueError for its own errors and for invalid UTF-8, and so does a field
+# validator.
 _DECODE_ERRORS: Final = (ValueError, RecursionError, OverflowError, PlainError)
 _ENCODE_ERRORS: Final = (ValueError, TypeError, OverflowError, AttributeError, LookupError)
 
