@@ -1,8 +1,8 @@
 """Prometheus metric definitions.
 
-Metric names are a public interface: `tests/metrics/test_metrics.py` pins them, and CHANGELOG.md
-announces changes. They follow Prometheus conventions: base units, and `_total` for counters.
-`pinfold/loops/stats.py` collects the values and `endpoint.py` serves them.
+Metric names are a public interface: `tests/metrics/test_metrics.py` fails if one changes, and
+CHANGELOG.md announces changes. They follow Prometheus conventions: base units, and `_total` for
+counters. `pinfold/loops/stats.py` collects the values and `endpoint.py` serves them.
 """
 
 from __future__ import annotations
@@ -40,7 +40,9 @@ class Metric:
     labels: tuple[str, ...]
     help: str
     divisor: int = 1
-    """Source units per metric unit, such as 1,000 from milliseconds to seconds."""
+    """The number by which a counter's value is divided to get the metric's unit, such as 1,000 for
+    milliseconds to seconds.
+    """
 
     def list_series(self, keys: Iterable[str]) -> list[tuple[tuple[str, ...], str]]:
         """Return the label values of each series, with the counter key that holds its value."""

@@ -29,7 +29,9 @@ PERCENTILES: Final = {"p50_us": 0.5, "p90_us": 0.9, "p99_us": 0.99, "p999_us": 0
 FOREGROUND_OPERATIONS: Final = ("load", "store", "verify")
 """The storage operations for which readers and writers wait."""
 UNRANKED_STAGES: Final = ("copy", "commit")
-"""Stages that never count as slowest: no caller waits for `copy`, and `route` includes `commit`."""
+"""Stages that are never reported as the slowest. No caller waits for the `copy` stage (migration),
+and the time of the `commit` stage is already included in the `route` stage.
+"""
 
 
 @define(frozen=True)
@@ -63,10 +65,10 @@ def subtract_samples(
 
 
 def compute_hit_rate(samples: Mapping[str, ProcessCounters]) -> float | None:
-    """Return the fraction of requested groups that were found, or None without requests.
+    """Return the fraction of requested groups that were found, or None if there were no requests.
 
-    This uses the hits that nodes report to the directory. A node's own counters are lost when it
-    exits while the directory's misses remain, which would skew the rate.
+    Both hits and misses come from the directory's counters. Using the nodes' own hit counters would
+    skew the rate, because they are lost when a node exits, while the directory's misses remain.
     """
     counters = samples.get(DIRECTORY, {})
     hits = counters.get("process.hits", 0)
@@ -75,7 +77,7 @@ def compute_hit_rate(samples: Mapping[str, ProcessCounters]) -> float | None:
 
 
 def compute_prefix_hit_rate(samples: Mapping[str, ProcessCounters]) -> float | None:
-    """Return the fraction of chunks in chain lookups that were in a usable prefix.
+    """Return the fraction of the chunks in chain lookups that came before the first miss.
 
     Return None if there were no chain lookups.
     """
